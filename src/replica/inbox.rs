@@ -10,6 +10,9 @@
 //! Where a commit takes other members, the proposals that come before it gather for one entry:
 //! what an entry costs all members does not depend on how many share it. They do not wait long,
 //! because members may be far apart.
+//!
+//! Messages, reads and the proposals of a follower wake the thread of the connections to other
+//! members, if that runs turns: it sends what the turn makes of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,6 +116,10 @@ struct Queue {
     waiting: Mutex<Waiting>,
     driver: Condvar,
     writer: Condvar,
+    /// Notified for the thread of the connections.
+    peers: Notify,
+    /// Whether that thread runs turns.
+    has_peers: AtomicBool,
     /// Notified when the messages that waited were taken.
     space: Notify,
 }
@@ -177,6 +184,8 @@ impl Inbox {
             waiting: Mutex::default(),
             driver: Condvar::new(),
             writer: Condvar::new(),
+            peers: Notify::new(),
+            has_peers: AtomicBool::new(false),
             space: Notify::new(),
         };
         Inbox { queue: Arc::new(queue) }
@@ -239,6 +248,22 @@ impl Inbox {
         waiting
     }
 
+    /// Waits for an input that is a message or leads to one. From the first call on, such inputs
+    /// do not wake the driver's own thread: it takes those that are left with its next tick.
+    pub(super) async fn await_messages(&self) {
+        self.queue.has_peers.store(true, Ordering::Relaxed);
+        self.queue.peers.notified().await;
+    }
+
+    /// Wakes a thread for an input that is a message or leads to one.
+    fn tell_of_message(&self) {
+        if self.queue.has_peers.load(Ordering::Relaxed) {
+            self.queue.peers.notify_one();
+        } else {
+            self.queue.driver.notify_one();
+        }
+    }
+
     /// Wakes the driver although there is no input: the state that it reads has
     /// changed.
     pub(super) fn wake(&self) {
@@ -266,11 +291,11 @@ impl Inbox {
     fn tell_of_proposal(&self, waiting: MutexGuard<'_, Waiting>) {
         let gathers = waiting.gathers;
         drop(waiting);
-        match self.leads() {
-            false => self.queue.driver.notify_one(),
-            true if !gathers => self.queue.writer.notify_one(),
-            true => false,
-        };
+        if !self.leads() {
+            self.tell_of_message();
+        } else if !gathers {
+            self.queue.writer.notify_one();
+        }
     }
 
     /// Hands a read to the driver; when nothing can be done it is dropped.
@@ -281,7 +306,7 @@ impl Inbox {
             let reads_wait = waiting.reads_wait;
             drop(waiting);
             if !reads_wait {
-                self.queue.driver.notify_one();
+                self.tell_of_message();
             }
         }
     }
@@ -294,7 +319,7 @@ impl Inbox {
         waiting.reads_wait = reads_wait;
         drop(waiting);
         if wakes {
-            self.queue.driver.notify_one();
+            self.tell_of_message();
         }
     }
 
@@ -314,7 +339,7 @@ impl Inbox {
             waiting.message_bytes += bytes;
             waiting.inputs.push(Input::Message(message));
             drop(waiting);
-            self.queue.driver.notify_one();
+            self.tell_of_message();
         }
         None
     }
@@ -411,6 +436,8 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     fn proposal(bytes: usize) -> Proposal {
@@ -467,6 +494,22 @@ mod tests {
 
     fn message(kind: MessageType) -> peer::Message {
         peer::Message { r#type: kind.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn the_thread_of_the_connections_is_woken_for_what_it_sends_or_answers() {
+        let inbox = Inbox::new(false);
+        let is_woken = || inbox.await_messages().now_or_never().is_some();
+        assert!(!is_woken());
+        assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
+        assert!(is_woken() && !is_woken());
+        inbox.read(oneshot::channel().0);
+        assert!(is_woken());
+        inbox.propose(proposal(1)).unwrap();
+        assert!(is_woken(), "a follower passes it on");
+        inbox.set_leads(true);
+        inbox.propose(proposal(1)).unwrap();
+        assert!(!is_woken(), "the writer of a leader takes it");
     }
 
     #[test]

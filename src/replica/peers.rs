@@ -1,5 +1,7 @@
 //! [`Peers`]: the connections to the other members, as the driver uses them.
 
+use futures::future::BoxFuture;
+
 use crate::proto::kat::peer;
 
 /// Takes the messages of a member to the others.
@@ -10,6 +12,10 @@ pub trait Peers: Send + Sync {
     /// `Replica::snapshot_sent`. The store that belongs to a snapshot is read from the
     /// replica while it is sent.
     fn send(&self, message: peer::Message) -> bool;
+
+    /// Runs a task on the thread that sends and receives the messages. Without such a thread the
+    /// task is dropped, and the driver's own thread does its work.
+    fn spawn(&self, _task: BoxFuture<'static, ()>) {}
 }
 
 /// No connections: for a member that other members cannot reach.

@@ -7,22 +7,24 @@
 //!                               entries for followers that are far behind (fetcher)
 //! ```
 //!
-//! The driver has a thread for its clock and its messages, but a turn may run on
+//! The driver has a thread for its clock and for rare inputs, but a turn may run on
 //! another thread: the writer runs one after each sync, which takes all proposals
 //! that arrived meanwhile. The writer also applies small batches itself, so that
 //! a single put changes threads twice: caller, writer, caller. Larger batches go
-//! to the applier, while the writer syncs the next ones.
+//! to the applier, while the writer syncs the next ones. The thread of the
+//! connections to other members runs the turns for their messages, so that a
+//! follower answers a heartbeat without a change of threads.
 //!
 //! - The driver's lock is held for a turn, and a turn waits for nothing.
 //! - What a turn leaves to do is handed on before the lock is released, and
 //!   taken under the applier's, so that it stays in order.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::applier::{Applier, weight};
 use super::clock::Clock;
@@ -108,6 +110,7 @@ pub fn start(
         fetches: fetches.clone(),
         shared: shared.clone(),
     });
+    member.peers.spawn(Box::pin(take_messages(Arc::downgrade(&member), shared.inbox.clone())));
     let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
     let for_fetcher = member;
     let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
@@ -151,9 +154,13 @@ const APPLIED_BY_WRITER_MAX: usize = 2048;
 impl Threads {
     /// Runs one turn of the driver with these inputs. Entries of at most `small` bytes
     /// are applied by the caller.
-    fn turn(&self, inputs: impl FnOnce(&Inbox) -> Vec<Input>, small: usize) -> Turn {
+    fn turn(
+        &self,
+        mut driver: MutexGuard<'_, Driver>,
+        inputs: impl FnOnce(&Inbox) -> Vec<Input>,
+        small: usize,
+    ) -> Turn {
         let shared = &self.shared;
-        let mut driver = self.driver.lock();
         let pause = driver.reads_pause_until();
         let outbox = driver.turn(inputs(&shared.inbox), shared.now());
         let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
@@ -192,7 +199,7 @@ impl Threads {
         let mut patience = Duration::ZERO;
         while !inbox.has_ended() {
             inbox.await_inputs(patience);
-            patience = self.turn(Inbox::take_beside_writer, 0).idle_for;
+            patience = self.turn(self.driver.lock(), Inbox::take_beside_writer, 0).idle_for;
         }
     }
 
@@ -219,11 +226,22 @@ impl Threads {
 
     /// Runs a turn on the writer's thread. Returns whether that applies the committed entries.
     fn turn_for_writer(&self, inputs: impl FnOnce(&Inbox) -> Vec<Input>, small: usize) -> bool {
-        let Turn { apply_here, is_sooner, .. } = self.turn(inputs, small);
+        let Turn { apply_here, is_sooner, .. } = self.turn(self.driver.lock(), inputs, small);
         if is_sooner {
             self.shared.inbox.wake();
         }
         apply_here
+    }
+
+    /// Runs a turn on the thread of the connections. That thread applies nothing: a small entry
+    /// may delete a million keys, and heartbeats must not wait for it.
+    fn turn_for_peers(&self) {
+        let _fatal = Fatal("kat-peers");
+        let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
+        // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
+        if !inbox.has_ended() && self.turn(driver, Inbox::take_beside_writer, 0).is_sooner {
+            inbox.wake();
+        }
     }
 
     /// Applies what is committed, unless the applier is running: then it takes
@@ -266,6 +284,20 @@ impl Threads {
         }
         // A store may have arrived with the end: the log names it already.
         self.apply_committed(&mut self.applier.lock());
+    }
+}
+
+/// Runs turns on the thread of the connections. It is a task of its own, so that messages which
+/// arrive together share a turn.
+async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
+    loop {
+        inbox.await_messages().await;
+        match member.upgrade() {
+            Some(member) => member.turn_for_peers(),
+            None => return,
+        }
+        // The connections send and receive now, however many inputs the clients have.
+        tokio::task::yield_now().await;
     }
 }
 

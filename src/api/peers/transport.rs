@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
 use parking_lot::RwLock;
 use prometheus::proto::MetricFamily;
@@ -404,5 +405,9 @@ impl Peers for Transport {
                 queue.is_some_and(|(_, queue)| queue.push(message).is_ok())
             }
         }
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.shared.tasks.spawn(task);
     }
 }
