@@ -239,17 +239,22 @@ impl Transport {
         })
     }
 
-    /// Makes a call for a client when it has its turn.
+    /// Makes a call for a client when it has its turn. A task waits for the turn and holds it: the
+    /// caller is not polled while its client reads no answers.
     async fn post(
         &self,
         to: MemberId,
         path: &str,
         body: Vec<u8>,
-        turns: &Semaphore,
+        turns: &'static Semaphore,
     ) -> Result<Answer, Status> {
         let head = || request(Method::POST).header(CONTENT_TYPE, PROTOBUF);
-        let _turn = turns.acquire().await.expect("the semaphore is never closed");
-        self.ask(self.urls(to)?, path.to_owned(), head, body.into(), CALL_TIMEOUT).await
+        let (transport, path) = (self.clone(), path.to_owned());
+        let calling = AbortOnDropHandle::new(tokio::spawn(async move {
+            let _turn = turns.acquire().await.expect("the semaphore is never closed");
+            transport.ask(transport.urls(to)?, path, head, body.into(), CALL_TIMEOUT).await
+        }));
+        calling.await.map_err(|_cancelled| Status::from(status::STOPPED))?
     }
 
     async fn get(&self, urls: &[String], path: &str) -> Result<Answer, Status> {

@@ -1,5 +1,8 @@
 //! What members ask one another.
 
+use std::time::Duration;
+
+use futures::FutureExt as _;
 use tonic::Code;
 
 use super::nodes::{found, leader, propose, put, start, stop, until};
@@ -31,6 +34,20 @@ async fn the_raft_leader_renews_the_leases_of_other_members() {
     let refused = ask.lease_time_to_live(other, LeaseId(7), true).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     assert!(ask.renew_lease(MemberId(99), LeaseId(7)).await.is_err(), "no such member");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_whose_client_does_not_read_hold_up_no_others() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let (leader, follower) = (nodes[leads].id(), &nodes[(leads + 1) % 3].transport);
+    let renew = || Box::pin(follower.renew_lease(leader, LeaseId(7)));
+    let mut unread: Vec<_> = (0..100).map(|_| renew()).collect();
+    unread.retain_mut(|renewal| renewal.now_or_never().is_none());
+    assert!(tokio::time::timeout(Duration::from_secs(60), renew()).await.is_ok());
+    drop(unread);
     stop(nodes).await;
 }
 
