@@ -41,6 +41,7 @@ pub(super) struct Peer {
     /// The tasks that send it the store.
     uploads: TaskTracker,
     newest_upload: upload::Newest,
+    upload_pace: upload::Pace,
     stop: CancellationToken,
 }
 
@@ -81,6 +82,7 @@ impl Peer {
             posts: posts::queue(),
             uploads: TaskTracker::new(),
             newest_upload: upload::Newest::default(),
+            upload_pace: upload::Pace::default(),
             stop: tasks.stop.clone(),
         };
         peer.urls.update(urls);
@@ -140,7 +142,8 @@ impl Peer {
     /// Sends the store to the member, in place of an earlier one that is on its way.
     pub(super) fn upload(&self, message: Message) -> impl Future<Output = ()> + Send + 'static {
         let (local, urls) = (Arc::clone(&self.local), Arc::clone(&self.urls));
-        let sending = upload::send(local, self.id, urls, message, self.newest_upload.begin());
+        let (replaced, pace) = (self.newest_upload.begin(), self.upload_pace.clone());
+        let sending = upload::send(local, self.id, urls, message, replaced, pace);
         self.uploads.track_future(sending)
     }
 

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::codec::put;
@@ -28,11 +28,40 @@ const PIECE_BYTES: usize = 256 << 10;
 /// Pieces that wait for the connection; then the thread waits.
 const PIECES_MAX: usize = 4;
 
-/// How long raft waits before it tries again: ten times as long as this member has read its
-/// store for the attempt, within bounds. A member without room for the store refuses it at once,
-/// again and again.
+/// How long raft waits before it tries again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// The longest pause between two reads of the store for one member.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Lets the store be read for one upload to a member at a time, with pauses. A member without
+/// room for the store refuses it again and again, and a log without room ends each upload with a
+/// newer one. The read that tells the size cannot be cancelled.
+#[derive(Clone, Default)]
+pub(super) struct Pace(Arc<tokio::sync::Mutex<Option<Instant>>>);
+
+/// A read of the store. The pause begins when it is dropped.
+struct Reading {
+    next: OwnedMutexGuard<Option<Instant>>,
+    began: Instant,
+}
+
+impl Pace {
+    /// Waits for the read before, and for the pause behind it.
+    async fn begin(&self) -> Reading {
+        let next = Arc::clone(&self.0).lock_owned().await;
+        if let Some(next) = *next {
+            tokio::time::sleep_until(next.into()).await;
+        }
+        Reading { next, began: Instant::now() }
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        *self.next = Some(Instant::now() + pause_after(self.began.elapsed()));
+    }
+}
 
 /// The newest upload to a member. raft knows of no other.
 #[derive(Default)]
@@ -77,6 +106,7 @@ pub(super) fn send(
     urls: Arc<Urls>,
     message: Message,
     replaced: CancellationToken,
+    pace: Pace,
 ) -> impl Future<Output = ()> + Send + 'static {
     let raft = Arc::clone(&local);
     let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
@@ -87,10 +117,7 @@ pub(super) fn send(
         let transfer = local.metrics.sent_snapshots.begin(&member);
         let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = place.map_or(0, |place| place.index);
-        let began = Instant::now();
-        let file = read(&local).await;
-        let pause = pause_after(began.elapsed());
-        let sent = match file {
+        let sent = match read(&local, pace.begin().await).await {
             Ok(file) => upload(&local, &urls, &message, &member, file).await,
             Err(why) => Err(why),
         };
@@ -114,7 +141,7 @@ pub(super) fn send(
                     %error,
                     "failed to send database snapshot"
                 );
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(RETRY_AFTER).await;
                 drop(outcome);
             }
         }
@@ -122,9 +149,9 @@ pub(super) fn send(
     async move { replaced.run_until_cancelled(sending).await.unwrap_or(()) }
 }
 
-/// How long to wait after an attempt that has failed.
+/// How long to wait after a read of the store that took so long.
 fn pause_after(reading: Duration) -> Duration {
-    (reading * 10).clamp(RETRY_AFTER, RETRY_AFTER_MAX)
+    (reading * 10).min(PAUSE_MAX)
 }
 
 /// The store as a file that is written while it is sent.
@@ -134,12 +161,13 @@ struct StoreFile {
 }
 
 /// Begins to write the file. Its size is known once the whole store was read.
-async fn read(local: &Local) -> io::Result<StoreFile> {
+async fn read(local: &Local, reading: Reading) -> io::Result<StoreFile> {
     let (size, begin) = oneshot::channel();
     let (out, pieces) = mpsc::channel(PIECES_MAX);
     let reader = local.replica.reader().clone();
     tokio::task::spawn_blocking(move || {
         let begin = |bytes| {
+            drop(reading);
             // The request may be over already: then the first piece finds out.
             size.send(bytes).ok();
             Splitter { out, piece: BytesMut::new() }
@@ -243,12 +271,24 @@ impl Write for Splitter {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     #[test]
     fn a_large_store_is_not_read_again_at_once() {
         let pause = |millis| pause_after(Duration::from_millis(millis)).as_secs();
-        assert_eq!([5, 3_000, 600_000].map(pause), [1, 30, 60]);
+        assert_eq!([5, 3_000, 600_000].map(pause), [0, 30, 60]);
+    }
+
+    #[tokio::test]
+    async fn a_newer_upload_waits_for_the_read_before_and_for_its_pause() {
+        let pace = Pace::default();
+        let mut reading = pace.begin().await;
+        assert!(pace.begin().now_or_never().is_none());
+        reading.began -= Duration::from_secs(5);
+        drop(reading);
+        assert!(pace.begin().now_or_never().is_none());
     }
 
     #[test]
