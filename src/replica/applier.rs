@@ -185,9 +185,10 @@ impl Applier {
         if applied.membership.is_some() {
             shared.progress.notify_all();
         }
-        if shared.progress.on_applied(entry.index, entry.term) {
-            // A member that leads since this term may now keep the clock of
-            // leases.
+        let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)));
+        if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
+            // A member that leads since this term may now keep the clock of leases; a leader may
+            // end the next ones.
             shared.inbox.wake();
         }
         if !applied.changes.is_empty() {

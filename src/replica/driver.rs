@@ -461,17 +461,23 @@ impl Driver {
     /// number.
     fn expire_leases(&mut self, now: Duration) {
         let Shared { lessor, reader, .. } = &*self.shared;
-        let (mut ids, mut keys) = (Vec::new(), 0);
-        while ids.len() < EXPIRE_MAX
-            && keys < EXPIRE_KEYS_MAX
-            && let Some(id) = lessor.take_expired(now, 1).pop()
-        {
-            keys += reader.weigh_lease(id).keys;
-            ids.push(id.0);
+        self.next_expiry = now + EXPIRE_EVERY;
+        let expired = lessor.expired(now, EXPIRE_MAX);
+        if expired.is_empty() {
+            return;
         }
-        // Behind an entry with many keys, the next one follows as soon as it is applied.
-        self.next_expiry = if keys < EXPIRE_KEYS_MAX { now + EXPIRE_EVERY } else { now };
+        let (mut leases, mut keys) = (0, 0);
+        for more in reader.count_lease_keys(&expired) {
+            (leases, keys) = (leases + 1, keys + more);
+            if keys >= EXPIRE_KEYS_MAX {
+                // The next entry follows as soon as this one is applied.
+                self.next_expiry = now;
+                break;
+            }
+        }
+        let ids: Vec<_> = lessor.take_expired(now, leases).into_iter().map(|id| id.0).collect();
         if ids.is_empty() {
+            // Their clients have revoked them meanwhile.
             return;
         }
         let count = ids.len();

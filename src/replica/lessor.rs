@@ -95,7 +95,7 @@ impl Lessor {
         let new = Inner::new(leases);
         let old = std::mem::replace(&mut *self.inner.lock(), new);
         // Freed after the lock is released.
-        drop(old);
+        old.ends.into_values().for_each(|end| end.cancel());
     }
 
     /// An entry was applied.
@@ -148,6 +148,12 @@ impl Lessor {
     /// nothing if it does not.
     pub fn leads(&self) -> bool {
         self.inner.lock().leads
+    }
+
+    /// The leases that [`Lessor::take_expired`] would hand out.
+    pub(super) fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
+        let inner = self.inner.lock();
+        inner.due.iter().take_while(|(due, _)| *due <= now).take(max).map(|(_, id)| *id).collect()
     }
 
     /// The next leases whose time is up and whose revocation was not handed out
@@ -265,6 +271,14 @@ mod tests {
             Lessor::new(vec![(LeaseId(1), 10, 0), (LeaseId(2), 20, 0), (LeaseId(3), 30, 0)]);
         lessor.promote(s(100), EXTEND);
         lessor
+    }
+
+    #[test]
+    fn callers_do_not_wait_for_the_leases_of_a_replaced_store() {
+        let lessor = Lessor::new(vec![(LeaseId(1), 10, 0)]);
+        let end = lessor.end_of(LeaseId(1)).unwrap();
+        lessor.replace(Vec::new());
+        assert!(end.is_cancelled());
     }
 
     fn ids(lessor: &Lessor) -> Vec<i64> {

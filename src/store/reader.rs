@@ -205,6 +205,13 @@ impl Reader {
         Weight { keys, bytes, looks: keys }
     }
 
+    /// How many keys each of some leases has. The caller waits for the applier once for all.
+    pub fn count_lease_keys(&self, ids: &[LeaseId]) -> Vec<usize> {
+        let shared = self.shared();
+        let state = shared.state.read();
+        ids.iter().map(|id| state.leases.size(*id).0).collect()
+    }
+
     /// One lease. Its keys are read in slices, so that writers need not wait for all of them:
     /// what is attached or detached meanwhile may be in the list or not.
     pub fn lease(&self, id: LeaseId) -> Option<LeaseView> {
