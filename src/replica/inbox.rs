@@ -201,16 +201,11 @@ impl Inbox {
         self.queue.leads.load(Ordering::Relaxed)
     }
 
-    /// Everything that waits, after at most `patience` if nothing does.
-    pub fn take(&self, patience: Duration) -> Vec<Input> {
-        let inputs = self.wait(patience).take(true);
+    /// Everything that waits.
+    pub fn take_all(&self) -> Vec<Input> {
+        let inputs = self.lock().take(true);
         self.queue.space.notify_waiters();
         inputs
-    }
-
-    /// Everything that waits.
-    pub(super) fn take_all(&self) -> Vec<Input> {
-        self.take(Duration::ZERO)
     }
 
     /// Everything that waits, but for proposals that still gather.
@@ -235,17 +230,12 @@ impl Inbox {
 
     /// Waits, at most so long, for something that the driver should see now.
     pub(super) fn await_inputs(&self, patience: Duration) {
-        drop(self.wait(patience));
-    }
-
-    fn wait(&self, patience: Duration) -> MutexGuard<'_, Waiting> {
         let mut waiting = self.lock();
         if waiting.is_quiet(self.leads()) && !patience.is_zero() {
             // A spurious wake-up does no harm: the driver checks its clock.
             let _ = self.queue.driver.wait_for(&mut waiting, patience);
         }
         waiting.is_woken = false;
-        waiting
     }
 
     /// Waits for an input that is a message or leads to one. From the first call on, such inputs
@@ -450,7 +440,7 @@ mod tests {
         assert_eq!(inbox.propose(proposal(PROPOSAL_BYTES_MAX - 10)), Ok(()));
         assert_eq!(inbox.propose(proposal(11)), Err(Unavailable::Overloaded));
         assert_eq!(inbox.propose(proposal(10)), Ok(()));
-        assert_eq!(inbox.take(Duration::ZERO).len(), 1, "proposals are taken together");
+        assert_eq!(inbox.take_all().len(), 1, "proposals are taken together");
         assert_eq!(inbox.propose(proposal(11)), Ok(()));
         inbox.close();
         assert_eq!(inbox.propose(proposal(1)), Err(Unavailable::Stopped));
@@ -464,6 +454,16 @@ mod tests {
         assert!(inbox.lock().is_quiet(true));
         inbox.let_reads_wait(false);
         assert!(!inbox.lock().is_quiet(true));
+    }
+
+    #[test]
+    fn a_turn_of_the_writer_leaves_a_wake_up_to_the_driver() {
+        let inbox = Inbox::new(true);
+        inbox.wake();
+        inbox.take_all();
+        assert!(!inbox.lock().is_quiet(true));
+        inbox.await_inputs(Duration::ZERO);
+        assert!(inbox.lock().is_quiet(true));
     }
 
     #[test]

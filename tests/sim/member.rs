@@ -283,7 +283,7 @@ impl Member {
         let running = self.running.as_mut().expect("only a running member drives");
         let now = self.clock.now();
         let mut inputs = std::mem::take(&mut running.inputs);
-        inputs.extend(running.parts.inbox.take(Duration::ZERO));
+        inputs.extend(running.parts.inbox.take_all());
         let is_idle = inputs.is_empty() && !running.parts.driver.patience(now).is_zero();
         if running.has_stopped || is_idle {
             return;

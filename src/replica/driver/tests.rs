@@ -47,7 +47,7 @@ impl Stepped {
             if self.applies {
                 applier.turn(std::mem::take(&mut self.committed));
             }
-            inputs.extend(inbox.take(Duration::ZERO));
+            inputs.extend(inbox.take_all());
             let mut outbox = driver.turn(std::mem::take(&mut inputs), self.clock.now());
             messages.append(&mut outbox.messages);
             if outbox.writes.is_empty() && outbox.committed.is_empty() {
