@@ -3,6 +3,7 @@
 //! When its member goes down, a client goes on where it was on another member. The
 //! checker `watches.rs` sees what each is told.
 
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ impl Audience {
             for _ in 0..self.rng.between(0, RESPONSES_MAX) {
                 let Some((_, stream)) = &mut self.clients[number].stream else { break };
                 let mut context = Context::from_waker(Waker::noop());
-                let told = Box::pin(stream.next()).poll_unpin(&mut context);
+                let told = pin!(stream.next()).poll_unpin(&mut context);
                 match told {
                     Poll::Pending => break,
                     Poll::Ready(None) => self.clients[number].stream = None,

@@ -51,6 +51,10 @@ use std::thread;
 use trace::Trace;
 use world::{Sum, run};
 
+/// The allocator of the program: the simulator spends much of its time allocating.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Seeds in every run of the tests, and in the long one.
 const SEEDS: u64 = 1_000;
 const SEEDS_SLOW: u64 = 200_000;

@@ -248,8 +248,8 @@ impl World {
                 id.0 < NEVER_STARTS && self.members.iter().all(|member| member.id() != *id)
             });
         let removed: Vec<usize> = (0..self.members.len())
-            .filter(|at| newest.was_removed(self.members[*at].id()))
             .filter(|at| !self.fates[*at].has_left)
+            .filter(|at| newest.was_removed(self.members[*at].id()))
             .collect();
         if let Some(id) = added.filter(|_| self.rng.chance(20)) {
             self.record.trace.note(self.now, || format!("{id} joins"));
