@@ -16,6 +16,7 @@ const SILENT_TICKS: usize = 2;
 /// Ends the election timeout early if `gone` led, and returns whether it did.
 ///
 /// - The voters campaign one after the other, so that none of them takes votes from another.
+///   One that has drawn a short timeout campaigns sooner, with its next tick at the earliest.
 /// - If the leader lives after all, the timeout begins anew with its next heartbeat.
 pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     if raft.leader_id != gone.0 || raft.state == StateRole::Leader {
