@@ -35,8 +35,9 @@
 //!
 //! The thread that has work for the driver runs it, most often the writer; and the writer
 //! applies a small batch itself, so that a single put changes threads twice
-//! (`replica/runtime.rs`). A connection and all its requests stay on one thread
-//! (`api/net/workers.rs`).
+//! (`replica/runtime.rs`). The thread of the connections to other members (`api/peers/`) runs
+//! the driver for their messages. A connection of a client and all its requests stay on one
+//! thread (`api/net/workers.rs`).
 //!
 //! A read never enters the log. It waits until everything that was acknowledged before it is
 //! applied (an only member need not wait), and reads at that revision.
@@ -68,6 +69,7 @@
 //! | a row on disk | `store/schema.rs`, `consensus/log.rs` |
 //! | snapshots, to etcd and from it | `store/snapshot.rs`, `store/import.rs` |
 //! | what a log entry holds | `proto/kat/log.proto`, `store/command.rs` |
+//! | the protocol between members | `api/peers/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `replica/` |
 //! | a command or its help | `cli/` |
 //! | a field of `cluster.kat` | `agent/config/fields.rs` |

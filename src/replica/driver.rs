@@ -111,18 +111,7 @@ impl Driver {
 
     /// How long there is nothing to do, if nothing comes in.
     pub fn patience(&self, now: Duration) -> Duration {
-        let due = self.reads.pauses_until().map_or(self.next_tick, |due| due.min(self.next_tick));
-        due.saturating_sub(now)
-    }
-
-    /// Lets the many clients of a machine with so many processors share the rounds of reads.
-    pub(super) fn pause_between_reads(&mut self, cores: u32) {
-        self.reads.pause_between_rounds(cores);
-    }
-
-    /// When the next round of reads may begin, if that is later.
-    pub(super) fn reads_pause_until(&self) -> Option<Duration> {
-        self.reads.pauses_until()
+        self.next_tick.saturating_sub(now)
     }
 
     /// Whether this member leads others, and they do not have all of its log yet.
@@ -191,11 +180,11 @@ impl Driver {
             }
             let turn = self.core.turn();
             for read in &turn.reads {
-                self.reads.on_ready(read.round, read.index, now);
+                self.reads.on_ready(read.round, read.index);
             }
             all.append(turn);
             if !self.reads.is_due() {
-                self.shared.inbox.let_reads_wait(self.reads.may_wait());
+                self.shared.inbox.let_reads_wait(self.reads.is_in_flight());
                 return all;
             }
         }

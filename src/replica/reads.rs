@@ -1,9 +1,7 @@
 //! [`Reads`]: linearizable reads that wait for raft's read index.
 //!
 //! One round is in flight on behalf of all reads that had come before it, one
-//! is forming (raft thesis §6.4). After a round of many reads the next one waits a little, so
-//! that their clients can ask again and share it: each round costs every member a message,
-//! and its answers leave in larger pieces. raft drops a round without a word when there
+//! is forming (raft thesis §6.4). raft drops a round without a word when there
 //! is no raft leader, or one that has not committed in its term: a timer of ours
 //! asks again.
 
@@ -16,27 +14,15 @@ use crate::ids::LogIndex;
 /// A round without an answer is asked for again after this long; etcd's number.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Processor time that a read takes, its client's included: so long do the answers of a round
-/// keep the machine busy.
-const WORK_PER_READ: Duration = Duration::from_micros(100);
-
-/// The longest pause between two rounds, and the shortest that is worth a timer.
-const PAUSE_MAX: Duration = Duration::from_millis(4);
-const PAUSE_MIN: Duration = Duration::from_micros(100);
-
 /// Reads that wait, in the hands of the driver.
 ///
 /// - A round that is asked for again gets a new number; an answer to any of its
 ///   numbers holds for all its reads, which came before the first.
 pub(super) struct Reads {
     patience: Duration,
-    /// The pause after a round for each read that it had.
-    pause_per_read: Duration,
     last_round: u64,
     in_flight: Option<Round>,
     forming: Vec<Read>,
-    /// Until when no round begins.
-    pauses_until: Option<Duration>,
     /// Rounds that were asked for again because no answer came.
     slow: u64,
     /// Reads that were dropped.
@@ -58,21 +44,7 @@ struct Read {
 impl Reads {
     /// No reads; one that waits longer than `patience` is dropped.
     pub(super) fn new(patience: Duration) -> Reads {
-        Reads {
-            patience,
-            pause_per_read: Duration::ZERO,
-            last_round: 0,
-            in_flight: None,
-            forming: Vec::new(),
-            pauses_until: None,
-            slow: 0,
-            failed: 0,
-        }
-    }
-
-    /// Pauses between large rounds from now on, on a machine with so many processors.
-    pub(super) fn pause_between_rounds(&mut self, cores: u32) {
-        self.pause_per_read = WORK_PER_READ / cores;
+        Reads { patience, last_round: 0, in_flight: None, forming: Vec::new(), slow: 0, failed: 0 }
     }
 
     /// A read wants an index.
@@ -82,14 +54,13 @@ impl Reads {
 
     /// The number of a round to ask raft for now, if there is one.
     pub(super) fn next_round(&mut self, now: Duration) -> Option<u64> {
-        self.pauses_until.take_if(|until| *until <= now);
         match &mut self.in_flight {
             Some(round) if now < round.asked + RETRY_AFTER && !round.asks_again => return None,
             Some(round) => {
                 self.slow += u64::from(now >= round.asked + RETRY_AFTER);
                 (round.asked, round.asks_again) = (now, false);
             }
-            None if self.forming.is_empty() || self.pauses_until.is_some() => return None,
+            None if self.forming.is_empty() => return None,
             None => {
                 let reads = std::mem::take(&mut self.forming);
                 let first = self.last_round + 1;
@@ -100,19 +71,14 @@ impl Reads {
         Some(self.last_round)
     }
 
-    /// Whether reads can wait: others do, for raft's answer or for the next round.
-    pub(super) fn may_wait(&self) -> bool {
-        self.in_flight.is_some() || self.pauses_until.is_some()
-    }
-
-    /// When the pause between two rounds ends.
-    pub(super) fn pauses_until(&self) -> Option<Duration> {
-        self.pauses_until
+    /// Whether reads wait for raft's answer; others can wait meanwhile.
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.in_flight.is_some()
     }
 
     /// Whether a round can begin.
     pub(super) fn is_due(&self) -> bool {
-        !self.may_wait() && !self.forming.is_empty()
+        self.in_flight.is_none() && !self.forming.is_empty()
     }
 
     /// Something has changed that may have cost the round in flight.
@@ -123,13 +89,10 @@ impl Reads {
     }
 
     /// raft has confirmed the read index of a round.
-    pub(super) fn on_ready(&mut self, round: u64, index: LogIndex, now: Duration) {
+    pub(super) fn on_ready(&mut self, round: u64, index: LogIndex) {
         let Some(answered) = self.in_flight.take_if(|in_flight| in_flight.first <= round) else {
             return;
         };
-        let reads = u32::try_from(answered.reads.len()).unwrap_or(u32::MAX);
-        let pause = self.pause_per_read.saturating_mul(reads).min(PAUSE_MAX);
-        self.pauses_until = (pause > PAUSE_MIN).then(|| now + pause);
         for read in answered.reads {
             // The caller may have gone.
             read.answer.send(index).ok();
@@ -183,13 +146,13 @@ mod tests {
         assert_eq!(reads.next_round(Duration::ZERO), Some(1));
         let mut second = ask(&mut reads, Duration::ZERO);
         assert_eq!(reads.next_round(Duration::ZERO), None);
-        reads.on_ready(1, LogIndex(7), Duration::ZERO);
+        reads.on_ready(1, LogIndex(7));
         assert_eq!(first.try_recv(), Ok(LogIndex(7)));
         assert!(second.try_recv().is_err(), "it came after the round had left");
         assert_eq!(reads.next_round(Duration::ZERO), Some(2));
-        reads.on_ready(1, LogIndex(7), Duration::ZERO);
+        reads.on_ready(1, LogIndex(7));
         assert!(second.try_recv().is_err(), "an old answer says nothing of it");
-        reads.on_ready(2, LogIndex(8), Duration::ZERO);
+        reads.on_ready(2, LogIndex(8));
         assert_eq!(second.try_recv(), Ok(LogIndex(8)));
     }
 
@@ -201,7 +164,7 @@ mod tests {
         assert_eq!(reads.next_round(RETRY_AFTER - Duration::from_millis(1)), None);
         assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
         // The first may have been on its way all the time.
-        reads.on_ready(1, LogIndex(3), Duration::ZERO);
+        reads.on_ready(1, LogIndex(3));
         assert_eq!(read.try_recv(), Ok(LogIndex(3)));
         assert_eq!(reads.next_round(RETRY_AFTER * 3), None);
         assert_eq!(reads.take_counts(), (1, 0));
@@ -218,24 +181,5 @@ mod tests {
         assert_eq!(forming.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         assert_eq!(reads.next_round(PATIENCE), Some(2));
         assert_eq!(reads.take_counts(), (0, 1));
-    }
-
-    #[test]
-    fn a_large_round_is_followed_by_a_pause() {
-        let mut reads = Reads::new(PATIENCE);
-        reads.pause_between_rounds(2);
-        let asked: Vec<_> = (0..20).map(|_| ask(&mut reads, Duration::ZERO)).collect();
-        assert_eq!(reads.next_round(Duration::ZERO), Some(1));
-        reads.on_ready(1, LogIndex(1), Duration::ZERO);
-        let mut next = ask(&mut reads, Duration::ZERO);
-        let pause = Duration::from_millis(1);
-        assert_eq!(reads.pauses_until(), Some(pause));
-        assert!(reads.may_wait() && !reads.is_due());
-        assert_eq!(reads.next_round(pause / 2), None);
-        assert_eq!(reads.next_round(pause), Some(2));
-        reads.on_ready(2, LogIndex(2), pause);
-        assert_eq!(next.try_recv(), Ok(LogIndex(2)));
-        assert_eq!(reads.pauses_until(), None, "a client alone does not wait");
-        drop(asked);
     }
 }

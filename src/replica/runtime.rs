@@ -93,10 +93,8 @@ pub fn start(
     peers: Arc<dyn Peers>,
     options: &Options,
 ) -> Result<Running, Unusable> {
-    let Parts { replica, mut driver, applier, durable, .. } =
+    let Parts { replica, driver, applier, durable, .. } =
         open(engines.clone(), clock.clone(), options)?;
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    driver.pause_between_reads(u32::try_from(cores).unwrap_or(u32::MAX));
     let shared = replica.shared().clone();
     let writer = Writer::new(engines.log.clone(), clock, shared.counters.clone());
     let flusher = Flusher::new(shared.clone(), engines.log.clone(), durable);
@@ -143,8 +141,6 @@ struct Turn {
     idle_for: Duration,
     /// Whether this thread applies the committed entries, because they are small.
     apply_here: bool,
-    /// Whether that time has become shorter, of which the driver's own thread has to hear.
-    is_sooner: bool,
 }
 
 /// Bytes of committed entries that the writer applies itself rather than wake
@@ -161,7 +157,6 @@ impl Threads {
         small: usize,
     ) -> Turn {
         let shared = &self.shared;
-        let pause = driver.reads_pause_until();
         let outbox = driver.turn(inputs(&shared.inbox), shared.now());
         let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
         for message in messages {
@@ -187,11 +182,7 @@ impl Threads {
         if stop && !shared.inbox.has_ended() {
             shared.inbox.end();
         }
-        Turn {
-            idle_for: driver.patience(shared.now()),
-            apply_here: is_small,
-            is_sooner: driver.reads_pause_until().is_some_and(|until| Some(until) != pause),
-        }
+        Turn { idle_for: driver.patience(shared.now()), apply_here: is_small }
     }
 
     fn drive(&self) {
@@ -208,7 +199,7 @@ impl Threads {
         while let Some(writes) = self.shared.inbox.await_writes() {
             waiting.extend(writes);
             if waiting.is_empty() {
-                self.turn_for_writer(Inbox::take_all, 0);
+                self.turn(self.driver.lock(), Inbox::take_all, 0);
             }
             while !waiting.is_empty() {
                 let persisted = Input::Persisted(writer.turn(&mut waiting));
@@ -217,20 +208,11 @@ impl Threads {
                     inputs.extend(inbox.take_behind_write());
                     inputs
                 };
-                if self.turn_for_writer(inputs, APPLIED_BY_WRITER_MAX) {
+                if self.turn(self.driver.lock(), inputs, APPLIED_BY_WRITER_MAX).apply_here {
                     self.apply_small();
                 }
             }
         }
-    }
-
-    /// Runs a turn on the writer's thread. Returns whether that applies the committed entries.
-    fn turn_for_writer(&self, inputs: impl FnOnce(&Inbox) -> Vec<Input>, small: usize) -> bool {
-        let Turn { apply_here, is_sooner, .. } = self.turn(self.driver.lock(), inputs, small);
-        if is_sooner {
-            self.shared.inbox.wake();
-        }
-        apply_here
     }
 
     /// Runs a turn on the thread of the connections. That thread applies nothing: a small entry
@@ -239,8 +221,8 @@ impl Threads {
         let _fatal = Fatal("kat-peers");
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
         // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
-        if !inbox.has_ended() && self.turn(driver, Inbox::take_beside_writer, 0).is_sooner {
-            inbox.wake();
+        if !inbox.has_ended() {
+            self.turn(driver, Inbox::take_beside_writer, 0);
         }
     }
 
