@@ -9,6 +9,8 @@
 //! | `meta` | `identity` | cluster id and member id, 8 bytes big-endian each |
 //! | `meta` | `former` | ids that the cluster had before, 8 bytes big-endian each; none if absent |
 //! | `meta` | `state` | the generation of the state engine, 8 bytes big-endian; 0 if absent |
+//!
+//! Rows of `entries` up to the cut may be left, with holes. They are not part of the log.
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
@@ -60,7 +62,9 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
         step /= 2;
         last += if row(last + step).is_some() { step } else { 0 };
     }
-    let Some(value) = row(last) else { return Ok((LogIndex(cut), Term(term))) };
+    let Some(value) = row(last).filter(|_| last > cut) else {
+        return Ok((LogIndex(cut), Term(term)));
+    };
     let entry = decode_entry(&last.to_be_bytes(), &value);
     let entry = entry.map_err(|why| Damaged(format!("entry {last} cannot be read: {why}")))?;
     Ok((LogIndex(last), Term(entry.term)))

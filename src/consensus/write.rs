@@ -84,9 +84,8 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             persisted.last = Some((entry.index, entry.term));
         }
         if let Some((index, term)) = write.cut {
-            batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &(index + 1).to_be_bytes());
             batch.put(META, b"cut", &pair(index, term));
-            // After a crash, the log must not look for entries whose files are gone.
+            // After a crash, the log must not look for entries that were discarded.
             persisted.synced = true;
             cut = Some(index);
         }
@@ -101,7 +100,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
         engine.write(batch);
     }
     if let Some(cut) = cut {
-        engine.drop_files(ENTRIES, &0u64.to_be_bytes(), &cut.to_be_bytes());
+        engine.discard(ENTRIES, &cut.to_be_bytes());
     }
     persisted
 }

@@ -84,10 +84,12 @@ pub trait Engine: Send + Sync {
     /// Gives the space of deleted rows back to the file system.
     fn compact(&self);
 
-    /// Gives back the files in which all rows are from `first` to `last`, both included. It
-    /// takes no space, unlike [`Engine::compact`]. The caller has deleted these rows durably,
-    /// and reads none of them any more. An engine in memory has no files.
-    fn drop_files(&self, _family: Family, _first: &[u8], _last: &[u8]) {}
+    /// Gives back the space of the rows up to and including `last`, as far as that is cheap. Any
+    /// of them may stay until a later call, so the caller must have recorded durably that they do
+    /// not count. Only for an engine with a write-ahead log.
+    fn discard(&self, family: Family, last: &[u8]) {
+        self.write_synced(Batch::deleting_up_to(family, last));
+    }
 
     /// All families as they are now, between two batches; writes go on.
     fn freeze(&self) -> Box<dyn Frozen + '_>;
@@ -147,6 +149,13 @@ struct Step {
 }
 
 impl Batch {
+    /// Removes all keys up to and including `last`.
+    fn deleting_up_to(family: Family, last: &[u8]) -> Batch {
+        let mut batch = Batch::default();
+        batch.delete_range(family, &[], &[last, &[0]].concat());
+        batch
+    }
+
     /// Sets a key.
     pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.push(Kind::Put, family, key, value);

@@ -36,6 +36,11 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 /// anew. RocksDB's own limit is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
+/// An engine with more than this in its files discards whole files only. A deletion of the oldest
+/// rows shares a file with the newest ones, and RocksDB then writes all files between them anew:
+/// the whole raft log that is kept for other members, after each cut.
+const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
+
 /// An engine on RocksDB.
 pub struct Rocks {
     db: DB,
@@ -198,8 +203,11 @@ impl Engine for Rocks {
         }
     }
 
-    fn drop_files(&self, family: Family, first: &[u8], last: &[u8]) {
-        self.survive(self.db.delete_file_in_range_cf(self.family(family), first, last));
+    fn discard(&self, family: Family, last: &[u8]) {
+        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], last));
+        if self.sum("rocksdb.live-sst-files-size") <= REWRITTEN_BYTES_MAX {
+            self.write(Batch::deleting_up_to(family, last));
+        }
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {

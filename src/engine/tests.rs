@@ -240,7 +240,7 @@ fn a_write_ahead_log_stays_small_though_one_family_hardly_grows() {
 }
 
 #[test]
-fn files_of_deleted_rows_are_given_back_without_a_compaction() {
+fn files_of_discarded_rows_are_given_back_without_a_compaction() {
     const MIB: usize = 1 << 20;
     let folder = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), LOG).unwrap();
@@ -249,14 +249,26 @@ fn files_of_deleted_rows_are_given_back_without_a_compaction() {
         // Each has a file of its own.
         rocks.compact();
     }
-    let mut batch = Batch::default();
-    batch.delete_range(ROWS, b"", b"3");
-    rocks.write_synced(batch);
     let before = rocks.disk_bytes();
-    rocks.drop_files(ROWS, b"", b"2");
+    rocks.discard(ROWS, b"2");
     let freed = before - rocks.disk_bytes();
-    assert!(freed >= 4 * MIB as u64, "{freed} of {before}");
+    assert!(freed > 3 * MIB as u64, "{freed} of {before}");
     assert!(!has(&rocks, "1") && !has(&rocks, "2") && has(&rocks, "3"));
+}
+
+#[test]
+fn a_long_log_loses_whole_files_and_a_short_one_single_rows() {
+    let folder = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(folder.path(), LOG).unwrap();
+    for file in 10..30 {
+        rocks.write(put(&format!("{file}a"), "x"));
+        rocks.write(put(&format!("{file}b"), &"x".repeat(2 << 20)));
+        rocks.compact();
+    }
+    rocks.discard(ROWS, b"11a");
+    assert_eq!(["10b", "11a", "11b"].map(|row| has(&rocks, row)), [false, true, true]);
+    rocks.discard(ROWS, b"28a");
+    assert_eq!(["11a", "28a", "28b"].map(|row| has(&rocks, row)), [false, false, true]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! What a log keeps, what it forgets, and what it refuses to open.
 
 use super::*;
-use crate::consensus::{FAMILIES, LogWrite, persist};
+use crate::consensus::{FAMILIES, LogWrite, last_entry, persist};
 use crate::engine::{Memory, Options};
 
 const OURS: Identity = Identity { cluster: ClusterId(7), member: MemberId(1) };
@@ -129,6 +129,19 @@ fn a_store_ahead_of_the_log_is_refused() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 1)]);
     assert_eq!(refusal(&engine, 3), "raft log: it ends at 2, the store stands at 3");
+}
+
+#[test]
+fn rows_that_are_left_before_the_cut_do_not_count() {
+    let engine = new_engine();
+    append(&mut open(&engine, 1).unwrap(), &[(2, 1), (3, 1), (4, 1)]);
+    let mut batch = Batch::default();
+    batch.delete(ENTRIES, &3u64.to_be_bytes());
+    batch.put(META, b"cut", &pair(4, 2));
+    engine.write_synced(batch);
+    assert_eq!(last_entry(&*engine).unwrap(), (LogIndex(4), Term(2)));
+    append(&mut open(&engine, 4).unwrap(), &[(5, 2)]);
+    assert_eq!(held(&open(&engine, 4).unwrap()), [(5, 2)]);
 }
 
 #[test]
