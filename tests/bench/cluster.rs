@@ -3,7 +3,6 @@
 //! Where a member goes away, clients of the other two put at a steady pace meanwhile. They
 //! do not wait for one put before they begin the next, as many independent clients would.
 
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
@@ -17,8 +16,8 @@ use tokio::time::{interval, timeout};
 use crate::clients::connect;
 use crate::load::{Clients, MANY, ONE};
 use crate::rows::{
-    Bench, Life, Metric, Row, Sample, Target, first_read, gets, gets_beside_puts, lines, of,
-    one_key, put_many, stores, tool,
+    Bench, Life, MIB, Measure, Metric, Row, Sample, Target, first_read, gets, gets_beside_puts,
+    keep_putting, lines, of, one_key, put_many, stores, tool,
 };
 use crate::servers::{Disk, Group, Member, Members, Side, rest, wait};
 
@@ -38,26 +37,28 @@ const AT_LEADER: Clients = Clients { members: Members::Leader, ..MANY };
 
 /// The rows, in their order.
 pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
+    let mut rows = loads(bench);
+    rows.extend(faults(bench));
+    rows
+}
+
+fn three(title: &str, lines: Vec<(Metric, Target)>, measure: Measure) -> Row {
+    let row = stores(format!("three members: {title}"), lines, measure);
+    Row { members: 3, prepare: one_key, ..row }
+}
+
+/// Rows in which all members are healthy.
+fn loads(bench: &Bench) -> Vec<Row> {
     let many = |usual| bench.operations(usual);
-    let three = |title: String, lines, measure| {
-        let row = stores(format!("three members: {title}"), lines, measure);
-        Row { members: 3, prepare: one_key, ..row }
-    };
-    let slow_disk = |title: &str, lines, measure| {
-        let row = three(format!("the disk of {title} takes 250 ms per sync"), lines, measure);
-        // Stock etcd is linked statically: nothing can stand between it and the disk.
-        Row { sides: &[Side::Kat], disk: Disk::MaySlowDown, ..row }
-    };
     let gets_lines = || lines(Target::TimesEtcdMin(1.8), Target::None);
-    let moves = vec![(Metric::NewLeader, Target::Max(5000.0)), (Metric::Failed, Target::Max(0.0))];
     vec![
         three(
-            format!("durable puts, 256 clients, {}", many(50_000)),
+            &format!("durable puts, 256 clients, {}", many(50_000)),
             lines(Target::TimesEtcdMin(1.8), Target::TimesEtcdMax(0.45)),
             |bench, group| put_many(group, MANY, bench.operations(50_000)),
         ),
         three(
-            format!("durable puts, 1 client of the leader, {}", many(2_000)),
+            &format!("durable puts, 1 client of the leader, {}", many(2_000)),
             lines(Target::TimesEtcdMin(1.1), Target::None),
             |bench, group| {
                 let clients = Clients { members: Members::Leader, ..ONE };
@@ -65,27 +66,50 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
             },
         ),
         three(
-            format!("linearizable gets from the leader, 256 clients, {}", many(100_000)),
+            &format!("linearizable gets from the leader, 256 clients, {}", many(100_000)),
             gets_lines(),
             |bench, group| gets(bench, group, AT_LEADER, "l"),
         ),
         three(
-            format!("linearizable gets from a follower, 256 clients, {}", many(100_000)),
+            &format!("linearizable gets from a follower, 256 clients, {}", many(100_000)),
             gets_lines(),
             |bench, group| gets(bench, group, Clients { members: Members::Follower, ..MANY }, "l"),
         ),
         three(
-            "linearizable gets, paced, while 256 clients put".into(),
+            "linearizable gets, paced, while 256 clients put",
             vec![(Metric::P50, Target::None), (Metric::P99, Target::TimesEtcdMax(0.25))],
             gets_beside_puts,
         ),
+    ]
+}
+
+/// Rows in which a member fails.
+fn faults(bench: &Bench) -> Vec<Row> {
+    let slow_disk = |title: &str, lines, measure| {
+        let row = three(&format!("the disk of {title} takes 250 ms per sync"), lines, measure);
+        // Stock etcd is linked statically: nothing can stand between it and the disk.
+        Row { sides: &[Side::Kat], disk: Disk::MaySlowDown, ..row }
+    };
+    let moves = vec![(Metric::NewLeader, Target::Max(5000.0)), (Metric::Failed, Target::Max(0.0))];
+    let returns = three(
+        &format!("a member returns after {} MiB of puts", missed_bytes(bench) >> 20),
+        vec![
+            (Metric::CaughtUp, Target::TimesEtcdMax(1.0)),
+            (Metric::Kept, Target::Min(0.8)),
+            (Metric::LateHeartbeats, Target::Max(0.0)),
+            (Metric::Elections, Target::Max(0.0)),
+            (Metric::PeakOfAll, Target::None),
+        ],
+        catch_up,
+    );
+    vec![
         three(
-            "the leader is killed".into(),
+            "the leader is killed",
             vec![(Metric::Silence, Target::TimesEtcdMax(1.0)), (Metric::NewLeader, Target::None)],
             |bench, group| end_leaders(bench, group, Signal::KILL),
         ),
         three(
-            "the leader is stopped with SIGTERM".into(),
+            "the leader is stopped with SIGTERM",
             vec![
                 (Metric::NewLeader, Target::Max(100.0)),
                 (Metric::Failed, Target::Max(0.0)),
@@ -93,19 +117,16 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
             ],
             |bench, group| end_leaders(bench, group, Signal::TERM),
         ),
-        three(
-            format!("a member returns after {} MiB of puts", missed_bytes(bench) >> 20),
-            vec![(Metric::CaughtUp, Target::TimesEtcdMax(1.0)), (Metric::Kept, Target::Min(0.8))],
-            catch_up,
-        ),
-        slow_disk("a follower", vec![(Metric::Kept, Target::Min(0.67))], put_beside_a_slow_disk),
+        // In a second round the store would be twice as large.
+        Row { life: Life::Round, ..returns },
+        slow_disk("a follower", vec![(Metric::Slowdown, Target::Max(1.5))], put_beside_a_slow_disk),
         // A member hands leadership over once in five minutes.
         Row { life: Life::Round, ..slow_disk("the leader", moves, slow_leader_down) },
     ]
 }
 
 fn missed_bytes(bench: &Bench) -> usize {
-    bench.pick(50 << 20, 200 << 20, 1 << 30)
+    bench.pick(50 << 20, 1 << 30, 1 << 30)
 }
 
 /// Ends one leader after the other, and takes the mean: an election takes a random time.
@@ -138,16 +159,16 @@ fn slow_leader_down(bench: &Bench, group: &mut Group) -> Result<Sample> {
     Ok(sample)
 }
 
-/// Compares the rate of one client, which shows how long each put takes.
+/// Compares how long the puts of one client take.
 fn put_beside_a_slow_disk(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let clients = Clients { members: Members::Leader, ..ONE };
-    let rate = || of(&put_many(group, clients, bench.operations(2_000))?, Metric::Rate);
-    let before = rate()?;
+    let median = || of(&put_many(group, clients, bench.operations(2_000))?, Metric::P50);
+    let before = median()?;
     let follower = (group.leader()? + 1) % group.members.len();
     group.members[follower].slow_down(true)?;
-    let beside = rate();
+    let beside = median();
     group.members[follower].slow_down(false)?;
-    Ok(vec![(Metric::Kept, beside? / before)])
+    Ok(vec![(Metric::Slowdown, beside? / before)])
 }
 
 /// Lets another member lead, while clients of those that do not lead put.
@@ -209,27 +230,47 @@ async fn put_steadily(
     Ok(puts.join_all().await)
 }
 
-/// A follower is away while clients fill the store. It returns while they go on.
+/// A follower is away while clients fill the store. It returns while they go on, until it is up
+/// to date.
 fn catch_up(bench: &Bench, group: &mut Group) -> Result<Sample> {
-    let total = bench.operations(50_000);
-    let before = of(&put_many(group, AT_LEADER, total)?, Metric::Rate)?;
-    let place = (group.leader()? + 1) % group.members.len();
+    let healthy = of(&put_many(group, AT_LEADER, bench.operations(50_000))?, Metric::Rate)?;
+    let leader = group.leader()?;
+    let place = (leader + 1) % group.members.len();
     group.members[place].signal(Signal::KILL)?;
     group.members[place].await_end()?;
     let (puts, bytes) = (MISSED_PUTS.to_string(), (missed_bytes(bench) / MISSED_PUTS).to_string());
     let sizes = ["--val-size", &bytes, "--key-space-size", &puts, "--sequential-keys"];
     tool(group, AT_LEADER, &[&["put", "--total", &puts], &sizes[..]].concat())?;
-    let begin = Instant::now();
+    let _writers = keep_putting(group, AT_LEADER)?;
+    group.forget_peak()?;
+    let (before, begin) = (Counts::of(&group.members[leader])?, Instant::now());
     group.members[place].spawn()?;
-    let endpoint = [group.members[place].endpoint()];
-    let (caught_up, beside) = thread::scope(|scope| {
-        let reader = scope.spawn(|| first_read(bench, &endpoint).map(|()| begin.elapsed()));
-        let beside = put_many(group, AT_LEADER, total);
-        (reader.join(), beside)
-    });
-    let caught_up = caught_up.map_err(|_panic| anyhow!("the reader panicked"))??;
+    first_read(bench, &[group.members[place].endpoint()])?;
+    let (after, seconds) = (Counts::of(&group.members[leader])?, begin.elapsed().as_secs_f64());
     Ok(vec![
-        (Metric::CaughtUp, caught_up.as_secs_f64() * 1000.0),
-        (Metric::Kept, of(&beside?, Metric::Rate)? / before),
+        (Metric::CaughtUp, seconds * 1000.0),
+        (Metric::Kept, (after.puts - before.puts) / seconds / healthy),
+        (Metric::LateHeartbeats, after.late_heartbeats - before.late_heartbeats),
+        (Metric::Elections, after.leaders - before.leaders),
+        (Metric::PeakOfAll, group.usage()?.peak_bytes / MIB),
     ])
+}
+
+/// What a member has counted since its start.
+struct Counts {
+    puts: f64,
+    /// Those that were later than the next one should have been.
+    late_heartbeats: f64,
+    leaders: f64,
+}
+
+impl Counts {
+    fn of(member: &Member) -> Result<Counts> {
+        let count = |name| member.metric(name).with_context(|| format!("no metric {name}"));
+        Ok(Counts {
+            puts: count("etcd_mvcc_put_total")?,
+            late_heartbeats: count("etcd_server_heartbeat_send_failures_total")?,
+            leaders: count("etcd_server_leader_changes_seen_total")?,
+        })
+    }
 }

@@ -41,7 +41,7 @@ use table::Outcome;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The usual run ends before this: rounds are left out first, then rows.
-const RUN_MAX: Duration = Duration::from_secs(660);
+const RUN_MAX: Duration = Duration::from_secs(1200);
 const RUN_MAX_FULL: Duration = Duration::from_secs(4 * 3600);
 
 struct Options {

@@ -16,7 +16,7 @@ use crate::load::{self, Clients, Load, MANY, ONE, Tool};
 use crate::servers::{Disk, Group, Members, Side, Usage, rest, wait};
 use crate::stalls;
 
-const MIB: f64 = 1_048_576.0;
+pub(crate) const MIB: f64 = 1_048_576.0;
 /// The keys that puts draw from, and the size of what they put.
 const KEYS: &str = "100000";
 const VALUE_BYTES: &str = "256";
@@ -108,6 +108,10 @@ pub(crate) enum Metric {
     Silence,
     Failed,
     CaughtUp,
+    LateHeartbeats,
+    Elections,
+    PeakOfAll,
+    Slowdown,
 }
 
 impl Metric {
@@ -134,6 +138,10 @@ impl Metric {
             Metric::Silence => "without a write, ms",
             Metric::Failed => "failed writes",
             Metric::CaughtUp => "until it is up to date, ms",
+            Metric::LateHeartbeats => "late heartbeats",
+            Metric::Elections => "elections",
+            Metric::PeakOfAll => "peak memory of all, MiB",
+            Metric::Slowdown => "p50 : p50 without",
         }
     }
 }
@@ -280,7 +288,8 @@ fn shapes(bench: &Bench) -> Vec<Row> {
     vec![watch, list, count, beside, lists, slow, large]
 }
 
-type Measure = fn(&Bench, &mut Group) -> Result<Sample>;
+/// Measures one side in one round.
+pub(crate) type Measure = fn(&Bench, &mut Group) -> Result<Sample>;
 
 fn row(title: String, lines: Vec<(Metric, Target)>, measure: Measure) -> Row {
     Row {
@@ -336,6 +345,15 @@ pub(crate) fn put_many(group: &Group, clients: Clients, total: usize) -> Result<
     let total = total.to_string();
     let command = ["put", "--total", &total, "--val-size", VALUE_BYTES, "--key-space-size", KEYS];
     measured(group, || tool(group, clients, &command))
+}
+
+/// Puts as [`put_many`] does until the value is dropped; returns when all clients are at work.
+pub(crate) fn keep_putting(group: &Group, clients: Clients) -> Result<Tool> {
+    let sizes = ["--val-size", VALUE_BYTES, "--key-space-size", KEYS];
+    let command = [&["put", "--total", "100000000"], &sizes[..]].concat();
+    let writers = Tool::start(group, clients, &command)?;
+    rest(Duration::from_secs(1))?;
+    Ok(writers)
 }
 
 fn linearizable_gets(bench: &Bench, group: &mut Group) -> Result<Sample> {
@@ -420,11 +438,7 @@ fn ask(bench: &Bench, group: &Group, keys: usize) -> Result<Sample> {
 /// Gets at a steady pace from the raft leader while clients of all members put.
 pub(crate) fn gets_beside_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
     one_key(bench, group)?;
-    // More than can be done in the time: the tool is ended, not awaited.
-    let sizes = ["--val-size", VALUE_BYTES, "--key-space-size", KEYS];
-    let command = [&["put", "--total", "100000000"], &sizes[..]].concat();
-    let _writers = Tool::start(group, MANY, &command)?;
-    rest(Duration::from_secs(1))?;
+    let _writers = keep_putting(group, MANY)?;
     let request =
         kat::proto::etcdserverpb::RangeRequest { key: "foo".into(), ..Default::default() };
     let readers =

@@ -223,9 +223,14 @@ impl Member {
 
     /// Whether it says that it is the raft leader.
     pub(crate) fn leads(&self) -> bool {
-        let metrics =
-            self.child.as_ref().and_then(|_| http_get(self.client_port, "/metrics", true));
-        metrics.is_some_and(|text| text.lines().any(|line| line == "etcd_server_is_leader 1"))
+        self.metric("etcd_server_is_leader") == Some(1.0)
+    }
+
+    /// The value of a metric without labels; `None` if the member does not answer.
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
+        let text =
+            self.child.as_ref().and_then(|_| http_get(self.client_port, "/metrics", true))?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 
     /// Sends a signal to the process, if there is one.
