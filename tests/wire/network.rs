@@ -1,4 +1,4 @@
-//! [`Network`]: hosts in network namespaces, and the loss of packets between them.
+//! [`Network`]: hosts in network namespaces, and the delay and loss of packets between them.
 //!
 //! ```text
 //!   this process      host 0     host 1     host 2
@@ -10,10 +10,18 @@
 //! whatever they lose among themselves. Root and the program `ip` are needed. What `ip` creates
 //! is named after this process, and is deleted with the value.
 
+mod relay;
+
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use tappers::{Interface, Tap};
+
+use crate::simulator::Rng;
+use relay::{DIRECT, RELAYED};
+pub(crate) use relay::{Link, Relay};
 
 /// Where programs are, also those of the operator.
 pub(crate) const PROGRAMS: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -82,7 +90,8 @@ impl Network {
             ip(&format!("-n {name} {link}"))?;
             ip(&format!("-n {name} link set host{at} master bridge up"))?;
             ip(&format!("-n {namespace} address add {address}/28 dev eth0"))?;
-            ip(&format!("-n {namespace} link set eth0 up"))?;
+            let hardware = hardware_address(DIRECT, at);
+            ip(&format!("-n {namespace} link set eth0 address {hardware} up"))?;
             ip(&format!("-n {namespace} link set lo up"))?;
         }
         Ok(())
@@ -94,9 +103,37 @@ impl Network {
 
     /// Loses all packets that one host sends to another, but not those of the other direction.
     pub(crate) fn lose(&self, from: usize, to: usize) {
+        self.redirect(from, to, NOWHERE);
+    }
+
+    /// Lets the packets between some hosts and others take a bad link, in both directions. An
+    /// error says why this machine cannot do that.
+    pub(crate) fn relay(
+        &self,
+        (some, others): (&[usize], &[usize]),
+        link: Link,
+        rng: Rng,
+    ) -> Result<Relay, String> {
+        let (name, device) = (&self.name, format!("{}r", self.name));
+        let tap = Interface::new(&device).and_then(Tap::new_named);
+        let mut tap = tap.map_err(|why| format!("a TAP device: {why}"))?;
+        tap.set_nonblocking(true).expect("the device is open");
+        ip(&format!("link set {device} netns {name}"))?;
+        ip(&format!("-n {name} link set {device} master bridge up"))?;
+        for &one in some {
+            for &other in others {
+                self.redirect(one, other, &hardware_address(RELAYED, other));
+                self.redirect(other, one, &hardware_address(RELAYED, one));
+            }
+        }
+        Ok(Relay::start(tap, link, rng))
+    }
+
+    /// Lets a host send its packets for another one to this hardware address.
+    fn redirect(&self, from: usize, to: usize, hardware: &str) {
         let (from, to) = (&self.hosts[from].namespace, self.hosts[to].address);
-        let lost = format!("{to} lladdr {NOWHERE} dev eth0 nud permanent");
-        ip(&format!("-n {from} neighbour replace {lost}")).expect("the host exists");
+        let neighbour = format!("{to} lladdr {hardware} dev eth0 nud permanent");
+        ip(&format!("-n {from} neighbour replace {neighbour}")).expect("the host exists");
     }
 
     /// Delivers all packets again.
@@ -116,6 +153,10 @@ impl Drop for Network {
             ip(&format!("netns delete {namespace}")).ok();
         }
     }
+}
+
+fn hardware_address(prefix: [u8; 5], host: usize) -> String {
+    format!("{}:{host:02x}", prefix.map(|byte| format!("{byte:02x}")).join(":"))
 }
 
 /// Runs `ip`; an error says what it complained about.

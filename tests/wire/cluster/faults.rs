@@ -1,5 +1,5 @@
-//! Members that fail under load: processes that are killed or stand still, networks that lose
-//! packets, disks that are slow, full or lost.
+//! Members that fail under load: processes that are killed or stand still, networks that delay
+//! or lose packets, disks that are slow, full or lost.
 //!
 //! Each member is on a host of its own in a [`Network`], which needs root. The clients write,
 //! read and watch all the time; the checkers of the simulator judge what they are told.
@@ -22,7 +22,7 @@ use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, id, status};
 use crate::disk::{SlowDisk, SmallDisk};
-use crate::network::Network;
+use crate::network::{Link, Network, Relay};
 use crate::server::{Builder, PEER, Program, Server, connect};
 use crate::simulator::Rng;
 use crate::wait::{block_on, until};
@@ -44,6 +44,19 @@ const FLAGS: [&str; 4] = [
 const DISK: &str = "disk";
 const SLOW: &str = "slow";
 
+/// A round trip takes three heartbeats.
+const FAR: Link = Link {
+    delay: Duration::from_millis(100),
+    jitter: Duration::from_millis(100),
+    loss_per_mille: 0,
+};
+/// TCP delivers everything, but often stands still for a heartbeat or an election timeout.
+const LOSSY: Link = Link {
+    delay: Duration::from_millis(1),
+    jitter: Duration::from_millis(10),
+    loss_per_mille: 150,
+};
+
 /// What happens to the victims, which are fewer than half of the members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -61,6 +74,10 @@ enum Fault {
     Deaf,
     /// One victim and one other member lose the packets of each other.
     Parted,
+    /// The packets between them and the others take long, and change their order.
+    Delayed,
+    /// Some of the packets between them and the others are lost.
+    Lossy,
     /// Their disks are lost, and other members take their places.
     Replaced,
     /// Each sync of their disks takes 250 ms longer, but for stock etcd.
@@ -69,7 +86,7 @@ enum Fault {
     FullDisk,
 }
 
-const FAULTS: [Fault; 10] = [
+const FAULTS: [Fault; 12] = [
     Fault::Isolated,
     Fault::Killed,
     Fault::Unheard,
@@ -78,6 +95,8 @@ const FAULTS: [Fault; 10] = [
     Fault::Replaced,
     Fault::FullDisk,
     Fault::Parted,
+    Fault::Delayed,
+    Fault::Lossy,
     Fault::SlowDisk,
     Fault::AllKilled,
 ];
@@ -87,7 +106,10 @@ struct Trial {
     load: Load,
     cluster: Cluster,
     disks: Vec<SmallDisk>,
+    /// While packets take a bad link.
+    relay: Option<Relay>,
     network: Network,
+    rng: Rng,
     /// The library that the members have loaded.
     _slow_disk: SlowDisk,
 }
@@ -95,16 +117,8 @@ struct Trial {
 impl Trial {
     /// Starts the members and the clients; `None`, and a message, if this machine has no
     /// network namespaces.
-    #[allow(clippy::explicit_write, reason = "the message of a passed test would be hidden")]
     fn start(program: Program, members: u32, rng: &mut Rng) -> Option<Trial> {
-        let network = match Network::new(members) {
-            Ok(network) => network,
-            Err(why) => {
-                let skipped = format!("SKIPPED: faults of {members} members: {why}");
-                writeln!(std::io::stderr(), "{skipped}").unwrap();
-                return None;
-            }
-        };
+        let network = or_skip(&format!("faults of {members} members"), Network::new(members))?;
         let slow_disk = SlowDisk::new();
         let variables = slow_disk.variables(SLOW);
         let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
@@ -115,7 +129,8 @@ impl Trial {
         let disks = disks.expect("a user who has network namespaces can mount disks");
         let cluster = Cluster::found(program, &found_on(builders, &FLAGS));
         let load = Load::start(cluster.iter().map(Server::endpoint).collect(), rng);
-        Some(Trial { load, cluster, disks, network, _slow_disk: slow_disk })
+        let rng = rng.fork();
+        Some(Trial { load, cluster, disks, relay: None, network, rng, _slow_disk: slow_disk })
     }
 
     /// Lets a fault happen, and waits until all members serve again.
@@ -142,6 +157,11 @@ impl Trial {
             Fault::Parted => {
                 self.network.lose(victims[0], others[0]);
                 self.network.lose(others[0], victims[0]);
+            }
+            Fault::Delayed | Fault::Lossy => {
+                let link = if fault == Fault::Delayed { FAR } else { LOSSY };
+                let relay = self.network.relay((victims, others), link, self.rng.fork());
+                self.relay = or_skip(&format!("the fault {fault:?}"), relay);
             }
             _ => {}
         }
@@ -171,6 +191,9 @@ impl Trial {
 
     fn end(&mut self, fault: Fault, victims: &[usize], others: &[usize]) {
         self.network.heal();
+        if let Some(relay) = self.relay.take() {
+            assert!(relay.end() > 0, "no packet has taken the bad link");
+        }
         let stopped = match fault {
             Fault::AllKilled => [victims, others].concat(),
             Fault::Killed | Fault::FullDisk => victims.to_vec(),
@@ -232,6 +255,12 @@ impl Drop for Trial {
             }
         }
     }
+}
+
+/// What this machine has made; if it could not, a message says what is skipped.
+#[allow(clippy::explicit_write, reason = "the message of a passed test would be hidden")]
+fn or_skip<T>(what: &str, made: Result<T, String>) -> Option<T> {
+    made.inspect_err(|why| writeln!(std::io::stderr(), "SKIPPED: {what}: {why}").unwrap()).ok()
 }
 
 /// A variable of the environment that is a number.
