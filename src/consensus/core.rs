@@ -237,6 +237,7 @@ impl Core {
              truncated, or lost?",
             message.commit
         );
+        self.followers.on_message(message.from);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
         }
@@ -361,7 +362,7 @@ impl Core {
 
     /// The voter that can lead next without a delay; `None` where this member does not lead.
     pub fn successor(&self) -> Option<MemberId> {
-        successor(&self.node.raft)
+        successor(&self.node.raft, &self.followers)
     }
 
     /// Whether leadership is being handed over: raft drops proposals meanwhile.
@@ -384,6 +385,7 @@ impl Core {
 
     /// A message to another member was lost, and more would be.
     pub fn on_unreachable(&mut self, member: MemberId) {
+        self.followers.on_unreachable(&self.node.raft, member.0);
         self.node.report_unreachable(member.0);
     }
 

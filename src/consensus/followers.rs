@@ -1,4 +1,4 @@
-//! [`Followers`]: how much of the log a raft leader keeps for the other members.
+//! [`Followers`]: which members answer a raft leader, and how much of the log it keeps for them.
 
 use raft::{Progress, ProgressState, Raft, StateRole};
 
@@ -10,9 +10,32 @@ use crate::ids::MemberId;
 pub(super) struct Followers {
     /// Those that answered in the election timeout before the current one.
     answered: Vec<u64>,
+    /// Those to which a message was lost, and that have sent nothing since.
+    unreachable: Vec<u64>,
 }
 
 impl Followers {
+    /// A message to a member was lost.
+    pub(super) fn on_unreachable(&mut self, raft: &Raft<Log>, member: u64) {
+        self.unreachable.retain(|id| *id != member && raft.prs().get(*id).is_some());
+        self.unreachable.push(member);
+    }
+
+    /// A member has sent a message.
+    pub(super) fn on_message(&mut self, from: u64) {
+        self.unreachable.retain(|id| *id != from);
+    }
+
+    /// Whether no message to a member is known to be lost since its last one.
+    pub(super) fn is_reachable(&self, member: u64) -> bool {
+        !self.unreachable.contains(&member)
+    }
+
+    /// Whether a member has answered in this election timeout or in the one before.
+    pub(super) fn has_answered(&self, member: u64, progress: &Progress) -> bool {
+        progress.recent_active || self.answered.contains(&member)
+    }
+
     /// Remembers who has answered, before a tick makes raft forget it. raft does so once in an
     /// election timeout, and a member that answers would seem to be gone until it has answered
     /// again.
@@ -33,9 +56,7 @@ impl Followers {
         }
         // A member to which messages are lost is probed.
         let active = raft.prs().iter().filter(|(id, progress)| {
-            progress.recent_active
-                || progress.state != ProgressState::Probe
-                || self.answered.contains(id)
+            self.has_answered(**id, progress) || progress.state != ProgressState::Probe
         });
         let has = |progress: &Progress| progress.matched.max(progress.pending_snapshot);
         active.map(|(_, progress)| has(progress)).min().unwrap_or(u64::MAX)

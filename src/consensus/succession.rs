@@ -6,6 +6,7 @@
 
 use raft::{Raft, StateRole};
 
+use super::followers::Followers;
 use super::log::Log;
 use crate::ids::MemberId;
 
@@ -15,7 +16,7 @@ const SILENT_TICKS: usize = 2;
 
 /// Ends the election timeout early if `gone` led, and returns whether it did.
 ///
-/// - The voters campaign one after the other, so that none of them takes votes from another.
+/// - As a rule the voters campaign one after the other, so that none takes votes from another.
 ///   One that has drawn a short timeout campaigns sooner, with its next tick at the earliest.
 /// - If the leader lives after all, the timeout begins anew with its next heartbeat.
 pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
@@ -32,14 +33,18 @@ pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
 
 /// The voter that can lead next without a delay: of those that answer, the one that has most of
 /// the log. `None` where this member does not lead.
-pub(super) fn successor(raft: &Raft<Log>) -> Option<MemberId> {
+///
+/// A member that was stopped a moment ago has answered, too, and may have the whole log.
+pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<MemberId> {
     if raft.state != StateRole::Leader {
         return None;
     }
     let voters = raft.prs().conf().voters();
     let able = raft.prs().iter().filter(|(id, progress)| {
-        **id != raft.id && voters.contains(**id) && progress.recent_active
+        **id != raft.id && voters.contains(**id) && followers.has_answered(**id, progress)
     });
-    let best = able.max_by_key(|(id, progress)| (progress.matched, **id));
+    let best = able.max_by_key(|(id, progress)| {
+        (followers.is_reachable(**id), progress.recent_active, progress.matched, **id)
+    });
     best.map(|(id, _)| MemberId(*id))
 }

@@ -276,3 +276,28 @@ fn a_leader_whose_process_has_ended_is_replaced_soon() {
     assert!(core.on_gone(OTHER));
     assert!(campaigns_within(&mut core, 2));
 }
+
+#[test]
+fn leadership_is_not_handed_to_a_member_that_has_just_stopped() {
+    use peer::MessageType::{
+        MsgHeartbeatResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse,
+    };
+    let third = MemberId(3);
+    let (mut core, engine) = core(&[ME, OTHER, third], &[]);
+    let hear = |core: &mut Core, from: MemberId, kind: peer::MessageType| {
+        core.step(peer::Message { r#type: kind.into(), from: from.0, ..heartbeat(2, 0) });
+        work(core, &engine);
+    };
+    core.campaign();
+    hear(&mut core, OTHER, MsgRequestPreVoteResponse);
+    hear(&mut core, OTHER, MsgRequestVoteResponse);
+    hear(&mut core, OTHER, MsgHeartbeatResponse);
+    hear(&mut core, third, MsgHeartbeatResponse);
+    assert_eq!(core.successor(), Some(third));
+    core.on_unreachable(third);
+    assert_eq!(core.successor(), Some(OTHER));
+    hear(&mut core, third, MsgHeartbeatResponse);
+    assert_eq!(core.successor(), Some(third), "it is back");
+    (0..10).for_each(|_| core.tick());
+    assert_eq!(core.successor(), Some(third), "raft has just begun to count answers anew");
+}
