@@ -255,7 +255,8 @@ impl Threads {
     }
 
     fn apply(&self, flushes: &Queue<()>) {
-        let mut patience = None;
+        // The last run may have left a compaction unfinished, and no entry may come for long.
+        let mut patience = Some(Duration::ZERO);
         while self.shared.committed.wait(patience) {
             let mut applier = self.applier.lock();
             self.apply_committed(&mut applier);

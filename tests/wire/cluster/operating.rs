@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Cluster, READY, founders};
@@ -136,4 +137,25 @@ fn etcdctl_sees_the_whole_cluster_from_each_member() {
     let target = format!("{:x}", cluster.ids()[next]);
     etcdctl(&cluster[leader], &["move-leader", &target]);
     assert_eq!(cluster.leader(), next);
+}
+
+#[test]
+fn a_follower_finishes_an_interrupted_compaction_though_no_client_writes() {
+    const FINISHED: &str = "finished scheduled compaction";
+    let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"];
+    let mut cluster = Cluster::start(Program::Kat, 3, &slow);
+    let follower = (cluster.leader() + 1) % 3;
+    let follower = &mut cluster[follower];
+    block_on(async {
+        let mut client = connect(&follower.endpoint()).await;
+        for value in 0..10 {
+            client.put("key", value.to_string(), None).await.unwrap();
+        }
+        client.compact(5, None).await.unwrap();
+    });
+    follower.signal(Signal::TERM);
+    follower.end();
+    assert!(!follower.whole_log().contains(FINISHED));
+    follower.spawn_again_with(&["--compaction-batch-limit=1000"]);
+    follower.wait_for(FINISHED);
 }
