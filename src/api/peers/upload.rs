@@ -34,9 +34,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The longest pause between two reads of the store for one member.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Lets the store be read for one upload to a member at a time, with pauses. A member without
-/// room for the store refuses it again and again, and a log without room ends each upload with a
-/// newer one. The read that tells the size cannot be cancelled.
+/// Keeps apart the reads of the whole store that tell its size to one member. They cannot be
+/// cancelled. A member without room for the store refuses it again and again, and a log without
+/// room ends each upload with a newer one.
 #[derive(Clone, Default)]
 pub(super) struct Pace(Arc<tokio::sync::Mutex<Option<Instant>>>);
 
@@ -47,13 +47,22 @@ struct Reading {
 }
 
 impl Pace {
-    /// Waits for the read before, and for the pause behind it.
-    async fn begin(&self) -> Reading {
+    /// Begins a read, or waits for the one before and for its pause, and returns `None`.
+    async fn begin(&self) -> Option<Reading> {
         let next = Arc::clone(&self.0).lock_owned().await;
-        if let Some(next) = *next {
+        let began = Instant::now();
+        if let Some(next) = next.filter(|next| began < *next) {
             tokio::time::sleep_until(next.into()).await;
+            return None;
         }
-        Reading { next, began: Instant::now() }
+        Some(Reading { next, began })
+    }
+
+    /// Ends the pause: the member has taken the store.
+    fn reset(&self) {
+        if let Ok(mut next) = self.0.try_lock() {
+            *next = None;
+        }
     }
 }
 
@@ -113,16 +122,19 @@ pub(super) fn send(
     // Made before the task runs: it may be stopped before.
     let outcome = Outcome { report, replaced: replaced.clone(), has_arrived: false };
     let sending = async move {
+        // After a pause raft asks again, for a newer place in the log.
+        let Some(reading) = pace.begin().await else { return };
         let member = to.to_string();
         let transfer = local.metrics.sent_snapshots.begin(&member);
         let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = place.map_or(0, |place| place.index);
-        let sent = match read(&local, pace.begin().await).await {
+        let sent = match read(&local, reading).await {
             Ok(file) => upload(&local, &urls, &message, &member, file).await,
             Err(why) => Err(why),
         };
         match sent {
             Ok(bytes) => {
+                pace.reset();
                 outcome.succeed();
                 transfer.succeed();
                 local.metrics.sent_bytes.with_label_values(&[&member]).inc_by(bytes);
@@ -284,11 +296,13 @@ mod tests {
     #[tokio::test]
     async fn a_newer_upload_waits_for_the_read_before_and_for_its_pause() {
         let pace = Pace::default();
-        let mut reading = pace.begin().await;
+        let mut reading = pace.begin().await.unwrap();
         assert!(pace.begin().now_or_never().is_none());
         reading.began -= Duration::from_secs(5);
         drop(reading);
         assert!(pace.begin().now_or_never().is_none());
+        pace.reset();
+        assert!(pace.begin().await.is_some());
     }
 
     #[test]
