@@ -185,7 +185,8 @@ impl Applier {
         if applied.membership.is_some() {
             shared.progress.notify_all();
         }
-        let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)));
+        let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)))
+            && shared.lessor.leads();
         if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
             // A member that leads since this term may now keep the clock of leases; a leader may
             // end the next ones.
