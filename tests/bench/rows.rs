@@ -347,7 +347,7 @@ pub(crate) fn put_many(group: &Group, clients: Clients, total: usize) -> Result<
     measured(group, || tool(group, clients, &command))
 }
 
-/// Puts as [`put_many`] does until the value is dropped; returns when all clients are at work.
+/// Puts as [`put_many`] does until the value is dropped; the clients get a second to begin.
 pub(crate) fn keep_putting(group: &Group, clients: Clients) -> Result<Tool> {
     let sizes = ["--val-size", VALUE_BYTES, "--key-space-size", KEYS];
     let command = [&["put", "--total", "100000000"], &sizes[..]].concat();

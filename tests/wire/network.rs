@@ -118,8 +118,8 @@ impl Network {
         let tap = Interface::new(&device).and_then(Tap::new_named);
         let mut tap = tap.map_err(|why| format!("a TAP device: {why}"))?;
         tap.set_nonblocking(true).expect("the device is open");
-        ip(&format!("link set {device} netns {name}"))?;
-        ip(&format!("-n {name} link set {device} master bridge up"))?;
+        ip(&format!("link set {device} netns {name}")).expect("the device exists");
+        ip(&format!("-n {name} link set {device} master bridge up")).expect("the bridge exists");
         for &one in some {
             for &other in others {
                 self.redirect(one, other, &hardware_address(RELAYED, other));

@@ -46,7 +46,8 @@ async fn renewals_whose_client_does_not_read_hold_up_no_others() {
     let renew = || Box::pin(follower.renew_lease(leader, LeaseId(7)));
     let mut unread: Vec<_> = (0..100).map(|_| renew()).collect();
     unread.retain_mut(|renewal| renewal.now_or_never().is_none());
-    assert!(tokio::time::timeout(Duration::from_secs(60), renew()).await.is_ok());
+    let ttl = tokio::time::timeout(Duration::from_secs(60), renew()).await.unwrap();
+    assert_eq!(ttl.unwrap(), 0);
     drop(unread);
     stop(nodes).await;
 }
