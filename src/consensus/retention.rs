@@ -13,6 +13,7 @@ const BYTES_MAX: u64 = 256 << 20;
 const BYTES_MAX_FOR_STORE: u64 = 4 << 30;
 /// The entries kept for other members take no more than this part of what the disk has left.
 /// Without space the log could not go on, and the other members can receive the store.
+/// The engine may keep a few files with entries before the cut besides.
 const PART_OF_FREE_BYTES: u64 = 4;
 /// Places that are remembered. Beyond, the log is cut at fewer of them.
 const PLACES_MAX: usize = 1024;

@@ -9,6 +9,7 @@
 //! - A batch is atomic, and batches take effect in the order of their writing.
 //! - After a crash an engine is exactly as some batch left it: with a write-ahead
 //!   log at or after the last synced one, without at or after the last flush.
+//!   Discarded rows are the exception.
 //! - A disk that fails ends the process: only opening returns an error.
 //!
 //! [`bolt`] writes and reads the files of bbolt, etcd's engine, for snapshots.
@@ -85,8 +86,8 @@ pub trait Engine: Send + Sync {
     fn compact(&self);
 
     /// Gives back the space of the rows up to and including `last`, as far as that is cheap. Any
-    /// of them may stay until a later call, so the caller must have recorded durably that they do
-    /// not count. Only for an engine with a write-ahead log.
+    /// of them may stay until a later call, also with an older value, so the caller must have
+    /// recorded durably that they do not count. Only for an engine with a write-ahead log.
     fn discard(&self, family: Family, last: &[u8]) {
         self.write_synced(Batch::deleting_up_to(family, last));
     }

@@ -20,7 +20,7 @@ use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit};
 
 /// One memtable of a family in an engine with a write-ahead log. Rows wait here
 /// before they are written out, and of those that were deleted meanwhile nothing
-/// is: a raft log is cut often enough that most of it never leaves.
+/// is: most of the raft log of an only member never leaves.
 const LOG_MEMTABLE_BYTES: usize = 4 << 20;
 /// The same without one: larger than what is written between two flushes.
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
@@ -36,9 +36,9 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 /// anew. RocksDB's own limit is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
-/// An engine with more than this in its files discards whole files only. A deletion of the oldest
-/// rows shares a file with the newest ones, and RocksDB then writes all files between them anew:
-/// the whole raft log that is kept for other members, after each cut.
+/// An engine with more than this in its files discards whole files only. A range tombstone for the
+/// oldest rows is flushed with the newest ones, so that their file overlaps all others, and
+/// RocksDB writes them anew: the whole raft log that is kept for other members, after each cut.
 const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
 
 /// An engine on RocksDB.

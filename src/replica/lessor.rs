@@ -94,7 +94,7 @@ impl Lessor {
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
         let new = Inner::new(leases);
         let old = std::mem::replace(&mut *self.inner.lock(), new);
-        // Freed after the lock is released.
+        // Cancelled and freed after the lock is released.
         old.ends.into_values().for_each(|end| end.cancel());
     }
 
@@ -190,8 +190,8 @@ impl Lessor {
         Some(lease.ttl)
     }
 
-    /// What is cancelled when a lease ends, or when this member stops leading; `None` if
-    /// there is no such lease.
+    /// What is cancelled when a lease ends, this member stops leading, or the store is replaced;
+    /// `None` if there is no such lease.
     pub fn end_of(&self, id: LeaseId) -> Option<CancellationToken> {
         let mut inner = self.inner.lock();
         let exists = inner.leases.contains_key(&id);

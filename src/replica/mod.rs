@@ -19,7 +19,7 @@
 //!
 //! - Driver, writer and applier are `turn` functions; [`start`] gives threads to
 //!   them, the simulator calls them by itself.
-//! - The driver never waits for a disk; the writer does for the log's, the
+//! - The driver never waits for a sync; the writer does for the log's, the
 //!   flusher for the state's.
 //! - A call is answered after its command is applied on this member: the applier that finds
 //!   an id of its own member and boot completes the call.

@@ -15,7 +15,8 @@
 //! connections to other members runs the turns for their messages, so that a
 //! follower answers a heartbeat without a change of threads.
 //!
-//! - The driver's lock is held for a turn, and a turn waits for nothing.
+//! - The driver's lock is held for a turn, and a turn waits for no sync. It may
+//!   read the term of an old entry from the disk, or wait for the store's lock.
 //! - What a turn leaves to do is handed on before the lock is released, and
 //!   taken under the applier's, so that it stays in order.
 

@@ -70,7 +70,7 @@ pub struct TransportOptions {
 ///
 /// - It is made before the replica, which sends through it, and gets the replica with
 ///   [`Transport::attach`]. Until then messages are lost.
-/// - It has a thread of its own: heartbeats wait for nothing else that the process does.
+/// - It has a thread of its own: heartbeats wait for turns of the driver, and for no client.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
