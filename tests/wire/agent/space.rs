@@ -325,8 +325,9 @@ fn writes_resume_when_another_program_gives_its_space_back() {
             client.put(format!("kept/{count}"), "k".repeat(VALUE_BYTES), None).await.unwrap();
         }
     });
-    disk.fill();
     until("the reserve is released", || {
+        // The store may still delete files after the puts, as much as half of the reserve.
+        disk.fill();
         node.revive();
         (!disk.path("etcd/reserve").exists()).then_some(())
     });
