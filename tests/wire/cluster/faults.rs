@@ -19,6 +19,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tokio::time::timeout;
 
 use super::{Cluster, READY, found_on, id, status};
 use crate::disk::{SlowDisk, SmallDisk};
@@ -224,6 +225,7 @@ impl Trial {
         assert_eq!(refused.code(), Some(1), "{}", self.cluster[victim].log());
         let endpoint = self.cluster[other].endpoint();
         // An election may answer a change with an error, after which it happens all the same.
+        // Stock etcd never answers one that it has passed on to the lost member.
         until("the member is replaced", || {
             block_on(async {
                 let mut client = connect(&endpoint).await;
@@ -231,12 +233,12 @@ impl Trial {
                 let mut members = members.members().iter();
                 match members.find(|member| member.peer_urls().contains(&url)) {
                     Some(member) if member.id() == lost => {
-                        client.member_remove(lost).await.ok();
+                        timeout(LASTS, client.member_remove(lost)).await.ok();
                         None
                     }
                     Some(_) => Some(()),
                     None => {
-                        client.member_add([&url], None).await.ok();
+                        timeout(LASTS, client.member_add([&url], None)).await.ok();
                         None
                     }
                 }
@@ -307,8 +309,13 @@ fn suffer_all(program: Program, members: u32, faults: &[Fault]) {
 
 #[test]
 fn three_members_keep_their_promises_through_each_fault() {
-    let is_stock = std::env::var_os("KAT_FAULT_STOCK").is_some();
-    suffer_all(if is_stock { Program::Etcd } else { Program::Kat }, 3, &FAULTS);
+    if std::env::var_os("KAT_FAULT_STOCK").is_none() {
+        return suffer_all(Program::Kat, 3, &FAULTS);
+    }
+    // Stock etcd loads no library, and has taken the space for its log in advance.
+    let mut faults = FAULTS.to_vec();
+    faults.retain(|fault| !matches!(fault, Fault::SlowDisk | Fault::FullDisk));
+    suffer_all(Program::Etcd, 3, &faults);
 }
 
 #[test]
