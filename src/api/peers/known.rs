@@ -10,8 +10,10 @@
 //!    has served clients.
 //!
 //! A promise counts if it comes on a stream that this member has opened to the other one's peer
-//! URL. Members send on it whenever there is one. A stranger can post a message in the name of a
-//! member, which would then be refused for what it never promised.
+//! URL. Members send on it whenever there is one, and post their messages until then. A stranger
+//! can post one in the name of a member, which would then be refused for what it never promised.
+//! So of posted messages only an acknowledgement counts that raft counts too, and that names the
+//! member's process.
 //!
 //! The original follows both rules after every restart, and after its copy has ended: it is
 //! never refused. A count of its starts would not do. The copy of a running member counts one
@@ -34,7 +36,7 @@ use super::local::Local;
 use super::urls::Urls;
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::proto::kat::peer::{Message, MessageType};
-use crate::replica::GENESIS;
+use crate::replica::{GENESIS, Status};
 
 /// How long the process at a peer URL may take to answer. Then there is none. The member whose
 /// request waits for it gives up after five seconds, and asks again.
@@ -119,6 +121,18 @@ impl Known {
         };
         let mut state = self.0.lock();
         state.promised = state.promised.max((Term(message.term), LogIndex(index)));
+    }
+
+    /// Remembers what the member promises with a message that a process has posted. `own` is the
+    /// status of this member.
+    pub(super) fn heard_posted(&self, message: &Message, process: Process, own: &Status) {
+        let is_counted = message.r#type() == MessageType::MsgAppendResponse
+            && own.is_leader
+            && Term(message.term) == own.term
+            && LogIndex(message.index) <= own.last;
+        if is_counted && self.is(process) {
+            self.heard(message);
+        }
     }
 
     /// What the member has promised: a process that has less is not taken for it.
@@ -221,6 +235,26 @@ mod tests {
         assert_eq!(accept(process(4, 2, 90)), outdated, "it may vote a second time");
         // A later raft leader has replaced entries.
         assert_eq!(accept(process(4, 3, 12)), Ok(()));
+    }
+
+    #[test]
+    fn a_posted_message_is_no_promise_unless_the_raft_leader_counts_on_it() {
+        use MessageType::{MsgAppendResponse, MsgRequestVoteResponse};
+        let is_promise = |kind, (term, index), number, is_leader| {
+            let known = Known::default();
+            known.accept(process(1, 2, 10), true).unwrap();
+            let own = Status { term: Term(2), last: LogIndex(20), is_leader, ..Status::default() };
+            let sender = process(number, 2, 10).unwrap();
+            known.heard_posted(&message(kind, term, index, false), sender, &own);
+            known.promised() != Known::default().promised()
+        };
+        assert!(is_promise(MsgAppendResponse, (2, 20), 1, true));
+        assert!(!is_promise(MsgAppendResponse, (2, 20), 7, true), "another process");
+        assert!(!is_promise(MsgAppendResponse, (2, 20), 1, false), "this member does not lead");
+        assert!(!is_promise(MsgRequestVoteResponse, (2, 0), 1, true));
+        for place in [(2, 21), (1, 20), (3, 20)] {
+            assert!(!is_promise(MsgAppendResponse, place, 1, true), "{place:?}");
+        }
     }
 
     #[test]

@@ -86,6 +86,7 @@ pub(super) async fn message(
     })?;
     let name = transport.name(MemberId(message.from));
     local.metrics.received_bytes.with_label_values(&[name]).inc_by(bytes as u64);
+    transport.heard_posted(&local, &head.headers, &message);
     Ok(match local.receive(message, bytes).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(why) => {

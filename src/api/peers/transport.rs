@@ -247,6 +247,15 @@ impl Transport {
         known::admit(local, id, (&known, &urls), identity::process(headers)).await
     }
 
+    /// Remembers what the sender of a request promises with the message in it.
+    pub(super) fn heard_posted(&self, local: &Local, headers: &HeaderMap, message: &Message) {
+        if let Some((_, known, _)) = self.listed(headers)
+            && let Some(process) = identity::process_of(headers, MemberId(message.from))
+        {
+            known.heard_posted(message, process, &local.replica.status());
+        }
+    }
+
     /// Remembers where the sender of a request can be reached, if the list of members does
     /// not say it: this member may be behind, and raft has to answer.
     pub(super) fn learn(&self, headers: &HeaderMap) {

@@ -86,6 +86,20 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn what_a_member_acknowledges_without_a_stream_is_promised_too() {
+    let (machines, _) = found(2).await;
+    let mut nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    // The raft leader cannot open a stream now, as in the first moments after a start.
+    nodes[1 - leads].close_port().await;
+    put(&nodes[leads].replica, "key", 1).await;
+    let status = nodes[leads].replica.status();
+    let promised = nodes[leads].transport.promised(nodes[1 - leads].id());
+    assert!(promised >= (status.term, status.commit), "{promised:?} {status:?}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_founder_may_begin_to_serve_while_it_is_checked() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
