@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
+use tokio::task::coop::unconstrained;
 
 use super::*;
 use crate::consensus::FAMILIES;
@@ -242,8 +243,9 @@ async fn watchers_know_before_the_writer() {
     assert!(stream.next().await.unwrap().created);
     for at in 0..500 {
         propose(&replica, put("a", at)).await.unwrap();
-        // There is nothing left to wait for.
-        let told = stream.next().now_or_never().flatten();
+        // There is nothing left to wait for. If this task never had to wait for a write, tokio's
+        // budget is used up, and the stream would yield.
+        let told = unconstrained(stream.next()).now_or_never().flatten();
         assert_eq!(told.map(|told| told.events.len()), Some(1), "write {at}");
     }
     running.stop();
