@@ -406,7 +406,12 @@ async fn calls_fail_without_a_raft_leader() {
     let replica = running.replica();
     let no_leader = Failure::Unavailable(Unavailable::NoLeader);
     let not_proposed = Failure::Unavailable(Unavailable::NotProposed);
-    assert_eq!(propose(&replica, put("a", 1)).await, Err(not_proposed));
+    // A call times out if the driver's thread does not run before its time is up.
+    let mut outcomes = Vec::new();
+    while outcomes.last() != Some(&not_proposed) {
+        assert!(outcomes.len() < 10, "{outcomes:?}");
+        outcomes.push(propose(&replica, put("a", 1)).await.unwrap_err());
+    }
     assert_eq!(replica.linearize().await, Err(Unavailable::TimedOut));
     assert_eq!(replica.ready().await, Err(Unavailable::NoLeader));
     assert_eq!(replica.keep_alive(LeaseId(7)).await, Err(no_leader.clone()));

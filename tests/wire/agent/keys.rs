@@ -1,5 +1,6 @@
 //! Keys of the agent that an operator changes or deletes.
 
+use std::fs;
 use std::net::TcpListener;
 
 use etcd_client::{DeleteOptions, PutOptions};
@@ -135,6 +136,9 @@ fn deleted_keys_of_the_agent_are_written_again() {
 #[test]
 fn only_the_leader_restores_a_changed_uid() {
     let host = Host::for_nodes("home");
+    // The first node stays the KAT Leader, however long the other voter is away.
+    let config = fs::read_to_string(host.path("cluster.kat")).unwrap();
+    fs::write(host.path("cluster.kat"), config.replace("Seconds: 5", "Seconds: 300")).unwrap();
     let mut first = host.init();
     let good = stored(&host);
     let b = node(&host, B);

@@ -154,7 +154,8 @@ impl Client {
             if let Some(end) = finished {
                 let heard_all = |seen: &Seen| seen.next > end || seen.request.start_revision > end;
                 if self.asked.is_empty() && self.seen.values().all(heard_all) {
-                    return self.part(end);
+                    // It blocks until history is read, by a task that may need this thread.
+                    return tokio::task::spawn_blocking(move || self.part(end)).await.unwrap();
                 }
             } else if self.seen.is_empty() || self.rng.below(2) == 0 {
                 let highest = self.truth.lock().last_key_value().map_or(1, |(last, _)| *last);

@@ -25,8 +25,11 @@ fn a_txn_is_told_of_in_one_response_and_in_order() {
     create(&mut stream, on("c", ""));
     world.write(vec![txn(&[("b", "1"), ("c", "-"), ("a", "2"), ("zz", "3")])]);
     create(&mut stream, WatchCreateRequest { start_revision: 3, ..on("a", "c") });
+    let mut lines = received(&mut stream);
+    // History is read on another thread, so the watchers are told in any order.
+    lines[3..].sort();
     assert_eq!(
-        received(&mut stream),
+        lines,
         ["0@2 created", "1@2 created", "2@3 created", "0@3 b=1 -c a=2", "1@3 -c", "2@3 b=1 a=2"]
     );
 }
