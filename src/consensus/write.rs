@@ -9,6 +9,9 @@ use super::rows::{ENTRIES, META, pair, size};
 use crate::engine::{Batch, Engine};
 use crate::proto::kat::peer;
 
+/// What a write takes in memory with its acknowledgement, its entries aside.
+const WRITE_OVERHEAD: usize = 1 << 10;
+
 /// What one ready of raft leaves for the disk.
 #[derive(Debug, Default)]
 pub struct LogWrite {
@@ -38,6 +41,11 @@ impl LogWrite {
     pub fn bytes(&self) -> usize {
         self.entries.iter().map(size).sum()
     }
+
+    /// The memory that it takes while it waits for the disk.
+    pub fn weight(&self) -> usize {
+        self.bytes() + WRITE_OVERHEAD
+    }
 }
 
 /// What the disk now holds, to be told to the core.
@@ -47,6 +55,8 @@ pub struct Persisted {
     pub(super) last: Option<(u64, u64)>,
     /// What may leave now that the writes are on disk.
     pub messages: Vec<peer::Message>,
+    /// The sum of [`LogWrite::weight`].
+    pub weight: usize,
     /// Whether the disk was waited for.
     pub synced: bool,
     /// Whether a snapshot took the place of the log: the store must follow.
@@ -62,6 +72,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
     let mut value = Vec::new();
     for write in writes {
         persisted.number = write.number.max(persisted.number);
+        persisted.weight += write.weight();
         persisted.synced |= write.sync;
         persisted.messages.extend(write.messages);
         hard_state = write.hard_state.or(hard_state);

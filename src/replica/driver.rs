@@ -43,6 +43,9 @@ pub struct Outbox {
 
 /// Commands of one raft entry; a larger one has an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
+/// What may wait for the log's disk. Beyond, a follower drops appends, which its raft leader
+/// sends again. raft's own limit does not hold: each answer to a heartbeat allows one more append.
+const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
 /// How often a raft leader looks for leases whose time is up.
 const EXPIRE_EVERY: Duration = Duration::from_millis(500);
 /// Leases that one look ends: a thousand a second, as etcd.
@@ -67,6 +70,8 @@ pub struct Driver {
     changes: Changes,
     /// A snapshot that raft has taken and the log's disk has not.
     restoring: Option<Received>,
+    /// The weight of the writes that the log's disk has not reported.
+    unwritten: usize,
     lag: Lag,
     /// The last term in which the raft leader was known to answer reads.
     asked_in: Term,
@@ -98,6 +103,7 @@ impl Driver {
             changes: Changes::default(),
             restoring: None,
             shared,
+            unwritten: 0,
             lag: Lag::default(),
             asked_in: Term::default(),
             next_tick,
@@ -128,6 +134,7 @@ impl Driver {
             match input {
                 Input::Persisted(mut persisted) => {
                     outbox.messages.append(&mut persisted.messages);
+                    self.unwritten -= persisted.weight;
                     self.core.on_persisted(&persisted);
                     if persisted.is_restored {
                         outbox.restored = self.restoring.take().map(Received::into_restored);
@@ -156,6 +163,7 @@ impl Driver {
         self.keep_leases(now);
         let mut turn = self.run_core(now);
         self.shared.progress.expect(turn.committed.iter().map(weight).sum());
+        self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
         self.publish_status();
         outbox.messages.append(&mut turn.messages);
         outbox.writes = turn.writes;
@@ -297,6 +305,8 @@ impl Driver {
         let is_append = message.r#type() == peer::MessageType::MsgAppend;
         if is_append && self.shared.progress.backlog() > BACKLOG_BYTES_MAX {
             tracing::debug!("dropped an append: the applier is behind");
+        } else if is_append && self.unwritten > UNWRITTEN_BYTES_MAX {
+            tracing::debug!("dropped an append: the log's disk is behind");
         } else {
             self.core.step(message);
         }

@@ -104,7 +104,7 @@ pub struct Proposal {
 ///   peer's stream, one report per write, one per flush, one wish to stop, a
 ///   waiter that waits for a change of members.
 /// - Writes are bounded by raft, which refuses proposals when too much is
-///   uncommitted, and sends a bounded number of appends unacknowledged.
+///   uncommitted, and by the driver, which drops appends when too much is unwritten.
 #[derive(Clone)]
 pub struct Inbox {
     queue: Arc<Queue>,

@@ -18,6 +18,7 @@ use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::kat::log::MemberAdd;
 use crate::proto::kat::log::command::Request;
+use crate::proto::kat::peer::{Message, MessageType};
 use crate::store::{self, Caller, Genesis, Reply};
 
 const OURS: Identity = Identity { cluster: ClusterId(0xca7), member: MemberId(1) };
@@ -179,8 +180,28 @@ pub(super) fn count(replica: &Replica) -> i64 {
     replica.reader().range(&all).unwrap().count
 }
 
+/// What a follower answers that has no log of its own.
+pub(super) fn follow(message: &Message) -> Option<Message> {
+    let kind = match message.r#type() {
+        MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
+        MessageType::MsgRequestVote => MessageType::MsgRequestVoteResponse,
+        MessageType::MsgAppend => MessageType::MsgAppendResponse,
+        MessageType::MsgHeartbeat => MessageType::MsgHeartbeatResponse,
+        _ => return None,
+    };
+    Some(Message {
+        r#type: kind.into(),
+        from: message.to,
+        to: message.from,
+        term: message.term,
+        index: message.index + message.entries.len() as u64,
+        context: message.context.clone(),
+        ..Message::default()
+    })
+}
+
 /// Lets other tasks run until it is so; the test's own time limit is its end.
-async fn until(is_so: impl Fn() -> bool) {
+pub(super) async fn until(is_so: impl Fn() -> bool) {
     while !is_so() {
         tokio::task::yield_now().await;
     }

@@ -11,7 +11,7 @@ use crate::engine::{Engine as _, Family, Generations as _};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::kat::log::MemberAdd;
 use crate::proto::kat::peer::{Message, MessageType};
-use crate::replica::tests::{Disk, Pushed, count, options, put, submit};
+use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
 use crate::replica::{Clock as _, GENESIS, Parts, Replica, open};
 
 /// A member whose turns a test runs.
@@ -68,26 +68,6 @@ impl Stepped {
         }
         assert!(self.replica().status().is_leader);
     }
-}
-
-/// What a follower answers that has no log of its own.
-fn follow(message: &Message) -> Option<Message> {
-    let kind = match message.r#type() {
-        MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
-        MessageType::MsgRequestVote => MessageType::MsgRequestVoteResponse,
-        MessageType::MsgAppend => MessageType::MsgAppendResponse,
-        MessageType::MsgHeartbeat => MessageType::MsgHeartbeatResponse,
-        _ => return None,
-    };
-    Some(Message {
-        r#type: kind.into(),
-        from: message.to,
-        to: message.from,
-        term: message.term,
-        index: message.index + message.entries.len() as u64,
-        context: message.context.clone(),
-        ..Message::default()
-    })
 }
 
 #[test]
@@ -182,4 +162,30 @@ fn a_read_waits_for_the_applier_if_there_is_a_learner() {
     member.applies = false;
     member.work(Vec::new());
     assert!(!is_readable(), "the learner may have applied the write before this member");
+}
+
+#[test]
+fn a_follower_whose_disk_stands_still_takes_a_bounded_number_of_appends() {
+    for (bytes, appends) in [(1 << 20, 200), (1, 200_000)] {
+        let mut member = Stepped::of(3);
+        let data = bytes::Bytes::from(vec![0; bytes]);
+        let append = |before: u64| {
+            let data = data.clone();
+            let entry = peer::Entry { term: 2, index: before + 1, data, ..Default::default() };
+            let log_term = if before == GENESIS.0.0 { GENESIS.1.0 } else { 2 };
+            let (kind, entries) = (MessageType::MsgAppend.into(), vec![entry]);
+            let head = Message { r#type: kind, from: 2, to: 1, term: 2, ..Message::default() };
+            vec![Input::Message(Message { index: before, log_term, entries, ..head })]
+        };
+        let mut writes = Vec::new();
+        for before in (GENESIS.0.0..).take(appends) {
+            writes.extend(member.parts.driver.turn(append(before), Duration::ZERO).writes);
+        }
+        assert!(writes.len() < appends / 2, "{} appends of {bytes} bytes wait", writes.len());
+        // The disk goes on, and the raft leader sends the rest again.
+        let last = member.replica().status().last.0;
+        member.work(vec![Input::Persisted(persist(&*member.disk.log, writes))]);
+        let acknowledged: Vec<_> = member.work(append(last)).iter().map(|it| it.index).collect();
+        assert_eq!(acknowledged, [last + 1]);
+    }
 }
