@@ -5,7 +5,8 @@
 //! writer runs a turn of the driver when its sync is done, and that turn takes all
 //! proposals that have arrived. Turns that other messages cause leave them to the
 //! writer, too: else each would make an entry of its own out of a few, and an append
-//! to every member. A follower passes proposals on, so it takes them at once.
+//! to every member. Only a tick takes them in any case. A follower passes proposals on,
+//! so it takes them at once.
 //!
 //! Where a commit takes other members, the proposals that come before it gather for one entry:
 //! what an entry costs all members does not depend on how many share it. They do not wait long,

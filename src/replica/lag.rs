@@ -1,7 +1,8 @@
 //! [`Lag`]: whether the log's disk of a raft leader is slower than those of the others.
 //!
 //! A majority without the leader can commit what its own disk has not written yet. But the
-//! leader proposes the next entries when its disk is done, so that clients wait for it.
+//! leader proposes the next entries when its disk is done, or with its next tick, so that clients
+//! wait for it.
 
 /// How many of the last 32 ticks must be late: a pause of a second is no reason yet.
 const LATE_MAX: u32 = 10;

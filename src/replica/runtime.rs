@@ -158,7 +158,14 @@ impl Threads {
         small: usize,
     ) -> Turn {
         let shared = &self.shared;
-        let outbox = driver.turn(inputs(&shared.inbox), shared.now());
+        let mut inputs = inputs(&shared.inbox);
+        let now = shared.now();
+        if driver.patience(now).is_zero() {
+            // A tick takes the proposals that were left to the writer, whose disk may stand still.
+            // The other members commit them, and that shows that another one should lead.
+            inputs.extend(shared.inbox.take_all());
+        }
+        let outbox = driver.turn(inputs, now);
         let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
         for message in messages {
             let (kind, to) = (message.r#type(), message.to);
@@ -320,4 +327,56 @@ fn spawn<T: Send + 'static>(
 
 fn join<T>(thread: JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|_| unreachable!("a panic of the thread ends the process"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::OnceLock;
+    use std::sync::atomic::Ordering;
+
+    use tokio::sync::Notify;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::proto::kat::peer::Message;
+    use crate::replica::SystemClock;
+    use crate::replica::tests::{Disk, follow, options, put, submit, until};
+
+    /// The other voters, which answer at once.
+    #[derive(Default)]
+    struct Followers {
+        inbox: OnceLock<Inbox>,
+        asked_to_lead: Notify,
+    }
+
+    impl Peers for Followers {
+        fn send(&self, message: Message) -> bool {
+            if message.r#type() == MessageType::MsgTimeoutNow {
+                self.asked_to_lead.notify_one();
+            }
+            if let Some((inbox, answer)) = self.inbox.get().zip(follow(&message)) {
+                inbox.push(Input::Message(answer));
+            }
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn a_leader_hands_over_when_its_disk_stands_still_between_two_entries() {
+        let (disk, followers) = (Disk::of(3), Arc::new(Followers::default()));
+        let running = start(disk.engines(), Arc::new(SystemClock), followers.clone(), &options());
+        let running = running.unwrap();
+        let replica = running.replica();
+        followers.inbox.get_or_init(|| replica.shared().inbox.clone());
+        until(|| replica.shared().lessor.leads()).await;
+        // The commit index is written without a sync, when this member has the whole log.
+        disk.log.shuts_at_write.store(true, Ordering::SeqCst);
+        let _before = submit(&replica, put("before", 1));
+        until(|| !disk.log.shuts_at_write.load(Ordering::SeqCst)).await;
+        let _after = submit(&replica, put("after", 1));
+        let asked = timeout(Duration::from_secs(30), followers.asked_to_lead.notified()).await;
+        disk.log.open();
+        running.stop();
+        assert!(asked.is_ok(), "no other member was asked to lead");
+    }
 }

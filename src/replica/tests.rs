@@ -2,7 +2,7 @@
 //! `driver/tests.rs` has those of a member without threads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,19 +29,22 @@ pub(super) struct Gated {
     /// Open, and how often it was passed.
     gate: Mutex<(bool, u64)>,
     moved: Condvar,
+    /// Whether the next write without a sync shuts the gate, and stops there.
+    pub(super) shuts_at_write: AtomicBool,
 }
 
 impl Gated {
     fn new() -> Gated {
         let memory = Memory::new(engine::Options { families: FAMILIES, wal: true });
-        Gated { memory, gate: Mutex::new((true, 0)), moved: Condvar::new() }
+        let shuts_at_write = AtomicBool::new(false);
+        Gated { memory, gate: Mutex::new((true, 0)), moved: Condvar::new(), shuts_at_write }
     }
 
     fn shut(&self) {
         self.gate.lock().0 = false;
     }
 
-    fn open(&self) {
+    pub(super) fn open(&self) {
         self.gate.lock().0 = true;
         self.moved.notify_all();
     }
@@ -65,6 +68,11 @@ impl Engine for Gated {
     }
 
     fn write(&self, batch: Batch) {
+        let mut gate = self.gate.lock();
+        if self.shuts_at_write.swap(false, Ordering::SeqCst) {
+            gate.0 = false;
+            self.moved.wait_while(&mut gate, |(is_open, _)| !*is_open);
+        }
         self.memory.write(batch);
     }
 
