@@ -1,12 +1,14 @@
 /*
  * A slow disk, for one process: preloaded, it delays every call that waits for
  * the disk by 10 ms, and counts the calls as the length of a file. With
- * SLOW_SYNC_WHILE, it delays them by 250 ms while that file exists.
+ * SLOW_SYNC_WHILE, it delays them by 250 ms while that file exists, and does not
+ * return while the file is not empty.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
 #include <stdlib.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -21,7 +23,9 @@ static int slowly(const char *name, int fd) {
         if (write(count, "s", 1) != 1) abort();
         close(count);
     }
-    nanosleep(&delay, NULL);
+    struct stat file;
+    do nanosleep(&delay, NULL);
+    while (milliseconds && cause && stat(cause, &file) == 0 && file.st_size > 0);
     return sync(fd);
 }
 

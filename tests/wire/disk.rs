@@ -77,7 +77,8 @@ impl Drop for SmallDisk {
 }
 
 /// A library that makes the disk slow for the programs that load it, if they are linked
-/// dynamically: while a file exists, each sync takes 250 ms longer.
+/// dynamically: while a file exists, each sync takes 250 ms longer, and none returns while the
+/// file is not empty.
 pub(crate) struct SlowDisk {
     folder: Folder,
 }

@@ -1,5 +1,5 @@
 //! Members that fail under load: processes that are killed or stand still, networks that delay
-//! or lose packets, disks that are slow, full or lost.
+//! or lose packets, disks that are slow, stalled, full or lost.
 //!
 //! Each member is on a host of its own in a [`Network`], which needs root. The clients write,
 //! read and watch all the time; the checkers of the simulator judge what they are told.
@@ -83,11 +83,13 @@ enum Fault {
     Replaced,
     /// Each sync of their disks takes 250 ms longer, but for stock etcd.
     SlowDisk,
+    /// No sync of their disks returns, but for stock etcd.
+    StalledDisk,
     /// Other files take all the space of their disks, which ends them.
     FullDisk,
 }
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 13] = [
     Fault::Isolated,
     Fault::Killed,
     Fault::Unheard,
@@ -99,6 +101,7 @@ const FAULTS: [Fault; 12] = [
     Fault::Delayed,
     Fault::Lossy,
     Fault::SlowDisk,
+    Fault::StalledDisk,
     Fault::AllKilled,
 ];
 
@@ -172,6 +175,7 @@ impl Trial {
                 Fault::Paused => self.cluster[*victim].signal(Signal::STOP),
                 Fault::Replaced => self.replace(*victim, others[0]),
                 Fault::SlowDisk => fs::write(self.cluster[*victim].path(SLOW), "").unwrap(),
+                Fault::StalledDisk => fs::write(self.cluster[*victim].path(SLOW), "x").unwrap(),
                 Fault::FullDisk => until("a full disk ends the member", || {
                     // The member deletes files, too.
                     self.disks[*victim].fill();
@@ -202,7 +206,9 @@ impl Trial {
         };
         for victim in victims {
             match fault {
-                Fault::SlowDisk => fs::remove_file(self.cluster[*victim].path(SLOW)).unwrap(),
+                Fault::SlowDisk | Fault::StalledDisk => {
+                    fs::remove_file(self.cluster[*victim].path(SLOW)).unwrap();
+                }
                 Fault::FullDisk => self.disks[*victim].make_room(),
                 _ => {}
             }
@@ -314,7 +320,7 @@ fn three_members_keep_their_promises_through_each_fault() {
     }
     // Stock etcd loads no library, and has taken the space for its log in advance.
     let mut faults = FAULTS.to_vec();
-    faults.retain(|fault| !matches!(fault, Fault::SlowDisk | Fault::FullDisk));
+    faults.retain(|fault| !matches!(fault, Fault::SlowDisk | Fault::StalledDisk | Fault::FullDisk));
     suffer_all(Program::Etcd, 3, &faults);
 }
 
