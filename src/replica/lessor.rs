@@ -180,7 +180,9 @@ impl Lessor {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         let lease = inner.leases.get_mut(&id)?;
-        if !inner.leads || lease.deadline <= now {
+        // The driver may have handed it out since the caller read the clock.
+        let is_handed_out = lease.due != lease.deadline;
+        if !inner.leads || lease.deadline <= now || is_handed_out {
             return None;
         }
         inner.due.remove(&(lease.due, id));
@@ -310,6 +312,13 @@ mod tests {
         assert_eq!(expired(&lessor, s(120)), [0_i64; 0]);
         assert_eq!(lessor.remaining(LeaseId(1), s(120)), None);
         assert_eq!(ids(&lessor), [2, 3]);
+    }
+
+    #[test]
+    fn a_renewal_that_read_the_clock_before_the_expiry_does_not_undo_it() {
+        let lessor = leader();
+        assert_eq!(expired(&lessor, s(111)), [1]);
+        assert_eq!(lessor.renew(LeaseId(1), s(110)), None);
     }
 
     #[test]
