@@ -195,6 +195,10 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
 /// raft panics on entries that do not follow one another.
 fn check_append(message: &peer::Message) -> Result<(), String> {
     let (mut index, mut term) = (message.index, message.log_term);
+    // No entry has this term, but raft takes it for that of any index behind its log.
+    if term == 0 && index > 0 {
+        return Err(format!("an append behind entry {index} without a term"));
+    }
     for entry in &message.entries {
         if index.checked_add(1) != Some(entry.index) || !(term..=message.term).contains(&entry.term)
         {

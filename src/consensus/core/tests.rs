@@ -96,6 +96,15 @@ fn append(from: u64, last: u64, commit: u64) -> peer::Message {
     }
 }
 
+#[test]
+fn an_append_without_a_term_does_not_fit_behind_the_log() {
+    for commit in [0, 1000] {
+        let (mut core, engine) = core(&[ME, OTHER], &[]);
+        core.step(peer::Message { log_term: 0, ..append(1001, 1000, commit) });
+        assert_eq!(persist(&*engine, core.turn().writes).messages, []);
+    }
+}
+
 /// The whole store of the other member, as of an entry.
 fn store(index: u64) -> peer::Message {
     let conf_state = peer::ConfState { voters: vec![ME.0, OTHER.0], ..Default::default() };
