@@ -23,7 +23,7 @@ use crate::proto::kat::peer::{Entry, Message, MessageType};
 const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 
 /// What an entry takes in memory beside its bytes, at least.
-const ENTRY_BYTES: u64 = 128;
+pub(super) const ENTRY_BYTES: u64 = 128;
 
 const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;

@@ -12,7 +12,7 @@ use http::{HeaderMap, Method, StatusCode};
 use hyper::body::Body as _;
 use prost::Message as _;
 
-use super::codec::Channel;
+use super::codec::{Channel, ENTRY_BYTES};
 use super::identity;
 use super::local::{Local, REMOVED};
 use super::posts::POST_BYTES_MAX;
@@ -28,6 +28,10 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages of at most so many bytes need no place among those that are received one by one:
 /// votes never wait behind large messages, or behind clients that send theirs slowly.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+/// The most entries in a posted message. An append has a megabyte, and eight bytes or more for
+/// each entry; a stranger can send millions of empty ones.
+const ENTRIES_MAX: usize = 1 << 17;
 
 /// Refuses a request that does not come from a member of this cluster, or from its copy.
 pub(super) async fn admit(
@@ -77,6 +81,9 @@ pub(super) async fn message(
         let size = bytes.len();
         let message = Message::decode(bytes);
         let message = message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
+        if message.entries.len() > ENTRIES_MAX || message.snapshot.is_some() {
+            return Err(Refused::bad("the message has too many entries, or a snapshot"));
+        }
         check_heartbeat(&local, &message)?;
         Ok((message, size))
     };
@@ -87,7 +94,8 @@ pub(super) async fn message(
     let name = transport.name(MemberId(message.from));
     local.metrics.received_bytes.with_label_values(&[name]).inc_by(bytes as u64);
     transport.heard_posted(&local, &head.headers, &message);
-    Ok(match local.receive(message, bytes).await {
+    let weight = bytes as u64 + ENTRY_BYTES * message.entries.len() as u64;
+    Ok(match local.receive(message, usize::try_from(weight).unwrap_or(usize::MAX)).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(why) => {
             respond(StatusCode::FORBIDDEN, JSON, serde_json::json!({ "message": why }).to_string())

@@ -25,7 +25,7 @@ use crate::api::peers::{Exclusion, codec, identity};
 use crate::api::tls::{Authority, ClientTls, TlsOptions};
 use crate::ids::{ClusterId, MemberId};
 use crate::proto::kat::log::MemberRemove;
-use crate::proto::kat::peer::{Entry, Message, MessageType};
+use crate::proto::kat::peer::{Entry, Message, MessageType, Snapshot};
 use crate::replica::Peers as _;
 use crate::store::{Caller, Request};
 
@@ -224,6 +224,22 @@ async fn a_stranger_cannot_end_a_member() {
     assert_eq!(node.transport.excluded().now_or_never(), None);
     put(&leader.replica, "key", 1).await;
     until("the member goes on", || has(&node.replica, "key")).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_takes_far_more_memory_than_bytes_is_refused() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let headers = identity::headers(nodes[0].replica.identity().cluster, MemberId(2), &[]);
+    let (kind, to) = (MessageType::MsgAppend.into(), nodes[0].id().0);
+    let head = Message { r#type: kind, from: 2, to, term: 1, ..Message::default() };
+    let entries = Message { entries: vec![Entry::default(); 200_000], ..head.clone() };
+    let snapshot = Message { snapshot: Some(Snapshot::default()), ..head };
+    for message in [entries, snapshot] {
+        let (status, text) = send(&nodes[0], headers.clone(), message.encode_to_vec()).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{text}");
+    }
     stop(nodes).await;
 }
 
