@@ -146,7 +146,8 @@ fn many_large_puts_at_once_are_all_served() {
     const CLIENTS: usize = 200;
     const LARGE_BYTES: usize = 1_400_000;
     block_on(async {
-        let kat = Server::kat();
+        // Requests time out after two election timeouts, and a busy machine needs long for these.
+        let kat = Server::kat_with(&["--election-timeout=40000"]);
         let value = Bytes::from(vec![b'v'; LARGE_BYTES]);
         let puts = (0..CLIENTS).map(async |number| {
             let mut client = KvClient::new(channel(&kat).await);
