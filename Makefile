@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps rocksdb env run dist test bench fuzz lint peers clients
+.PHONY: help deps rocksdb env run dist test suites bench fuzz lint peers clients
 
 # Outside the checkout, because what is compiled should outlive it.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -19,6 +19,7 @@ help:
 	@echo 'make run     build kat-agent, start a node in the foreground'
 	@echo 'make dist    build the packages: a .deb and a .tar.gz, in dist/'
 	@echo 'make test    check and test everything (KAT_SLOW=1: the long way)'
+	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: some)"
 	@echo 'make bench   measure side by side with stock etcd (BENCH=--quick: roughly)'
 	@echo 'make fuzz    throw bytes at requests, JSON and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
@@ -60,6 +61,11 @@ test: deps peers clients lint
 	@for tool in $(TOOLS); do command -v $${tool%:*} >/dev/null || \
 		echo "SKIPPED: tests with $${tool%:*}: install the Debian package $${tool#*:}" >&2; done
 	@echo '==> all tests passed'
+
+# With a test beside it, the program is the one that `make test` has built.
+suites: rocksdb peers
+	cargo build --release --bins --test tidy
+	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(SUITES)'
 
 bench: rocksdb peers
 	@echo '==> kat, stock etcd and an empty handler, in turn'
