@@ -56,7 +56,7 @@ TEST_THREADS := 6
 # The stock programs first: a missing Go should not be found after RocksDB.
 test: deps peers clients lint
 	@echo '==> tests: house rules, scripts, simulation, real processes'
-	RUST_TEST_THREADS=$(TEST_THREADS) cargo test --release
+	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) cargo test --release
 	@sed 's/^/SKIPPED: /' '$(CLIENTS)/skipped' >&2
 	@for tool in $(TOOLS); do command -v $${tool%:*} >/dev/null || \
 		echo "SKIPPED: tests with $${tool%:*}: install the Debian package $${tool#*:}" >&2; done
@@ -103,11 +103,13 @@ fuzz: rocksdb
 		exit 1; }; \
 	done
 
+# With the examples, rustdoc needs the dependencies as clippy has checked them.
 lint: rocksdb
 	@echo '==> format, lints, documentation'
 	cargo fmt --check
 	cargo clippy --release --all-targets -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc --release --no-deps --document-private-items
+	RUSTDOCFLAGS='-D warnings' cargo doc --release --no-deps --document-private-items \
+		--lib --bins --examples
 
 # g++ and libclang are RocksDB's needs, protoc and its files etcd-client's.
 APT := apt-get install --yes --no-install-recommends

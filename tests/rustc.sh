@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Stands before rustc (RUSTC_WRAPPER): leaves the unit tests and tests/wire unoptimised. To
+# optimise them takes ten times as long, and they run hardly faster. The program that they start,
+# the dependencies and the simulator are optimised.
+#
+# It needs bash: dash drops variables with a hyphen in their names, in which cargo names programs.
+case " $* " in
+*' --crate-name kat '*' --test '* | *' --crate-name wire '*)
+	exec "$@" -C opt-level=0 -C debug-assertions=off
+	;;
+esac
+exec "$@"
