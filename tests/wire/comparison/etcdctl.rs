@@ -6,7 +6,6 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::UNIX_EPOCH;
 
 use kat::proto::etcdserverpb::alarm_request::AlarmAction;
 use kat::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -14,11 +13,10 @@ use kat::proto::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, PutRequest, RangeRequest,
 };
 use tempfile::NamedTempFile;
-use tokio::time::interval;
 
 use super::requests::{all, put};
 use super::wire::{TIMED_OUT, Wire, hide_number, hide_word};
-use super::{POLL_INTERVAL, Program, Server, bytes, is_slow, peer, until};
+use super::{Program, Server, bytes, is_slow, peer, until};
 
 /// Fields whose numbers differ, in the formats of `etcdctl`.
 const PRIVATE: &[&str] = &[
@@ -114,6 +112,7 @@ impl Wire {
         let endpoint = self.server.endpoint();
         printed = printed.replace(&endpoint, "ENDPOINT");
         printed = printed.replace(endpoint.trim_start_matches("http://"), "ENDPOINT");
+        printed = reorder_members(&printed).unwrap_or(printed);
         for name in PRIVATE {
             printed = hide_number(&printed, name);
         }
@@ -126,9 +125,6 @@ impl Wire {
 
     /// Runs a command line.
     async fn ctl(&mut self, line: &str) {
-        if line.starts_with("member add") {
-            early_in_a_second().await;
-        }
         self.program("etcdctl", line, "", None).await;
     }
 
@@ -138,14 +134,16 @@ impl Wire {
     }
 }
 
-/// Waits for the beginning of a second: the id of a new member contains the second, and
-/// members are sorted by id, so both servers must add it in the same one.
-async fn early_in_a_second() {
-    const EARLY_MILLIS: u32 = 300;
-    let mut ticks = interval(POLL_INTERVAL);
-    while UNIX_EPOCH.elapsed().is_ok_and(|now| now.subsec_millis() > EARLY_MILLIS) {
-        ticks.tick().await;
-    }
+/// Sorts a list of members in JSON by what follows their ids, if it was sorted by id. The id of a
+/// new member depends on the second in which it was added, and so does its place.
+fn reorder_members(printed: &str) -> Option<String> {
+    let (_, list) = printed.split_once("\"members\":[{")?;
+    let (list, _) = list.rsplit_once("}]")?;
+    let mut members: Vec<_> = list.split("},{").collect();
+    let id = |member: &&str| member.split([':', ',']).nth(1)?.parse::<u64>().ok();
+    members.is_sorted_by_key(id).then_some(())?;
+    members.sort_by_key(|member| member.split_once(',').map(|(_, rest)| rest));
+    Some(printed.replace(list, &members.join("},{")))
 }
 
 /// Keys with several versions.
