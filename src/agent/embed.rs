@@ -127,6 +127,7 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
         slow_apply: api.slow_apply,
         compaction_pause: None,
         election_ticks_exact: None,
+        advances_election: true,
         force_new_cluster: false,
         retention: replica::Retention::default(),
     };

@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{HardState, MessageType};
-use raft::{Config, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole, Storage as _};
+use raft::{RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
 
 use super::appends::join;
 use super::change::Change;
@@ -24,37 +24,14 @@ use super::fetch::Fetched;
 use super::followers::{Followers, receives_store, stranded};
 use super::log::Log;
 use super::logger::logger;
-use super::retention::{Durable, Retention};
+use super::options::{MESSAGE_BYTES_MAX, Options};
+use super::retention::Durable;
 use super::rows::Identity;
-use super::succession::{hurry, successor};
+use super::succession::{advance, hurry, successor};
 use super::turn::{ReadReady, Role, Turn, parse_round};
 use super::write::{LogWrite, Persisted, Restore, waits_for_disk};
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::proto::kat::peer;
-
-/// The entries of one append message.
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Append messages on their way to one peer; with the bytes of each, 256 MiB.
-const INFLIGHT_MESSAGES_MAX: usize = 256;
-/// Entries that are not yet committed; a proposal beyond is refused.
-const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Committed entries that one ready carries.
-const COMMITTED_BYTES_MAX: u64 = 16 << 20;
-
-/// What an operator's profile and the simulator decide.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Ticks without a leader after which a member campaigns.
-    pub election_ticks: usize,
-    /// Ticks between two heartbeats of a leader.
-    pub heartbeat_ticks: usize,
-    /// The exact election timeout in ticks, where chance is not wanted.
-    pub election_ticks_exact: Option<usize>,
-    /// How far the store had applied when it was opened.
-    pub applied: LogIndex,
-    /// How much of the log is kept for members that fall behind.
-    pub retention: Retention,
-}
 
 /// One member's raft.
 ///
@@ -108,26 +85,7 @@ impl Core {
     pub fn new(log: Log, options: &Options) -> Core {
         let Identity { member, .. } = log.identity();
         let asker = (member.0, log.boot());
-        let exact = options.election_ticks_exact;
-        let config = Config {
-            id: member.0,
-            election_tick: exact.unwrap_or(options.election_ticks),
-            heartbeat_tick: options.heartbeat_ticks,
-            min_election_tick: exact.unwrap_or(options.election_ticks),
-            max_election_tick: exact.map_or(2 * options.election_ticks, |ticks| ticks + 1),
-            applied: options.applied.0,
-            max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
-            check_quorum: true,
-            pre_vote: true,
-            read_only_option: ReadOnlyOption::Safe,
-            // raft 0.7 puts entries behind an empty append without looking
-            // where they begin; the follower then acknowledges one too many.
-            batch_append: false,
-            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-            max_committed_size_per_ready: COMMITTED_BYTES_MAX,
-            ..Config::default()
-        };
+        let config = options.config(member);
         let node = RawNode::new(&config, log, &logger()).expect("the configuration is legal");
         let mut core = Core {
             node,
@@ -179,6 +137,11 @@ impl Core {
     /// needs no other vote.
     pub fn campaign(&mut self) {
         self.node.campaign().expect("campaigning is a local message");
+    }
+
+    /// Shortens the first election timeout of a member that has just started.
+    pub fn advance_election(&mut self) {
+        advance(&mut self.node.raft);
     }
 
     /// One tick of the member's clock.

@@ -36,6 +36,7 @@ mod fetch;
 mod followers;
 mod log;
 mod logger;
+mod options;
 mod retention;
 mod rows;
 mod succession;
@@ -44,9 +45,10 @@ mod write;
 
 pub use self::change::Change;
 pub use self::committed::Committed;
-pub use self::core::{Core, Options};
+pub use self::core::Core;
 pub use self::fetch::{Fetch, Fetched};
 pub use self::log::Log;
+pub use self::options::Options;
 pub use self::retention::Retention;
 pub use self::rows::{
     Damaged, FAMILIES, Identity, former_clusters, generation, identity, last_entry, rename_cluster,

@@ -1,5 +1,5 @@
-//! Who leads next, when a raft leader hands over ([`successor`]) and when its process has ended
-//! ([`hurry`]).
+//! Who leads next, when a raft leader hands over ([`successor`]), when its process has ended
+//! ([`hurry`]), and when a member starts ([`advance`]).
 //!
 //! raft waits for an election timeout because a leader that is silent may only be slow. But the
 //! system that a process ran on refuses connections as soon as it has ended.
@@ -10,9 +10,15 @@ use super::followers::Followers;
 use super::log::Log;
 use crate::ids::MemberId;
 
-/// Ticks without a message of the leader before the first voter campaigns. A leader that lives
+/// The fewest ticks without a message of a leader before a voter campaigns. A leader that lives
 /// sends a heartbeat with each of its ticks.
 const SILENT_TICKS: usize = 2;
+
+/// Counts most of an election timeout as passed, for a member that has just started. If the
+/// cluster has a leader, the other voters refuse the pre-vote, and nothing changes.
+pub(super) fn advance(raft: &mut Raft<Log>) {
+    raft.election_elapsed = raft.election_timeout().saturating_sub(SILENT_TICKS);
+}
 
 /// Ends the election timeout early if `gone` led, and returns whether it did.
 ///

@@ -47,6 +47,7 @@ pub(crate) fn start_in_memory(engines: Engines, peers: Arc<dyn Peers>) -> Runnin
         slow_apply: Duration::from_secs(1),
         compaction_pause: None,
         election_ticks_exact: None,
+        advances_election: false,
         force_new_cluster: false,
         retention: Retention { cut_after: 20, entries: 10 },
     };

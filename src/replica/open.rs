@@ -180,6 +180,24 @@ fn open_store(
     Store::open(state, options).map_err(|why| Unusable::Damaged(why.to_string()))
 }
 
+/// Starts raft behind the last applied entry.
+fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
+    let core_options = consensus::Options {
+        election_ticks: options.timings.election_ticks,
+        heartbeat_ticks: 1,
+        election_ticks_exact: options.election_ticks_exact,
+        applied,
+        retention: options.retention,
+    };
+    let mut core = Core::new(log, &core_options);
+    if core.is_sole_voter() {
+        core.campaign();
+    } else if options.advances_election {
+        core.advance_election();
+    }
+    core
+}
+
 /// Opens a member. What its log knows to be committed and its store lacks is
 /// applied first, entry by entry, so that no queue ever holds it.
 ///
@@ -208,17 +226,7 @@ pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Resul
     store.catch_up();
     let members = reader.membership();
     log.set_members(&members.voters, &members.learners);
-    let core_options = consensus::Options {
-        election_ticks: options.timings.election_ticks,
-        heartbeat_ticks: 1,
-        election_ticks_exact: options.election_ticks_exact,
-        applied: place.0,
-        retention: options.retention,
-    };
-    let mut core = Core::new(log, &core_options);
-    if core.is_sole_voter() {
-        core.campaign();
-    }
+    let core = start_core(log, place.0, options);
     let inbox = Inbox::new(core.is_sole_voter());
     // Other members hear of it before the first turn.
     let Role { term, last, .. } = core.role();

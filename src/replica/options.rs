@@ -22,6 +22,8 @@ pub struct Options {
     pub compaction_pause: Option<Duration>,
     /// The exact election timeout in ticks, where chance is not wanted.
     pub election_ticks_exact: Option<usize>,
+    /// Whether the first election timeout after the start is shorter than the others.
+    pub advances_election: bool,
     /// Whether the member removes all other members, without their consent.
     pub force_new_cluster: bool,
     /// How much of the log is kept for members that fall behind.

@@ -156,6 +156,7 @@ pub(super) fn options() -> Options {
         slow_apply: Duration::from_secs(1),
         compaction_pause: None,
         election_ticks_exact: None,
+        advances_election: false,
         force_new_cluster: false,
         retention: Retention::default(),
     }

@@ -123,6 +123,7 @@ impl Member {
             slow_apply: Duration::from_secs(1),
             compaction_pause: None,
             election_ticks_exact: Some(TIMINGS.election_ticks + own),
+            advances_election: false,
             force_new_cluster: false,
             retention: self.plan.retention,
         };

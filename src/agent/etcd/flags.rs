@@ -70,7 +70,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("heartbeat-interval", Uint, "100", Works, "Milliseconds between two heartbeats."),
     flag("election-timeout", Uint, "1000", Works,
         "Milliseconds without a leader before an election."),
-    flag("initial-election-tick-advance", Bool, "true", HasNone, "Shorten the first election."),
+    flag("initial-election-tick-advance", Bool, "true", Works, "Shorten the first election."),
     flag("listen-peer-urls", Urls, "http://localhost:2380", Works,
         "URLs to listen on for members."),
     flag("listen-client-urls", Urls, "http://localhost:2379", Works,

@@ -216,6 +216,7 @@ fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
             .is_given("compaction-sleep-interval")
             .then(|| flags.duration("compaction-sleep-interval")),
         election_ticks_exact: None,
+        advances_election: flags.is_on("initial-election-tick-advance"),
         force_new_cluster: flags.is_on("force-new-cluster"),
         retention: replica::Retention {
             cut_after: flags.number("snapshot-count").max(1).unsigned_abs(),

@@ -173,6 +173,7 @@ pub(super) mod tests {
             slow_apply: second,
             compaction_pause: None,
             election_ticks_exact: None,
+            advances_election: false,
             force_new_cluster: false,
             retention: Retention::default(),
         }

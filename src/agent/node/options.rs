@@ -31,6 +31,7 @@ pub(super) fn replica_options(config: &Config, data_dir: &Path) -> replica::Opti
         slow_apply: SLOW_APPLY,
         compaction_pause: None,
         election_ticks_exact: None,
+        advances_election: true,
         force_new_cluster: false,
         retention: replica::Retention::default(),
     }

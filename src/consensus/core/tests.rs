@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::*;
-use crate::consensus::{FAMILIES, persist};
+use crate::consensus::{FAMILIES, Retention, persist};
 use crate::engine::{Memory, Options as EngineOptions};
 use crate::ids::ClusterId;
 

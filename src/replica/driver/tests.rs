@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::kat::log::MemberAdd;
 use crate::proto::kat::peer::{Message, MessageType};
 use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
-use crate::replica::{Clock as _, GENESIS, Parts, Replica, open};
+use crate::replica::{Clock as _, GENESIS, Options, Parts, Replica, open};
 
 /// A member whose turns a test runs.
 struct Stepped {
@@ -28,8 +28,12 @@ struct Stepped {
 impl Stepped {
     /// A member of a cluster of so many voters. It has done what it can do by itself.
     fn of(voters: u64) -> Stepped {
+        Stepped::with(voters, &options())
+    }
+
+    fn with(voters: u64, options: &Options) -> Stepped {
         let (disk, clock) = (Disk::of(voters), Arc::new(Pushed::default()));
-        let parts = open(disk.engines(), clock.clone(), &options()).unwrap();
+        let parts = open(disk.engines(), clock.clone(), options).unwrap();
         let mut member = Stepped { disk, clock, parts, applies: true, committed: Vec::new() };
         member.work(Vec::new());
         member
@@ -81,6 +85,22 @@ fn a_request_that_its_caller_gave_up_without_a_leader_is_never_carried_out() {
     member.lead();
     assert!(waits.now_or_never().is_some_and(|outcome| outcome.unwrap().is_ok()));
     assert_eq!((count(&replica), replica.pending()), (1, 0));
+}
+
+#[test]
+fn the_first_election_timeout_may_be_short() {
+    for (advances_election, expected) in [(true, 2), (false, 10)] {
+        let options = Options { advances_election, election_ticks_exact: Some(10), ..options() };
+        let mut member = Stepped::with(3, &options);
+        let mut ticks_until_campaign = || {
+            (1..100).find(|_| {
+                member.clock.push(options.timings.heartbeat);
+                !member.work(Vec::new()).is_empty()
+            })
+        };
+        assert_eq!(ticks_until_campaign(), Some(expected));
+        assert_eq!(ticks_until_campaign(), Some(10));
+    }
 }
 
 #[test]

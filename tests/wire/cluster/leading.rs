@@ -74,7 +74,8 @@ fn calls_for_the_leader_leave_descriptors_for_the_store() {
 /// because the follower would wait for much longer before it tries to.
 #[test]
 fn calls_about_leases_outlast_a_leader_that_is_elected_again() {
-    let founders = founders(Program::Kat, 2, &["--heartbeat-interval=50"]);
+    let flags = ["--heartbeat-interval=50", "--initial-election-tick-advance=false"];
+    let founders = founders(Program::Kat, 2, &flags);
     let timeouts = ["--election-timeout=500", "--election-timeout=20000"];
     let founders: Vec<_> =
         founders.into_iter().zip(timeouts).map(|(one, flag)| one.flags(&[flag])).collect();
