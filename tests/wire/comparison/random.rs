@@ -35,7 +35,7 @@ use tested::Tested;
 const QUICK: [&str; 2] = ["--bcrypt-cost=4", "--unsafe-no-fsync"];
 
 const SEQUENCES: u64 = 500;
-/// Of a cluster, unless `KAT_SEQUENCES` says more: it has six processes.
+/// Of a cluster, unless `KAT_SLOW` is set: two clusters have six processes.
 const SEQUENCES_OF_CLUSTERS: u64 = 25;
 const STEPS: usize = 60;
 /// Sequences that run with the same pair of servers.
@@ -108,6 +108,10 @@ impl Difference {
 fn number(name: &str, otherwise: u64) -> u64 {
     let given = std::env::var(name).ok();
     given.map_or(otherwise, |text| text.parse().expect("a number in the environment"))
+}
+
+fn sequences_of_clusters() -> u64 {
+    if is_slow() { SEQUENCES } else { SEQUENCES_OF_CLUSTERS }
 }
 
 /// Runs random sequences with pairs of servers, and fails at a difference.
@@ -234,13 +238,13 @@ fn random_requests_make_no_difference() {
 #[test]
 fn random_requests_to_a_follower_make_no_difference() {
     let start: Start = || (Tested::follower(Program::Etcd), Tested::follower(Program::Kat));
-    run(start, SEQUENCES_OF_CLUSTERS);
+    run(start, sequences_of_clusters());
 }
 
 #[test]
 fn random_requests_to_a_learner_make_no_difference() {
     let start: Start = || (Tested::learner(Program::Etcd), Tested::learner(Program::Kat));
-    run(start, SEQUENCES_OF_CLUSTERS);
+    run(start, sequences_of_clusters());
 }
 
 /// Answers of stock etcd that differ from run to run would prove nothing.
