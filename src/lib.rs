@@ -68,6 +68,7 @@
 //! | a field or a service of the API | `proto/etcd/`, then `api/services/` |
 //! | a row on disk | `store/schema.rs`, `consensus/log.rs` |
 //! | snapshots, to etcd and from it | `store/snapshot.rs`, `store/import.rs` |
+//! | snapshots between members | `store/stream.rs`, `api/peers/` (`upload.rs`, `download.rs`) |
 //! | what a log entry holds | `proto/kat/log.proto`, `store/command.rs` |
 //! | the protocol between members | `api/peers/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `replica/` |

@@ -131,7 +131,7 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
         force_new_cluster: false,
         retention: replica::Retention::default(),
     };
-    Member::open(data_dir, &replica, api, transport(data_dir, None, None)?)
+    Member::open(data_dir, &replica, api, transport(None, None)?)
 }
 
 impl Store {

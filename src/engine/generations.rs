@@ -34,6 +34,9 @@ pub trait Generations: Send + Sync {
     /// Removes the files of all other generations. Those that are still open stay until
     /// the next call.
     fn retain(&self, generation: u64);
+
+    /// Removes the files of a generation that was never in use, unless it is still open.
+    fn remove(&self, generation: u64);
 }
 
 /// Generations on RocksDB: the directories `NAME`, `NAME.1`, `NAME.2` and so on.
@@ -70,6 +73,21 @@ impl RocksGenerations {
         };
         entries.flatten().filter_map(number).collect()
     }
+
+    fn remove_closed(&self, is_unused: impl Fn(u64) -> bool) {
+        let mut opened = self.opened.lock();
+        for old in self.found().into_iter().filter(|found| is_unused(*found)) {
+            if opened.get(&old).is_some_and(|engine| engine.strong_count() > 0) {
+                continue;
+            }
+            opened.remove(&old);
+            let directory = self.directory(old);
+            if let Err(why) = fs::remove_dir_all(&directory) {
+                let directory = directory.display().to_string();
+                tracing::warn!(directory, %why, "an old store could not be removed");
+            }
+        }
+    }
 }
 
 impl Generations for RocksGenerations {
@@ -93,18 +111,11 @@ impl Generations for RocksGenerations {
     }
 
     fn retain(&self, generation: u64) {
-        let mut opened = self.opened.lock();
-        for old in self.found().into_iter().filter(|found| *found != generation) {
-            if opened.get(&old).is_some_and(|engine| engine.strong_count() > 0) {
-                continue;
-            }
-            opened.remove(&old);
-            let directory = self.directory(old);
-            if let Err(why) = fs::remove_dir_all(&directory) {
-                let directory = directory.display().to_string();
-                tracing::warn!(directory, %why, "an old store could not be removed");
-            }
-        }
+        self.remove_closed(|found| found != generation);
+    }
+
+    fn remove(&self, generation: u64) {
+        self.remove_closed(|found| found == generation);
     }
 }
 
@@ -147,9 +158,16 @@ impl Generations for MemoryGenerations {
     }
 
     fn retain(&self, generation: u64) {
-        let is_open = |engine: &Arc<Memory>| Arc::strong_count(engine) > 1;
         self.engines.lock().retain(|found, engine| *found == generation || is_open(engine));
     }
+
+    fn remove(&self, generation: u64) {
+        self.engines.lock().retain(|found, engine| *found != generation || is_open(engine));
+    }
+}
+
+fn is_open(engine: &Arc<Memory>) -> bool {
+    Arc::strong_count(engine) > 1
 }
 
 #[cfg(test)]
@@ -174,5 +192,8 @@ mod tests {
         generations.retain(7);
         assert_eq!(generations.found(), [7]);
         assert!(new.get(Family(0), b"key").is_none());
+        drop((new, generations.open(8).unwrap()));
+        generations.remove(8);
+        assert_eq!(generations.found(), [7]);
     }
 }

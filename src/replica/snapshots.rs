@@ -12,7 +12,7 @@
 //! - A crash before the batch of the log leaves the old store and the old log; a crash
 //!   after it the new ones. An engine that no log names is removed at the next start.
 
-use std::io::{Read, Seek};
+use std::io::Read;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
@@ -23,38 +23,35 @@ use super::received::{Received, Restored};
 use super::replica::Replica;
 use crate::ids::MemberId;
 use crate::proto::kat::peer;
-use crate::store::{self, ImportAs, ImportError, Membership, Store};
+use crate::store::{self, ImportError, Membership, Store};
 
 impl Replica {
-    /// Writes the store that came with a message of raft into a new generation of the
+    /// Writes the store that comes with a message of raft into a new generation of the
     /// state engine, and opens it. This blocks, for as long as the store is large.
     ///
     /// # Errors
-    /// The file is damaged, or a newer version of kat wrote it.
-    pub fn import(
-        &self,
-        message: peer::Message,
-        file: impl Read + Seek,
-    ) -> Result<Received, Unusable> {
-        let imports = &self.counters().imports;
+    /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
+    /// stays on the disk then.
+    pub fn import(&self, message: peer::Message, stream: impl Read) -> Result<Received, Unusable> {
+        let (shared, imports) = (self.shared(), &self.counters().imports);
+        let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
-        let received = self.import_store(message, file);
+        let received = self.import_store(message, stream, generation);
         imports.dec();
-        received
+        received.inspect_err(|_why| shared.generations.remove(generation))
     }
 
     fn import_store(
         &self,
         mut message: peer::Message,
-        file: impl Read + Seek,
+        stream: impl Read,
+        generation: u64,
     ) -> Result<Received, Unusable> {
         let shared = self.shared();
-        let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         let engine = shared.generations.open(generation);
         let engine = engine.map_err(|why| Unusable::Damaged(format!("a new store: {why}")))?;
         let damaged = |why: store::Damaged| Unusable::Damaged(why.to_string());
-        let import_as = ImportAs::Member(shared.identity.cluster);
-        let imported = Store::import(&*engine, file, &import_as);
+        let imported = Store::import_stream(&*engine, stream, shared.identity.cluster);
         let imported = imported.map_err(|why| match why {
             ImportError::Newer(writer) => Unusable::Newer(writer),
             ImportError::Damaged(why) => damaged(why),
@@ -71,11 +68,18 @@ impl Replica {
     }
 
     /// Offers a store to raft. If it is needed, it takes the place of the old one soon.
-    /// Otherwise the answer gives it back, and the caller drops it on a thread that may block.
+    /// Otherwise the answer gives it back, for [`Replica::discard`].
     pub fn install(&self, received: Received) -> oneshot::Receiver<Result<(), Box<Received>>> {
         let (answer, decision) = oneshot::channel();
         self.shared().inbox.push(Input::Snapshot(Box::new(received), answer));
         decision
+    }
+
+    /// Closes a store that raft does not need, and removes its files. This blocks.
+    pub fn discard(&self, received: Received) {
+        let generation = received.generation();
+        drop(received);
+        self.shared().generations.remove(generation);
     }
 }
 
@@ -90,20 +94,18 @@ fn conf_state(members: &Membership) -> peer::ConfState {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
     use std::sync::Arc;
     use std::time::Duration;
 
     use super::*;
-    use crate::engine::bolt::{self, Writer};
     use crate::ids::LogIndex;
     use crate::proto::etcdserverpb as pb;
-    use crate::proto::kat::log::MemberAdd;
+    use crate::proto::kat::log::{ClusterVersion, MemberAdd};
     use crate::replica::{NoPeers, found_in_memory, join_in_memory, start_in_memory};
-    use crate::store::{Caller, Request, TokenChange};
+    use crate::store::{Caller, FORMAT, Request, TokenChange};
 
     /// The store of member 2, which has added member 1 as a learner, and its last entry.
-    async fn sent_store() -> (Vec<u8>, LogIndex) {
+    async fn sent_store(format: u32) -> (Vec<u8>, LogIndex) {
         let founder = pb::Member { id: 2, ..pb::Member::default() };
         let engines = found_in_memory(MemberId(2), vec![founder]);
         let running = start_in_memory(engines, Arc::new(NoPeers));
@@ -112,32 +114,43 @@ mod tests {
         let member = pb::Member { id: 1, is_learner: true, ..pb::Member::default() };
         let add = MemberAdd { member: Some(member), learners_max: 1, replaces: 0 };
         replica.change_members(&Caller::default(), Request::MemberAdd(add)).await.unwrap();
-        let reader = replica.reader();
-        let sent = (reader.snapshot(|_| Vec::new()).unwrap(), reader.applied());
+        let (version, writer) = ("3.7.0".to_owned(), "9.8.7".to_owned());
+        let decision = Request::ClusterVersion(ClusterVersion { version, format, writer });
+        replica.propose(&Caller::default(), decision).await.unwrap();
+        let mut stream = Vec::new();
+        replica.reader().write_stream(&mut stream).unwrap();
+        let applied = replica.reader().applied();
         running.stop();
-        sent
+        (stream, applied)
     }
 
     #[tokio::test]
     async fn a_store_of_a_newer_version_is_not_called_damaged() {
-        let fill = |file: &mut Writer<'_>| {
-            file.bucket(b"cluster", |file| {
-                file.put(b"katFormat", &u32::MAX.to_be_bytes())?;
-                file.put(b"katWriter", b"9.8.7")
-            })
-        };
-        let file = bolt::write(fill, |_| Vec::new()).unwrap();
+        let (stream, _) = sent_store(FORMAT + 1).await;
         let running = start_in_memory(join_in_memory(MemberId(1)), Arc::new(NoPeers));
-        let refused = running.replica().import(peer::Message::default(), Cursor::new(file));
+        let refused = running.replica().import(peer::Message::default(), &*stream);
         let text = refused.err().unwrap().to_string();
         assert!(text.starts_with("kat 9.8.7 wrote the store: install"), "{text}");
         running.stop();
     }
 
     #[tokio::test]
+    async fn nothing_stays_of_a_store_that_arrives_in_part() {
+        let (stream, _) = sent_store(FORMAT).await;
+        let engines = join_in_memory(MemberId(1));
+        let running = start_in_memory(engines.clone(), Arc::new(NoPeers));
+        let part = &stream[..stream.len() - 1];
+        let refused = running.replica().import(peer::Message::default(), part).unwrap_err();
+        assert_eq!(refused.to_string(), "store: bad snapshot: it ends early");
+        assert!(engines.states.exists(0) && !engines.states.exists(1));
+        running.stop();
+    }
+
+    #[tokio::test]
     async fn a_store_that_arrives_ends_logins_and_comes_back_if_it_is_not_needed() {
-        let (file, index) = sent_store().await;
-        let running = start_in_memory(join_in_memory(MemberId(1)), Arc::new(NoPeers));
+        let (stream, index) = sent_store(FORMAT).await;
+        let engines = join_in_memory(MemberId(1));
+        let running = start_in_memory(engines.clone(), Arc::new(NoPeers));
         let replica = running.replica();
         let (token, user) = ("alice.0".to_owned(), "alice".to_owned());
         let login = TokenChange::Assigned { token: token.clone(), user, password: <_>::default() };
@@ -148,14 +161,15 @@ mod tests {
         let receive = || {
             let r#type = peer::MessageType::MsgSnapshot.into();
             let message = peer::Message { r#type, from: 2, to: 1, term: 9, ..Default::default() };
-            replica.import(message, Cursor::new(file.clone())).unwrap()
+            replica.import(message, &*stream).unwrap()
         };
         replica.install(receive()).await.unwrap().unwrap();
         replica.applied(index).await;
         // An entry that the store holds may have revoked it.
         assert!(!is_logged_in());
         let refused = replica.install(receive()).await.unwrap().unwrap_err();
-        assert_eq!(refused.into_restored().index, index);
+        replica.discard(*refused);
+        assert!(engines.states.exists(1) && !engines.states.exists(2));
         running.stop();
     }
 }

@@ -12,7 +12,7 @@ use super::import::{ImportAs, read_rows};
 use super::members::Genesis;
 use super::outcome::ImportError;
 use super::schema::{AUTH, REVISIONS, Version, number};
-use crate::engine::{Batch, Change};
+use crate::engine::{Batch, Change, bolt};
 use crate::ids::{ClusterId, LogIndex, Term};
 
 /// What a snapshot holds.
@@ -66,7 +66,8 @@ pub fn examine_snapshot(
     };
     let auth_revision = auth::FIRST_REVISION;
     let mut examined = Examined { auth_revision, ..Examined::default() };
-    let imported = read_rows(file, &import_as, &mut |batch| examined.take(&batch, visit))?;
+    let mut write = |batch| examined.take(&batch, visit);
+    let imported = read_rows(|take| bolt::read(file, take), &import_as, &mut write)?;
     Ok(Examined { revision: imported.revision, versions: imported.versions, ..examined })
 }
 

@@ -1,5 +1,5 @@
-//! Makes a store of a snapshot: of a file that `snapshot.rs` writes, or of the database of
-//! a stock etcd 3.5, 3.6 or 3.7.
+//! Makes a store of a snapshot: of a file that `snapshot.rs` writes, of a stream that `stream.rs`
+//! writes, or of the database of a stock etcd 3.5, 3.6 or 3.7.
 //!
 //! The file is read once, and its rows go to the engine in batches, so that memory does not
 //! grow with the file. The rows without which there is no store come last: what a crash or
@@ -33,6 +33,7 @@ use super::schema::{
     number, pair_row,
 };
 use super::snapshot::{self, ConfState, Downgrade, Lease, parse_revision};
+use super::stream;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Family};
 use crate::ids::{ClusterId, LogIndex, MemberId, Term};
@@ -105,23 +106,46 @@ impl Store {
         file: impl Read + Seek,
         import_as: &ImportAs,
     ) -> Result<Imported, ImportError> {
-        if !is_empty(engine) {
-            return Err(Damaged("a snapshot is imported into an empty folder only".into()).into());
-        }
-        let imported = read_rows(file, import_as, &mut |batch| engine.write(batch))?;
-        engine.flush();
-        Ok(imported)
+        import(engine, |take| bolt::read(file, take), import_as)
     }
+
+    /// The same for the stream of another member of this cluster, while it arrives.
+    ///
+    /// # Errors
+    /// Those of [`Store::import`].
+    pub fn import_stream(
+        engine: &dyn Engine,
+        source: impl Read,
+        cluster: ClusterId,
+    ) -> Result<Imported, ImportError> {
+        import(engine, |take| stream::read(source, take), &ImportAs::Member(cluster))
+    }
+}
+
+/// Takes the buckets and rows of a snapshot.
+type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
+
+fn import(
+    engine: &dyn Engine,
+    read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
+    import_as: &ImportAs,
+) -> Result<Imported, ImportError> {
+    if !is_empty(engine) {
+        return Err(Damaged("a snapshot is imported into an empty folder only".into()).into());
+    }
+    let imported = read_rows(read, import_as, &mut |batch| engine.write(batch))?;
+    engine.flush();
+    Ok(imported)
 }
 
 /// Reads a snapshot, and hands over the rows of its store in batches.
 pub(super) fn read_rows(
-    file: impl Read + Seek,
+    read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
     import_as: &ImportAs,
     write: &mut dyn FnMut(Batch),
 ) -> Result<Imported, ImportError> {
     let mut rows = Rows::new(import_as);
-    let read = bolt::read(file, |item| {
+    let read = read(&mut |item| {
         rows.take(item)?;
         if rows.batch.bytes() >= BATCH_BYTES {
             write(std::mem::take(&mut rows.batch));

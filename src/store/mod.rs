@@ -31,6 +31,7 @@
 //!   can be decoded makes `apply` panic; a row that is missing does.
 //! - A store begins empty ([`Store::found`]) or as the copy of another one
 //!   ([`Store::import`]): the snapshots that it writes and reads are databases of etcd.
+//!   Another member gets the same rows as a stream ([`Store::import_stream`]).
 //! - A compaction is a number, effective at once. The space comes back in
 //!   slices, between entries, and after a restart where it was left.
 //! - What differs between members (purge, cache, quota) changes no answer.
@@ -68,6 +69,7 @@ mod range;
 mod reader;
 mod rows;
 mod snapshot;
+mod stream;
 mod watch;
 mod weight;
 

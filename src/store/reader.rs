@@ -194,6 +194,20 @@ impl Reader {
         snapshot::write(&self.shared(), begin)
     }
 
+    /// Writes the whole store at one entry, for [`Store::import_stream`](super::Store) of another
+    /// member. The stream has about as many bytes as the store has in use.
+    ///
+    /// # Errors
+    /// Those of the sink.
+    pub fn write_stream(&self, sink: &mut dyn Write) -> io::Result<()> {
+        super::stream::write(&self.shared(), sink)
+    }
+
+    /// Bytes that the file system of the store has left.
+    pub fn free_bytes(&self) -> u64 {
+        self.shared().engine.free_bytes()
+    }
+
     /// All leases: id, TTL as granted, remaining TTL of the last checkpoint (or 0).
     pub fn leases(&self) -> Vec<(LeaseId, i64, i64)> {
         self.shared().state.read().leases.all()

@@ -49,32 +49,59 @@ use crate::engine::{Family, Frozen};
 /// Writes a snapshot; `begin` learns its size, and makes what takes its bytes.
 pub(super) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
     let frozen = shared.engine.freeze();
-    bolt::write(|file| fill(Rows(&*frozen), file), begin)
+    bolt::write(|file| Rows(&*frozen).fill(file), begin)
 }
 
-/// The names of buckets ascend.
-fn fill(rows: Rows<'_>, file: &mut Writer<'_>) -> io::Result<()> {
-    let members = rows.members()?;
-    file.bucket(b"alarm", |file| rows.alarms(file))?;
-    file.bucket(b"auth", |file| rows.auth(file))?;
-    file.bucket(b"authRoles", |file| rows.accounts(ROLE, file))?;
-    file.bucket(b"authUsers", |file| rows.accounts(USER, file))?;
-    file.bucket(b"cluster", |file| {
-        write_versions(&members, file)?;
-        rows.format(file)
-    })?;
-    file.bucket(b"key", |file| rows.revisions(file))?;
-    file.bucket(b"lease", |file| rows.leases(file))?;
-    file.bucket(b"members", |file| write_members(&members, file))?;
-    file.bucket(b"members_removed", |file| write_removed(&members, file))?;
-    file.bucket(b"meta", |file| rows.meta(&members, file))
+/// Takes the rows of a snapshot in order: a bbolt file, or a stream (`stream.rs`).
+pub(super) trait Buckets {
+    /// A bucket and all that is in it.
+    fn bucket(
+        &mut self,
+        name: &[u8],
+        fill: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()>;
+
+    /// A row of the bucket.
+    fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()>;
+}
+
+impl Buckets for Writer<'_> {
+    fn bucket(
+        &mut self,
+        name: &[u8],
+        fill: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        Writer::bucket(self, name, fill)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        Writer::put(self, key, value)
+    }
 }
 
 /// The rows of a frozen store.
 #[derive(Clone, Copy)]
-struct Rows<'a>(&'a dyn Frozen);
+pub(super) struct Rows<'a>(pub(super) &'a dyn Frozen);
 
 impl Rows<'_> {
+    /// Writes all buckets. Their names ascend.
+    pub(super) fn fill(self, file: &mut impl Buckets) -> io::Result<()> {
+        let members = self.members()?;
+        file.bucket(b"alarm", |file| self.alarms(file))?;
+        file.bucket(b"auth", |file| self.auth(file))?;
+        file.bucket(b"authRoles", |file| self.accounts(ROLE, file))?;
+        file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
+        file.bucket(b"cluster", |file| {
+            write_versions(&members, file)?;
+            self.format(file)
+        })?;
+        file.bucket(b"key", |file| self.revisions(file))?;
+        file.bucket(b"lease", |file| self.leases(file))?;
+        file.bucket(b"members", |file| write_members(&members, file))?;
+        file.bucket(b"members_removed", |file| write_removed(&members, file))?;
+        file.bucket(b"meta", |file| self.meta(&members, file))
+    }
+
     fn each(
         self,
         family: Family,
@@ -114,21 +141,21 @@ impl Rows<'_> {
     }
 
     /// The format, and which version of kat reads it: a version that does not, says so.
-    fn format(self, file: &mut Writer<'_>) -> io::Result<()> {
+    fn format(self, file: &mut impl Buckets) -> io::Result<()> {
         let format = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row));
         let Some(format) = format.filter(|format| *format != FIRST_FORMAT) else { return Ok(()) };
         file.put(b"katFormat", &format.to_be_bytes())?;
         file.put(b"katWriter", &self.0.get(META, meta::WRITER).unwrap_or_default())
     }
 
-    fn alarms(self, file: &mut Writer<'_>) -> io::Result<()> {
+    fn alarms(self, file: &mut impl Buckets) -> io::Result<()> {
         let mut alarms = Alarms::default();
         self.each(ALARMS, |key, _| alarms.load(key).map_err(io::Error::other))?;
         let keys: BTreeSet<_> = alarms.all().iter().map(Message::encode_to_vec).collect();
         keys.iter().try_for_each(|key| file.put(key, &[]))
     }
 
-    fn auth(self, file: &mut Writer<'_>) -> io::Result<()> {
+    fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
         if self.0.get(AUTH, auth::ON).is_some() {
             file.put(b"authEnabled", &[1])?;
         }
@@ -137,14 +164,14 @@ impl Rows<'_> {
         file.put(b"authRevision", &revision.to_be_bytes())
     }
 
-    fn accounts(self, kind: &str, file: &mut Writer<'_>) -> io::Result<()> {
+    fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
         self.each_from(AUTH, kind.as_bytes(), |key, row| match key.strip_prefix(kind.as_bytes()) {
             Some(name) => file.put(name, row),
             None => Ok(()),
         })
     }
 
-    fn revisions(self, file: &mut Writer<'_>) -> io::Result<()> {
+    fn revisions(self, file: &mut impl Buckets) -> io::Result<()> {
         self.each(REVISIONS, |key, row| {
             let version = Version::parse(key);
             let version = version.unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
@@ -153,7 +180,7 @@ impl Rows<'_> {
         })
     }
 
-    fn leases(self, file: &mut Writer<'_>) -> io::Result<()> {
+    fn leases(self, file: &mut impl Buckets) -> io::Result<()> {
         self.each(LEASES, |key, row| {
             let (Some(id), Some((ttl, remaining_ttl))) = (number(key), pair(row)) else {
                 panic!("bad row of a lease: {key:?}");
@@ -162,7 +189,7 @@ impl Rows<'_> {
         })
     }
 
-    fn meta(self, members: &Members, file: &mut Writer<'_>) -> io::Result<()> {
+    fn meta(self, members: &Members, file: &mut impl Buckets) -> io::Result<()> {
         let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
         file.put(b"confState", &json(&ConfState::of(members)))?;
@@ -209,7 +236,7 @@ pub(super) fn parse_revision(key: &[u8]) -> Option<Version> {
 }
 
 /// Ids of a different number of digits sort otherwise than as numbers.
-fn write_members(members: &Members, file: &mut Writer<'_>) -> io::Result<()> {
+fn write_members(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
     let rows = members.all().map(|member| {
         let row = Member {
             id: member.id,
@@ -224,12 +251,12 @@ fn write_members(members: &Members, file: &mut Writer<'_>) -> io::Result<()> {
     rows.iter().try_for_each(|(id, row)| file.put(id.as_bytes(), row))
 }
 
-fn write_removed(members: &Members, file: &mut Writer<'_>) -> io::Result<()> {
+fn write_removed(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
     let ids: BTreeSet<_> = members.removed().map(|id| format!("{:x}", id.0)).collect();
     ids.iter().try_for_each(|id| file.put(id.as_bytes(), b"removed"))
 }
 
-fn write_versions(members: &Members, file: &mut Writer<'_>) -> io::Result<()> {
+fn write_versions(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
     if let Some(version) = members.version() {
         file.put(b"clusterVersion", version.as_bytes())?;
     }

@@ -4,7 +4,6 @@
 //! of them do a little, at random.
 
 use std::collections::VecDeque;
-use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -214,11 +213,11 @@ impl Member {
 
     /// Receives a snapshot and the database that belongs to it; false if the member is
     /// down.
-    pub fn deliver_snapshot(&mut self, message: peer::Message, file: Vec<u8>) -> bool {
+    pub fn deliver_snapshot(&mut self, message: peer::Message, stream: &[u8]) -> bool {
         let Some(running) = &mut self.running else { return false };
         let from = MemberId(message.from);
         let replica = &running.parts.replica;
-        let received = replica.import(message, Cursor::new(file));
+        let received = replica.import(message, stream);
         let received = received.unwrap_or_else(|why| panic!("{} imports: {why}", self.id));
         running.offered.push((from, replica.install(received)));
         true

@@ -294,7 +294,7 @@ impl World {
         }
         let from = self.place_of(message.from).expect("members send snapshots");
         let kept = message.clone();
-        if database.is_some_and(|database| self.members[at].deliver_snapshot(message, database)) {
+        if database.is_some_and(|stream| self.members[at].deliver_snapshot(message, &stream)) {
             self.snapshots += 1;
         } else {
             self.members[from].lose(&kept);
@@ -347,7 +347,8 @@ impl World {
         }
         if message.r#type() == MessageType::MsgSnapshot {
             let reader = self.members[at].reader().expect("it has just sent this");
-            let database = reader.snapshot(|_| Vec::new()).expect("memory takes all bytes");
+            let mut database = Vec::new();
+            reader.write_stream(&mut database).expect("memory takes all bytes");
             self.network.send_snapshot(self.now, message, database);
             return false;
         }

@@ -184,7 +184,7 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
     let data_dir = &settings.data_dir;
     refuse_node(data_dir)?;
     let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
-    let transport = transport(data_dir, tls.client, settings.local_address)?;
+    let transport = transport(tls.client, settings.local_address)?;
     let origin = match settings.bootstrap.clone() {
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,

@@ -30,8 +30,6 @@ use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
 pub(super) const LOG: &str = "log";
 /// The directory of the store, below [`MEMBER`].
 pub(super) const STATE: &str = "state";
-/// The directory of snapshots that arrive from other members, below [`MEMBER`].
-const INCOMING: &str = "incoming";
 /// A file that every RocksDB database has.
 const ENGINE_FILE: &str = "CURRENT";
 
@@ -119,12 +117,10 @@ pub(super) fn write_member<T>(
 /// members can be asked for their cluster. The connections come from the local address, if
 /// there is one.
 pub(crate) fn transport(
-    data_dir: &Path,
     tls: Option<ClientTls>,
     local: Option<IpAddr>,
 ) -> Result<Transport, Report> {
-    let snapshot_dir = data_dir.join(MEMBER).join(INCOMING);
-    Transport::new(TransportOptions { tls, local, snapshot_dir }).map_err(|why| {
+    Transport::new(TransportOptions { tls, local }).map_err(|why| {
         Kind::IO
             .report("the connections to other members need a thread", "start again")
             .because(why)
@@ -149,7 +145,6 @@ impl Member {
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
         check_files(&place)?;
-        peers.remove_unfinished_snapshots();
         let engines = engines(&place)?;
         let running = start(engines, Arc::new(SystemClock), Arc::new(peers.clone()), options)
             .map_err(|why| unusable(&place, &why))?;
@@ -297,16 +292,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
         let place = folder.path().join(MEMBER);
-        let received = place.join(INCOMING).join("0000000000000007.snap.tmp");
         let half_made = place.join("state.7").join("000004.sst");
-        for left in [&received, &half_made] {
-            fs::create_dir(left.parent().unwrap()).unwrap();
-            fs::write(left, "all the space of the disk").unwrap();
-        }
+        fs::create_dir(half_made.parent().unwrap()).unwrap();
+        fs::write(&half_made, "all the space of the disk").unwrap();
         // As on a full disk, the store cannot be opened.
         fs::write(place.join(STATE).join(ENGINE_FILE), "").unwrap();
-        let peers = transport(folder.path(), None, None).unwrap();
+        let peers = transport(None, None).unwrap();
         let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
-        assert!(opened.is_err() && !received.exists() && !half_made.exists());
+        assert!(opened.is_err() && !half_made.exists());
     }
 }

@@ -174,7 +174,7 @@ async fn open(config: &Config, paths: &Paths, tls: Option<&NodeTls>) -> Result<M
     // It becomes one line of the log, in which three spaces end a command.
     set_repair(repair(&data_dir).replace('\n', "   "));
     let open = move || {
-        let peers = transport(&data_dir, tls, None)?;
+        let peers = transport(tls, None)?;
         Member::open(&data_dir, &options, api, peers)
     };
     let opened = tokio::task::spawn_blocking(open).await;

@@ -135,7 +135,7 @@ impl StoppedNode {
 pub(super) async fn open(data_dir: &Path, options: &replica::Options) -> Result<Member, Report> {
     let (data_dir, options) = (data_dir.to_owned(), options.clone());
     let open = move || {
-        let peers = transport(&data_dir, None, None)?;
+        let peers = transport(None, None)?;
         Member::open(&data_dir, &options, api::Options::default(), peers)
     };
     tokio::task::spawn_blocking(open).await.map_err(|why| unreadable(&why))?

@@ -1,38 +1,45 @@
 //! Receives the store of a raft leader, when this member is too far behind for the log.
 //!
-//! The file is written to disk first: reading it takes more than one pass. One arrives at a
-//! time. A newer raft leader does not wait for the snapshot of an older one.
+//! A thread imports the store while it arrives. One arrives at a time. A newer raft leader does
+//! not wait for the snapshot of an older one.
 //!
 //! A snapshot is refused before anything is written if the disk has no room for it, or if the
 //! sender is not the raft leader that this member knows.
 
-use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
-use http::StatusCode;
-use hyper::body::Body as _;
-use tokio::io::AsyncWriteExt as _;
+use bytes::{Buf as _, Bytes};
+use http::{HeaderMap, StatusCode};
+use tokio::sync::mpsc;
 
 use super::codec::take_message;
+use super::identity::STORE_BYTES;
 use super::input::Input;
 use super::local::Local;
 use super::refused::Refused;
-use super::snapshot_files::Unfinished;
 use super::transport::Transport;
 use crate::ids::{MemberId, Term};
 use crate::proto::kat::peer::{Message, MessageType};
 use crate::replica::Status;
 
-/// The largest message in front of a file. That of etcd holds the list of members.
+/// The largest message in front of a store. That of etcd holds the list of members.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the raft leader may send nothing: its disk may be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Pieces that wait for the import; then the connection waits.
+const PIECES_MAX: usize = 8;
+
+/// After so many bytes the disk is asked again how much space it has: other programs use it, too.
+const ROOM_CHECK_EVERY: u64 = 8 << 20;
+
+/// Space that stays free for the rows which the engine has not written yet.
+const ROOM_MARGIN: u64 = 64 << 20;
 
 /// Receives a snapshot, and answers when the store is in place.
 pub(super) async fn snapshot(
@@ -42,35 +49,47 @@ pub(super) async fn snapshot(
     let local = transport.attached()?;
     let (head, body) = request.into_parts();
     let log = |refused: &Refused| local.refusals.add(refused, &head.headers);
-    let size = check_size(&body, local.files.available()).inspect_err(log)?;
+    let size = declared_size(&head.headers).inspect_err(log)?;
     let mut input = Input::new(body, SILENCE_MAX);
     let message = read_message(&local, &mut input).await.inspect_err(log)?;
     let sender = transport.name(MemberId(message.from));
     let transfer = local.metrics.received_snapshots.begin(&sender);
     let busy = || Refused::new(StatusCode::SERVICE_UNAVAILABLE, "a newer snapshot is arriving");
-    let Some((turn, end)) = local.files.begin(message.term).await else { return Err(busy()) };
-    local.files.expect(size);
-    let received = end.run_until_cancelled(save(&local, &message, &sender, input)).await;
-    let file = received.ok_or_else(busy)?.map_err(|why| failed("save KV snapshot", &why))?;
-    // The connection may end now, but what has arrived is used.
-    let receiver = Arc::clone(&local);
+    let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
+    // Only now: the snapshot before has given its space back.
+    let available = local.replica.reader().free_bytes();
+    check_room(size, available).inspect_err(log)?;
+    let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
+    let index = place.map_or(0, |place| place.index);
+    let (out, pieces) = mpsc::channel(PIECES_MAX);
+    let download = Download { local: Arc::clone(&local), sender: sender.clone(), index, size };
+    // The connection may end at any time, but a store that has arrived is used.
+    let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
-        let installed = install(&receiver, message, file).await;
+        let installed = installer.install(message, Joiner { pieces, piece: Bytes::new() }).await;
         drop(turn);
         installed
     });
+    let received = end.run_until_cancelled(download.receive(input, out, available)).await;
+    received.ok_or_else(busy)?.map_err(|why| failed("save KV snapshot", &why))?;
     let installed = installing.await.map_err(|why| failed("process raft message", &why))?;
     installed.map_err(|why| failed("process raft message", &why))?;
     transfer.succeed();
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// The size of a request, which every raft leader declares. The disk must have twice as much
-/// space: for the file, and for the store that is made of it. A full disk would end the process,
-/// and after the next start the snapshot would come again.
-fn check_size(body: &Body, available: u64) -> Result<u64, Refused> {
-    let size = body.size_hint().exact();
-    let size = size.ok_or(Refused::new(StatusCode::LENGTH_REQUIRED, "the size is missing"))?;
+/// About how many bytes the store has, which every raft leader declares.
+fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
+    let size = headers.get(STORE_BYTES).and_then(|size| size.to_str().ok()?.parse().ok());
+    size.ok_or(Refused::bad(
+        "the sender does not declare the size of its store: upgrade the sender, or move leadership",
+    ))
+}
+
+/// The disk must have twice as much space as a store takes: the engine rewrites files, and the log
+/// grows until this member has caught up. A full disk would end the process, and after the next
+/// start the snapshot would come again.
+fn check_room(size: u64, available: u64) -> Result<(), Refused> {
     if available / 2 < size {
         let (size, available) = (size >> 20, available >> 20);
         let text = format!(
@@ -79,10 +98,19 @@ fn check_size(body: &Body, available: u64) -> Result<u64, Refused> {
         );
         return Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()));
     }
-    Ok(size)
+    Ok(())
 }
 
-/// The message in front of the file.
+/// Checks that the rest of a store still fits on a disk that has `free` bytes left.
+fn check_rest(size: u64, arrived: u64, free: u64) -> io::Result<()> {
+    if free < size.saturating_sub(arrived) + ROOM_MARGIN.min(size / 2) {
+        let text = format!("the disk has only {} MiB left: make room on it", free >> 20);
+        return Err(io::Error::other(text));
+    }
+    Ok(())
+}
+
+/// The message in front of the store.
 async fn read_message(local: &Local, input: &mut Input) -> Result<Message, Refused> {
     let read = take_message::<Message>(input, MESSAGE_BYTES_MAX).await;
     let (message, _) = read.map_err(|why| {
@@ -107,52 +135,110 @@ fn failed(what: &str, why: &dyn std::fmt::Display) -> Refused {
     Refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
 }
 
-/// Writes the file to disk.
-async fn save(
-    local: &Local,
-    message: &Message,
-    sender: &str,
-    mut input: Input,
-) -> io::Result<Unfinished> {
-    let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
-    let index = place.map_or(0, |place| place.index);
-    tracing::info!(
-        "remote-snapshot-sender-id" = sender,
-        "incoming-snapshot-index" = index,
-        "receiving database snapshot"
-    );
-    let (mut file, saved) = local.files.create(index).await?;
-    let mut bytes = 0;
-    while let Some(piece) = input.next().await? {
-        file.write_all(&piece).await?;
-        local.files.add(piece.len() as u64);
-        bytes += piece.len() as u64;
-    }
-    file.flush().await?;
-    local.metrics.received_bytes.with_label_values(&[sender]).inc_by(bytes);
-    tracing::info!(
-        "remote-snapshot-sender-id" = sender,
-        "incoming-snapshot-index" = index,
-        "incoming-snapshot-size-bytes" = bytes,
-        "received and saved database snapshot"
-    );
-    Ok(saved)
+/// A store that arrives.
+#[derive(Clone)]
+struct Download {
+    local: Arc<Local>,
+    sender: String,
+    index: u64,
+    /// The bytes that the sender has declared, which may be wrong.
+    size: u64,
 }
 
-/// Hands the store to the replica, and returns when it is in use, or was not needed.
-async fn install(local: &Local, message: Message, file: Unfinished) -> io::Result<()> {
-    let replica = local.replica.clone();
-    // The file is removed by this thread, too: if it is large, that takes long.
-    let import = move || {
-        let imported = replica.import(message, File::open(file.path())?);
-        imported.map_err(io::Error::other)
-    };
-    let received = tokio::task::spawn_blocking(import).await.map_err(io::Error::other)??;
-    let decision = local.replica.install(received).await;
-    let decision = decision.map_err(|_dropped| io::Error::other("the member is stopping"))?;
-    if let Err(refused) = decision {
-        tracing::info!("the received snapshot is not needed: this member has its entries");
-        tokio::task::spawn_blocking(|| drop(refused)).await.map_err(io::Error::other)?;
+impl Download {
+    /// Passes the store on to the import, until one of them ends. The disk had `available` bytes
+    /// left at the beginning.
+    async fn receive(
+        &self,
+        mut input: Input,
+        out: mpsc::Sender<Bytes>,
+        available: u64,
+    ) -> io::Result<()> {
+        let Download { local, sender, index, size } = self;
+        tracing::info!(
+            "remote-snapshot-sender-id" = sender,
+            "incoming-snapshot-index" = index,
+            "receiving database snapshot"
+        );
+        let (mut bytes, mut checked) = (0, 0);
+        while let Some(piece) = input.next().await? {
+            bytes += piece.len() as u64;
+            if bytes - checked >= ROOM_CHECK_EVERY {
+                checked = bytes;
+                check_room(bytes, available).map_err(|Refused(_, why)| io::Error::other(why))?;
+                check_rest(*size, bytes, local.replica.reader().free_bytes())?;
+            }
+            local.arrivals.set_progress(bytes, *size);
+            if out.send(piece).await.is_err() {
+                // The import has failed, and tells why.
+                return Ok(());
+            }
+        }
+        local.arrivals.set_progress(bytes, bytes);
+        local.metrics.received_bytes.with_label_values(&[sender]).inc_by(bytes);
+        Ok(())
     }
-    Ok(())
+
+    /// Hands the store to the replica, and returns when it is in use, or was not needed.
+    async fn install(&self, message: Message, stream: Joiner) -> io::Result<()> {
+        let Download { local, sender, index, .. } = self;
+        let replica = local.replica.clone();
+        let import = move || replica.import(message, stream).map_err(io::Error::other);
+        let received = tokio::task::spawn_blocking(import).await??;
+        tracing::info!(
+            "remote-snapshot-sender-id" = sender,
+            "incoming-snapshot-index" = index,
+            "incoming-snapshot-size-bytes" = local.arrivals.progress().0,
+            "received and saved database snapshot"
+        );
+        let decision = local.replica.install(received).await;
+        let decision = decision.map_err(|_dropped| io::Error::other("the member is stopping"))?;
+        if let Err(refused) = decision {
+            tracing::info!("the received snapshot is not needed: this member has its entries");
+            let replica = local.replica.clone();
+            tokio::task::spawn_blocking(move || replica.discard(*refused)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Joins the pieces of a store, for a thread that may block.
+struct Joiner {
+    pieces: mpsc::Receiver<Bytes>,
+    piece: Bytes,
+}
+
+impl io::Read for Joiner {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            let Some(piece) = self.pieces.blocking_recv() else { return Ok(0) };
+            self.piece = piece;
+        }
+        let bytes = buffer.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut buffer[..bytes]);
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_needs_twice_its_size() {
+        assert!(check_room(5 << 20, 10 << 20).is_ok());
+        let Refused(status, text) = check_room(5 << 20, 9 << 20).unwrap_err();
+        assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE);
+        assert!(text.contains("of 5 MiB") && text.contains("has 9 MiB left"), "{text}");
+    }
+
+    #[test]
+    fn a_transfer_ends_before_the_disk_is_full() {
+        let fits = |size: u64, arrived: u64, free: u64| {
+            check_rest(size << 20, arrived << 20, free << 20).is_ok()
+        };
+        assert!(fits(1000, 900, 164) && !fits(1000, 900, 163));
+        assert!(fits(1000, 1100, 64) && !fits(1000, 1100, 63));
+        assert!(fits(20, 16, 24), "the disk had twice the size of the store at the beginning");
+    }
 }

@@ -32,6 +32,9 @@ pub(super) const PROCESS: HeaderName = HeaderName::from_static("x-kat-process");
 /// The last entry of the log that a list of members includes.
 pub(super) const APPLIED: HeaderName = HeaderName::from_static("x-kat-applied");
 
+/// About how many bytes the snapshot in a request has. The exact size is known at its end.
+pub(super) const STORE_BYTES: HeaderName = HeaderName::from_static("x-kat-store-bytes");
+
 /// In a refusal: the sender's cluster, if that of the refusing member was made of it by
 /// `kat-agent recover`, without the sender.
 pub(super) const RECOVERED: HeaderName = HeaderName::from_static("x-kat-recovered-from");

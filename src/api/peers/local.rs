@@ -8,12 +8,12 @@ use http::request::Builder;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use tokio::sync::{Semaphore, watch};
 
+use super::arrivals::Arrivals;
 use super::client::{Client, request};
 use super::identity::{self, Process};
 use super::known::Exclusion;
 use super::metrics::Metrics;
 use super::refused::RefusalLog;
-use super::snapshot_files::SnapshotFiles;
 use crate::ids::MemberId;
 use crate::proto::kat::peer::Message;
 use crate::replica::{Replica, Status};
@@ -33,7 +33,7 @@ pub(super) struct Local {
     /// The same for processes that must end. They ask only once or twice.
     pub(super) exclusions: RefusalLog,
     /// Snapshots that arrive.
-    pub(super) files: SnapshotFiles,
+    pub(super) arrivals: Arrivals,
     /// Places for messages that come one by one.
     pub(super) bodies: Semaphore,
     /// A place for a checksum of the store.

@@ -19,6 +19,7 @@
 //! - The peer URLs are those in the list of members, as it is now.
 
 mod activity;
+mod arrivals;
 mod calls;
 mod channel;
 mod client;
@@ -44,7 +45,6 @@ mod queue;
 mod raft_pages;
 mod refused;
 mod removal;
-mod snapshot_files;
 #[cfg(test)]
 mod tests;
 mod transport;

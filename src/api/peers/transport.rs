@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -18,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use super::arrivals::Arrivals;
 use super::client::Client;
 use super::codec::Channel;
 use super::identity;
@@ -29,7 +29,6 @@ use super::peer::{Peer, Tasks};
 use super::posts;
 use super::queue::Queue;
 use super::refused::{RefusalLog, Refused};
-use super::snapshot_files::{SnapshotFiles, remove_unfinished};
 use super::urls::Urls;
 use crate::api::status;
 use crate::api::tls::ClientTls;
@@ -62,8 +61,6 @@ pub struct TransportOptions {
     pub tls: Option<ClientTls>,
     /// The address that connections come from; without it, the system chooses one.
     pub local: Option<IpAddr>,
-    /// Where snapshots of other members are kept while they arrive.
-    pub snapshot_dir: PathBuf,
 }
 
 /// The connections to the other members; a clone is the same.
@@ -79,7 +76,6 @@ pub struct Transport {
 struct Shared {
     client: Arc<Client>,
     metrics: Arc<Metrics>,
-    options: TransportOptions,
     excluded: watch::Sender<Option<Exclusion>>,
     tasks: Tasks,
     members: RwLock<Option<Members>>,
@@ -130,21 +126,14 @@ impl Transport {
             stop: CancellationToken::new(),
         };
         let shared = Shared {
-            client: Arc::new(Client::new(options.tls.clone(), options.local)),
+            client: Arc::new(Client::new(options.tls, options.local)),
             metrics: Arc::new(Metrics::new()),
-            options,
             excluded: watch::Sender::new(None),
             tasks,
             members: RwLock::default(),
             _runtime: OwnRuntime(Some(runtime)),
         };
         Ok(Transport { shared: Arc::new(shared) })
-    }
-
-    /// Removes the snapshots that an earlier run did not receive to their end. They may have
-    /// filled the disk, and the engines need space to open. No other process may run the member.
-    pub fn remove_unfinished_snapshots(&self) {
-        remove_unfinished(&self.shared.options.snapshot_dir);
     }
 
     /// Connects to the members that the replica knows, from now on.
@@ -159,7 +148,7 @@ impl Transport {
             is_recovery_logged: AtomicBool::new(false),
             refusals: RefusalLog::default(),
             exclusions: RefusalLog::default(),
-            files: SnapshotFiles::new(shared.options.snapshot_dir.clone()),
+            arrivals: Arrivals::new(),
             bodies: Semaphore::new(BODIES_MAX),
             hashes: Semaphore::new(1),
             lookups: Semaphore::new(LOOKUPS_MAX),
@@ -284,6 +273,8 @@ impl Transport {
 
     /// Stops all connections, and gives the replica back.
     pub async fn stop(&self) {
+        // The import of a store that is arriving closes its engine before the process ends.
+        tokio::time::timeout(STOP_TIMEOUT, self.refuse_snapshots()).await.ok();
         let Tasks { running, stop, .. } = &self.shared.tasks;
         stop.cancel();
         running.close();
@@ -303,11 +294,11 @@ impl Transport {
         }
     }
 
-    /// Bytes of the last snapshot from the raft leader that have arrived, and its size; `None`
-    /// if there was none.
+    /// Bytes of the last snapshot from the raft leader that have arrived, and about how many it
+    /// has; `None` if there was none.
     pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
         let members = self.shared.members.read();
-        let progress = members.as_ref()?.local.files.progress();
+        let progress = members.as_ref()?.local.arrivals.progress();
         Some(progress).filter(|(_, size)| *size > 0)
     }
 
@@ -315,7 +306,7 @@ impl Transport {
     /// of the member can be removed once it has stopped.
     pub async fn refuse_snapshots(&self) {
         if let Ok(local) = self.attached() {
-            local.files.close().await;
+            local.arrivals.close().await;
         }
     }
 

@@ -1,74 +1,79 @@
 //! Sends the store to a member that is too far behind for the log.
 //!
-//! A thread writes the file into a short queue, from which the request takes it: nothing is
+//! A thread writes the store into a short queue, from which the request takes it: nothing is
 //! written to disk, and writes to the store go on.
 
+use std::convert::Infallible;
 use std::io::{self, Write};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use axum::body::Body;
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt as _;
 use http::StatusCode;
-use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
+use tokio::sync::{OwnedMutexGuard, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::codec::put;
+use super::identity::STORE_BYTES;
 use super::local::Local;
 use super::urls::Urls;
 use crate::ids::MemberId;
 use crate::proto::kat::peer::Message;
 
-/// The size of a piece of the file.
+/// The size of a piece of the store.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Pieces that wait for the connection; then the thread waits.
 const PIECES_MAX: usize = 4;
 
-/// How long raft waits before it tries again.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The pause behind an upload that fails. It doubles with each further one, up to the second value.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// The longest pause between two reads of the store for one member.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// Keeps apart the reads of the whole store that tell its size to one member. They cannot be
-/// cancelled. A member without room for the store refuses it again and again, and a log without
-/// room ends each upload with a newer one.
+/// Keeps apart the uploads to one member that fail. A member without room for the store refuses it
+/// again and again, and a log without room ends each upload with a newer one.
 #[derive(Clone, Default)]
-pub(super) struct Pace(Arc<tokio::sync::Mutex<Option<Instant>>>);
+pub(super) struct Pace(Arc<tokio::sync::Mutex<Option<Pause>>>);
 
-/// A read of the store. The pause begins when it is dropped.
-struct Reading {
-    next: OwnedMutexGuard<Option<Instant>>,
-    began: Instant,
+#[derive(Clone, Copy)]
+struct Pause {
+    length: Duration,
+    end: Instant,
+}
+
+/// An upload. If it has not succeeded when it is dropped, a pause begins.
+struct Attempt {
+    pause: OwnedMutexGuard<Option<Pause>>,
+    has_succeeded: bool,
 }
 
 impl Pace {
-    /// Begins a read, or waits for the one before and for its pause, and returns `None`.
-    async fn begin(&self) -> Option<Reading> {
-        let next = Arc::clone(&self.0).lock_owned().await;
-        let began = Instant::now();
-        if let Some(next) = next.filter(|next| began < *next) {
-            tokio::time::sleep_until(next.into()).await;
+    /// Begins an upload when the one before has ended. If that one has left a pause, waits for its
+    /// end and returns `None`.
+    async fn begin(&self) -> Option<Attempt> {
+        let pause = Arc::clone(&self.0).lock_owned().await;
+        if let Some(Pause { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
+            tokio::time::sleep_until(end.into()).await;
             return None;
         }
-        Some(Reading { next, began })
-    }
-
-    /// Ends the pause: the member has taken the store.
-    fn reset(&self) {
-        if let Ok(mut next) = self.0.try_lock() {
-            *next = None;
-        }
+        Some(Attempt { pause, has_succeeded: false })
     }
 }
 
-impl Drop for Reading {
+impl Attempt {
+    fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for Attempt {
     fn drop(&mut self) {
-        *self.next = Some(Instant::now() + pause_after(self.began.elapsed()));
+        let length = self.pause.map_or(PAUSE_MIN, |before| (before.length * 2).min(PAUSE_MAX));
+        *self.pause = (!self.has_succeeded).then(|| Pause { length, end: Instant::now() + length });
     }
 }
 
@@ -123,18 +128,14 @@ pub(super) fn send(
     let outcome = Outcome { report, replaced: replaced.clone(), has_arrived: false };
     let sending = async move {
         // After a pause raft asks again, for a newer place in the log.
-        let Some(reading) = pace.begin().await else { return };
+        let Some(attempt) = pace.begin().await else { return };
         let member = to.to_string();
         let transfer = local.metrics.sent_snapshots.begin(&member);
         let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = place.map_or(0, |place| place.index);
-        let sent = match read(&local, reading).await {
-            Ok(file) => upload(&local, &urls, &message, &member, file).await,
-            Err(why) => Err(why),
-        };
-        match sent {
+        match upload(&local, &urls, &message, &member).await {
             Ok(bytes) => {
-                pace.reset();
+                attempt.succeed();
                 outcome.succeed();
                 transfer.succeed();
                 local.metrics.sent_bytes.with_label_values(&[&member]).inc_by(bytes);
@@ -153,65 +154,36 @@ pub(super) fn send(
                     %error,
                     "failed to send database snapshot"
                 );
-                tokio::time::sleep(RETRY_AFTER).await;
-                drop(outcome);
             }
         }
     };
     async move { replaced.run_until_cancelled(sending).await.unwrap_or(()) }
 }
 
-/// How long to wait after a read of the store that took so long.
-fn pause_after(reading: Duration) -> Duration {
-    (reading * 10).min(PAUSE_MAX)
-}
-
-/// The store as a file that is written while it is sent.
-struct StoreFile {
-    bytes: u64,
-    pieces: mpsc::Receiver<Bytes>,
-}
-
-/// Begins to write the file. Its size is known once the whole store was read.
-async fn read(local: &Local, reading: Reading) -> io::Result<StoreFile> {
-    let (size, begin) = oneshot::channel();
-    let (out, pieces) = mpsc::channel(PIECES_MAX);
-    let reader = local.replica.reader().clone();
-    tokio::task::spawn_blocking(move || {
-        let begin = |bytes| {
-            drop(reading);
-            // The request may be over already: then the first piece finds out.
-            size.send(bytes).ok();
-            Splitter { out, piece: BytesMut::new() }
-        };
-        let written = reader.snapshot(begin).and_then(|mut file| file.flush());
-        if let Err(why) = written {
-            tracing::debug!(%why, "a snapshot ended early");
-        }
-    });
-    let bytes = begin.await.map_err(|_dropped| io::Error::other("the store cannot be read"))?;
-    Ok(StoreFile { bytes, pieces })
-}
-
-async fn upload(
-    local: &Local,
-    urls: &Urls,
-    message: &Message,
-    member: &str,
-    StoreFile { bytes, pieces }: StoreFile,
-) -> io::Result<u64> {
+/// Sends the message and the store behind it; returns the bytes that were sent.
+async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> io::Result<u64> {
     let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+    let reader = local.replica.reader().clone();
+    let bytes = reader.sizes().in_use;
     tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
-    let mut head = BytesMut::new();
-    put(message, &mut head);
-    let left = head.len() as u64 + bytes;
-    let body = axum::body::Body::new(Upload { head: Some(head.freeze()), pieces, left });
-    let request = local.post("application/octet-stream");
+    let (out, pieces) = mpsc::channel(PIECES_MAX);
+    let mut splitter = Splitter { out, piece: BytesMut::new(), bytes: 0 };
+    put(message, &mut splitter.piece);
+    // The thread ends with the request. The member refuses a stream that ends early.
+    let writing = tokio::task::spawn_blocking(move || {
+        let written = reader.write_stream(&mut splitter);
+        if let Some(error) = written.as_ref().err().filter(|_| !splitter.out.is_closed()) {
+            tracing::error!(%error, "the store cannot be read for another member");
+        }
+        written.map(|()| splitter.bytes)
+    });
+    let body = Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>));
+    let request = local.post("application/octet-stream").header(STORE_BYTES, bytes);
     // It answers when the store is in place. The kernel notices a member that is gone.
     let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;
     let answer = answer.inspect_err(|_why| urls.failed(&url))?;
     if answer.status == StatusCode::NO_CONTENT {
-        return Ok(bytes);
+        return writing.await?;
     }
     urls.failed(&url);
     let text = answer.text();
@@ -219,56 +191,22 @@ async fn upload(
     Err(io::Error::other(format!("{url} refuses it: {}: {text}", answer.status.as_u16())))
 }
 
-/// A message and the file behind it, as the body of a request. Its size is known: a file
-/// that ends early breaks the connection.
-struct Upload {
-    head: Option<Bytes>,
-    pieces: mpsc::Receiver<Bytes>,
-    left: u64,
-}
-
-impl Body for Upload {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let piece = match self.head.take() {
-            Some(head) => Some(head),
-            None => ready!(self.pieces.poll_recv(cx)),
-        };
-        let Some(piece) = piece else {
-            let early = (self.left > 0).then(|| Err(io::ErrorKind::UnexpectedEof.into()));
-            return Poll::Ready(early);
-        };
-        self.left = self.left.saturating_sub(piece.len() as u64);
-        Poll::Ready(Some(Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.left == 0
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
-    }
-}
-
-/// Splits the file into pieces.
+/// Splits the store into pieces.
 struct Splitter {
     out: mpsc::Sender<Bytes>,
     piece: BytesMut,
+    /// The bytes of all pieces before.
+    bytes: u64,
 }
 
 impl Write for Splitter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.piece.len() >= PIECE_BYTES {
+            self.flush()?;
+            self.piece.reserve(PIECE_BYTES);
+        }
         let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
         self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == PIECE_BYTES {
-            self.flush()?;
-        }
         Ok(taken)
     }
 
@@ -277,6 +215,7 @@ impl Write for Splitter {
             return Ok(());
         }
         let piece = self.piece.split().freeze();
+        self.bytes += piece.len() as u64;
         self.out.blocking_send(piece).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -287,22 +226,25 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_large_store_is_not_read_again_at_once() {
-        let pause = |millis| pause_after(Duration::from_millis(millis)).as_secs();
-        assert_eq!([5, 3_000, 600_000].map(pause), [0, 30, 60]);
-    }
-
     #[tokio::test]
-    async fn a_newer_upload_waits_for_the_read_before_and_for_its_pause() {
+    async fn the_pause_behind_failed_uploads_grows_until_one_succeeds() {
         let pace = Pace::default();
-        let mut reading = pace.begin().await.unwrap();
-        assert!(pace.begin().now_or_never().is_none());
-        reading.began -= Duration::from_secs(5);
-        drop(reading);
-        assert!(pace.begin().now_or_never().is_none());
-        pace.reset();
-        assert!(pace.begin().await.is_some());
+        let mut pauses = Vec::new();
+        for _ in 0..5 {
+            let attempt = pace.begin().await.unwrap();
+            assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for it");
+            drop(attempt);
+            let mut pause = pace.0.lock().await;
+            let pause = pause.as_mut().unwrap();
+            pauses.push(pause.length.as_secs());
+            pause.end = Instant::now();
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 8]);
+        drop(pace.begin().await.unwrap());
+        assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for the pause");
+        pace.0.lock().await.as_mut().unwrap().end = Instant::now();
+        pace.begin().await.unwrap().succeed();
+        assert!(pace.0.lock().await.is_none());
     }
 
     #[test]

@@ -70,6 +70,11 @@ pub(super) fn check_import(reader: &Reader, engine: Arc<dyn Engine>, cluster: Cl
     assert_eq!((imported.index, imported.revision), (reader.applied(), reader.revision()));
     assert_eq!(imported.membership, reader.membership());
     assert!(snapshot(&copy) == file, "the same store has the same snapshot");
+    let (mut stream, engine) = (Vec::new(), Arc::new(Memory::new(ENGINE)));
+    reader.write_stream(&mut stream).unwrap();
+    assert_eq!(Store::import_stream(&*engine, &*stream, cluster).unwrap(), imported);
+    let copy = Store::open(engine, &Options::default()).unwrap();
+    assert!(snapshot(&copy.reader()) == file, "a stream makes the same store");
 }
 
 /// Several versions of some keys, some of them deleted.

@@ -27,7 +27,6 @@ pub(super) struct Machine {
     /// The port, until the member serves it for the first time.
     listener: Option<TcpListener>,
     tls: Option<TlsOptions>,
-    folder: tempfile::TempDir,
 }
 
 /// A running member.
@@ -64,7 +63,6 @@ pub(super) async fn found_with(
         address,
         listener: Some(listener),
         tls: tls(id),
-        folder: tempfile::tempdir().unwrap(),
     };
     (listeners.into_iter().map(machine).collect(), members)
 }
@@ -79,7 +77,6 @@ pub(super) async fn join(id: u64) -> (Machine, pb::Member) {
         address,
         listener: Some(listener),
         tls: None,
-        folder: tempfile::tempdir().unwrap(),
     };
     (machine, pb::Member { id, peer_ur_ls, ..pb::Member::default() })
 }
@@ -91,10 +88,8 @@ impl Machine {
     }
 
     pub(super) async fn start(self) -> Node {
-        let snapshot_dir = self.folder.path().join("incoming");
         let tls = self.tls.as_ref().map(|tls| ClientTls::new(tls).unwrap());
-        let transport =
-            Transport::new(TransportOptions { tls, local: None, snapshot_dir }).unwrap();
+        let transport = Transport::new(TransportOptions { tls, local: None }).unwrap();
         let running = start_in_memory(self.engines.clone(), Arc::new(transport.clone()));
         let (replica, address) = (running.replica(), self.address.clone());
         transport.attach(replica.clone());

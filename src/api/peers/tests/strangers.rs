@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use http::{HeaderMap, Method, StatusCode};
 use prost::Message as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -130,20 +130,50 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
         body.extend_from_slice(b"no store");
         body.freeze()
     };
-    let send = async |body: Body| ask(node, Method::POST, "/raft/snapshot", (ours, 1), body).await;
-    let (status, text) = send(snapshot(1, term).into()).await;
-    assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "it was read: {text}");
+    let send = async |size: u64, body: Body| {
+        let mut head = request(Method::POST).header(identity::STORE_BYTES, size);
+        head.headers_mut().unwrap().extend(identity::headers(ours, MemberId(1), &[]));
+        let url = format!("http://{}", node.address);
+        let client = Client::new(None, None);
+        let answer = client.ask(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
+        (answer.status, answer.text())
+    };
+    let (status, text) = send(8, snapshot(1, term).into()).await;
+    assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{text}");
+    assert!(text.contains("it is not a stream of rows"), "{text}");
     for (from, term) in [(2, term), (1, term + 1), (1, u64::MAX)] {
-        let (status, text) = send(snapshot(from, term).into()).await;
+        let (status, text) = send(8, snapshot(from, term).into()).await;
         assert_eq!(status, StatusCode::FORBIDDEN, "{from} in term {term}: {text}");
     }
-    let pieces = futures::stream::iter([std::io::Result::Ok(snapshot(1, term))]);
-    let (status, text) = send(Body::from_stream(pieces)).await;
-    assert_eq!(status, StatusCode::LENGTH_REQUIRED, "{text}");
-    let line = format!("POST /raft/snapshot HTTP/1.1\r\nContent-Length: {}", 1_u64 << 60);
-    let mut answer = [0; 12];
-    open_request(node, 1, &line).await.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 507");
+    let (status, text) = send(u64::MAX, snapshot(1, term).into()).await;
+    assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE, "{text}");
+    let (status, text) =
+        ask(node, Method::POST, "/raft/snapshot", (ours, 1), snapshot(1, term)).await;
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("upgrade the sender"), "{text}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_ends_with_its_connection_and_with_the_member() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    let (node, imports) = (&nodes[0], &nodes[0].replica.counters().imports);
+    let (kind, term) = (MessageType::MsgSnapshot as i32, node.replica.status().term.0);
+    let mut body = BytesMut::new();
+    codec::put(&Message { r#type: kind, from: 1, to: 1, term, ..Message::default() }, &mut body);
+    let begin = async || {
+        let line = "POST /raft/snapshot HTTP/1.1\r\nContent-Length: 999\r\nX-Kat-Store-Bytes: 999";
+        let mut connection = open_request(node, 1, line).await;
+        connection.write_all(&body).await.unwrap();
+        until("the import begins", || imports.get() == 1).await;
+        connection
+    };
+    drop(begin().await);
+    until("the import ends with the connection", || imports.get() == 0).await;
+    let _silent = begin().await;
+    node.transport.refuse_snapshots().await;
+    assert_eq!(imports.get(), 0);
     stop(nodes).await;
 }
 

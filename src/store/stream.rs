@@ -1,0 +1,258 @@
+//! The store as a stream for another member: the buckets of a snapshot (`snapshot.rs`) without
+//! the pages of bbolt.
+//!
+//! The first page of a bbolt file names the last one. So its writer reads the store twice, and its
+//! reader needs the whole file on a disk. A stream is written in one pass, and is imported while
+//! it arrives.
+//!
+//! ```text
+//! stream   "katrows1" · frames
+//! frame    kind (1) · length of the key (4 BE) · length of the value (4 BE) · key · value
+//!
+//! kind     key                      value
+//! 'b'      the name of a bucket     empty
+//! 'r'      a key of that bucket     its value
+//! 'e'      empty                    CRC-32C of all frames before this last one (4 BE)
+//! ```
+//!
+//! The names of buckets ascend, and so do the keys of a bucket. The reader checks all of this, and
+//! keeps one frame in memory.
+
+use std::io::{self, Read, Write};
+
+use crc32c::crc32c_append;
+
+use super::snapshot::{Buckets, Rows};
+use super::view::Shared;
+use crate::engine::bolt::Item;
+
+/// The beginning of a stream, with the version of its format.
+const MAGIC: [u8; 8] = *b"katrows1";
+
+/// The kinds of frames.
+const BUCKET: u8 = b'b';
+const ROW: u8 = b'r';
+const END: u8 = b'e';
+
+/// The key and the value of one frame; a longer one is refused. No request is so large.
+const FRAME_BYTES_MAX: u64 = 256 << 20;
+
+/// Writes the store as it is now; writes to it go on meanwhile.
+pub(super) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
+    let frozen = shared.engine.freeze();
+    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer))
+}
+
+/// Takes the rows of a stream, in order.
+struct Writer<'a> {
+    sink: &'a mut dyn Write,
+    checksum: u32,
+}
+
+impl Writer<'_> {
+    /// Writes a whole stream.
+    fn stream(
+        sink: &mut dyn Write,
+        fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        sink.write_all(&MAGIC)?;
+        let mut writer = Writer { sink, checksum: 0 };
+        fill(&mut writer)?;
+        writer.frame(END, &[], &writer.checksum.to_be_bytes())?;
+        writer.sink.flush()
+    }
+
+    fn frame(&mut self, kind: u8, key: &[u8], value: &[u8]) -> io::Result<()> {
+        let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("no row has 4 GiB");
+        let mut head = [kind; 9];
+        head[1..5].copy_from_slice(&length(key).to_be_bytes());
+        head[5..].copy_from_slice(&length(value).to_be_bytes());
+        for part in [&head, key, value] {
+            self.checksum = crc32c_append(self.checksum, part);
+            self.sink.write_all(part)?;
+        }
+        Ok(())
+    }
+}
+
+impl Buckets for Writer<'_> {
+    fn bucket(
+        &mut self,
+        name: &[u8],
+        fill: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.frame(BUCKET, name, &[])?;
+        fill(self)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.frame(ROW, key, value)
+    }
+}
+
+/// Reads a stream to the end of its source. `take` may get items of a stream that is refused
+/// later.
+pub(super) fn read(
+    mut source: impl Read,
+    mut take: impl FnMut(Item<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    if read_array(&mut source)? != MAGIC {
+        return Err(bad("it is not a stream of rows"));
+    }
+    let (mut bucket, mut last) = (Vec::new(), Vec::new());
+    let (mut frame, mut checksum) = (Vec::new(), 0);
+    loop {
+        let before = checksum;
+        let (kind, key, value) = read_frame(&mut source, &mut frame, &mut checksum)?;
+        if kind != ROW && !bucket.is_empty() {
+            take(Item::End)?;
+        }
+        match kind {
+            ROW if !bucket.is_empty() && *key > *last => {
+                key.clone_into(&mut last);
+                take(Item::Row(key, value))?;
+            }
+            BUCKET if *key > *bucket => {
+                key.clone_into(&mut bucket);
+                last.clear();
+                take(Item::Bucket(key))?;
+            }
+            ROW | BUCKET => return Err(bad("its rows are out of order")),
+            END if key.is_empty() && *value == before.to_be_bytes() => break,
+            END => return Err(bad("its content does not match its checksum")),
+            _ => return Err(bad("it has a frame of an unknown kind")),
+        }
+    }
+    match source.read(&mut [0])? {
+        0 => Ok(()),
+        _ => Err(bad("it goes on behind its end")),
+    }
+}
+
+/// The kind, key and value of the next frame. It takes memory as its bytes arrive.
+fn read_frame<'a>(
+    source: &mut impl Read,
+    frame: &'a mut Vec<u8>,
+    checksum: &mut u32,
+) -> io::Result<(u8, &'a [u8], &'a [u8])> {
+    let head = read_array(source)?;
+    let [kind, a, b, c, d, value_bytes @ ..]: [u8; 9] = head;
+    let key_bytes = u32::from_be_bytes([a, b, c, d]);
+    let bytes = u64::from(key_bytes) + u64::from(u32::from_be_bytes(value_bytes));
+    if bytes > FRAME_BYTES_MAX {
+        return Err(bad("a row is too long"));
+    }
+    frame.clear();
+    if (source.take(bytes).read_to_end(frame)? as u64) < bytes {
+        return Err(ends_early());
+    }
+    *checksum = crc32c_append(crc32c_append(*checksum, &head), frame);
+    let (key, value) = frame.split_at(key_bytes as usize);
+    Ok((kind, key, value))
+}
+
+fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    match source.read_exact(&mut bytes) {
+        Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Err(ends_early()),
+        outcome => outcome.map(|()| bytes),
+    }
+}
+
+fn ends_early() -> io::Error {
+    bad("it ends early")
+}
+
+fn bad(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream of these frames.
+    fn stream(frames: &[(u8, &str, &str)]) -> Vec<u8> {
+        let mut stream = Vec::new();
+        let fill = |writer: &mut Writer<'_>| {
+            let mut frames = frames.iter();
+            frames.try_for_each(|(kind, key, row)| writer.frame(*kind, key.as_ref(), row.as_ref()))
+        };
+        Writer::stream(&mut stream, fill).unwrap();
+        stream
+    }
+
+    /// The items of a stream, or why it is refused.
+    fn items(stream: impl Read) -> Result<String, String> {
+        let mut items = Vec::new();
+        let take = |item: Item<'_>| {
+            items.push(match item {
+                Item::Bucket(name) => format!("{}:", name.escape_ascii()),
+                Item::Row(key, row) => format!("{}={}", key.escape_ascii(), row.escape_ascii()),
+                Item::End => "end".to_owned(),
+            });
+            Ok(())
+        };
+        read(stream, take).map_err(|why| why.to_string())?;
+        Ok(items.join(" "))
+    }
+
+    const FRAMES: [(u8, &str, &str); 6] = [
+        (BUCKET, "a", ""),
+        (ROW, "x", "1"),
+        (ROW, "y", ""),
+        (BUCKET, "b", ""),
+        (BUCKET, "c", ""),
+        (ROW, "x", "22"),
+    ];
+
+    #[test]
+    fn what_is_written_is_read() {
+        assert_eq!(items(&*stream(&FRAMES)).unwrap(), "a: x=1 y= end b: end c: x=22 end");
+    }
+
+    /// Members of other versions read and write these bytes.
+    #[test]
+    fn the_format_stays() {
+        let stream = stream(&[(BUCKET, "a", ""), (ROW, "x", "12")]);
+        let frames = b"b\0\0\0\x01\0\0\0\0ar\0\0\0\x01\0\0\0\x02x12";
+        let checksum = crc32c::crc32c(frames).to_be_bytes();
+        assert_eq!(stream, [&b"katrows1"[..], frames, b"e\0\0\0\0\0\0\0\x04", &checksum].concat());
+    }
+
+    #[test]
+    fn a_stream_that_is_cut_changed_or_continued_is_refused() {
+        let whole = stream(&FRAMES);
+        for at in 0..whole.len() {
+            assert_eq!(items(&whole[..at]).unwrap_err(), "it ends early");
+            for bit in 0..8 {
+                let mut changed = whole.clone();
+                changed[at] ^= 1 << bit;
+                assert!(items(&*changed).is_err(), "bit {bit} of byte {at}");
+            }
+        }
+        assert_eq!(items(whole.chain(&[0][..])).unwrap_err(), "it goes on behind its end");
+    }
+
+    #[test]
+    fn rows_out_of_order_are_refused() {
+        let bucket = (BUCKET, "b", "");
+        for frames in [
+            &[(ROW, "x", "")][..],
+            &[(BUCKET, "", "")],
+            &[bucket, bucket],
+            &[bucket, (BUCKET, "a", "")],
+            &[bucket, (ROW, "", "")],
+            &[bucket, (ROW, "x", ""), (ROW, "x", "")],
+        ] {
+            let refusal = items(&*stream(frames)).unwrap_err();
+            assert_eq!(refusal, "its rows are out of order", "{frames:?}");
+        }
+    }
+
+    #[test]
+    fn an_endless_row_is_not_read() {
+        let head = [&MAGIC[..], &[ROW], &[0xff; 8]].concat();
+        assert_eq!(items(head.chain(io::repeat(0))).unwrap_err(), "a row is too long");
+    }
+}
