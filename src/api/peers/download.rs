@@ -54,7 +54,10 @@ pub(super) async fn snapshot(
     let message = read_message(&local, &mut input).await.inspect_err(log)?;
     let sender = transport.name(MemberId(message.from));
     let transfer = local.metrics.received_snapshots.begin(&sender);
-    let busy = || Refused::new(StatusCode::SERVICE_UNAVAILABLE, "a newer snapshot is arriving");
+    let busy = || {
+        let text = "the member is stopping, or a newer snapshot is arriving";
+        Refused::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    };
     let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
     // Only now: the snapshot before has given its space back.
     let available = local.replica.reader().free_bytes();
