@@ -11,7 +11,8 @@
 //!  2  consensus ∥ store     how members agree ∥ what the data means; both are pure
 //!  1  engine                ordered bytes on disk
 //!  0  proto · ids ·         generated messages, typed numbers,
-//!     endpoint              and the URLs of listeners
+//!     endpoint ·            the URLs of listeners,
+//!     small_file            and the reader of files with a size limit
 //! ```
 //!
 //! Imports go down, never up or sideways; `replica` is the only bridge between `consensus` and
@@ -108,3 +109,4 @@ pub mod engine;
 pub mod endpoint;
 pub mod ids;
 pub mod proto;
+mod small_file;

@@ -20,10 +20,13 @@ use scanner::{File, Finding, read_house, words};
 /// Which floors a floor may import besides itself, from the top down.
 const FLOORS: &[(&str, &[&str])] = &[
     ("main", &["cli", "agent"]),
-    ("cli", &["agent", "ids", "proto"]),
+    ("cli", &["agent", "ids", "proto", "small_file"]),
     ("fuzz", &["api", "store", "engine", "ids", "proto"]),
-    ("agent", &["state", "api", "replica", "store", "engine", "endpoint", "ids", "proto"]),
-    ("api", &["replica", "store", "endpoint", "ids", "proto"]),
+    (
+        "agent",
+        &["state", "api", "replica", "store", "engine", "endpoint", "ids", "proto", "small_file"],
+    ),
+    ("api", &["replica", "store", "endpoint", "ids", "proto", "small_file"]),
     ("state", &["endpoint", "ids", "proto"]),
     ("replica", &["consensus", "store", "engine", "endpoint", "ids", "proto"]),
     ("consensus", &["engine", "ids", "proto::kat"]),
@@ -32,6 +35,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("endpoint", &[]),
     ("ids", &[]),
+    ("small_file", &[]),
 ];
 
 /// Each large dependency, and the only places in `src/` that may name it.

@@ -1,6 +1,5 @@
 //! The flags that `kat-agent init`, `join` and `run` share.
 
-use std::fs;
 use std::io::{IsTerminal as _, stdout};
 use std::path::PathBuf;
 
@@ -9,6 +8,7 @@ use clap::Args;
 use super::global::{Global, print};
 use crate::agent::config::{Inputs, Override};
 use crate::agent::{Failure, OnReady, Ready, RemoteStore, Report, quoted};
+use crate::small_file::{self, SECRET_BYTES_MAX};
 
 /// What a node is, for `init`, `join` and `run`.
 #[derive(Args, Debug)]
@@ -72,7 +72,7 @@ impl NodeArgs {
         }
         let user = match (&self.user, &self.password_file) {
             (Some(user), Some(file)) => {
-                let password = fs::read_to_string(file).map_err(|why| {
+                let password = small_file::read_text(file, SECRET_BYTES_MAX).map_err(|why| {
                     let what = format!("cannot read {}: {why}", file.display());
                     Report::usage(what, "correct --password-file")
                 })?;

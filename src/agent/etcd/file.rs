@@ -4,12 +4,12 @@
 //! Unknown keys are ignored, and a key without a value leaves the default.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use super::flag_error::FlagError;
 use super::flags::{Flag, Kind, find};
 use super::value::check;
 use crate::agent::config::{Entry, Meaning, Value, parse};
+use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// Every key in a group, and its flag.
 const IN_GROUPS: &[(&str, &str)] = &[
@@ -58,7 +58,7 @@ type Given = BTreeMap<&'static str, String>;
 
 /// Reads a file.
 pub(super) fn read(path: &str) -> Result<Given, FlagError> {
-    let text = fs::read_to_string(path)
+    let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
     read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}")))
 }
