@@ -7,27 +7,17 @@
 //! route, such as that of a VPN, does not move a node. A node that joins has the address from
 //! which it reaches the cluster.
 //!
-//! A machine without a default route, such as one in an isolated LAN, uses the IPv4 address of its
-//! first interface, and one without a network uses loopback.
+//! A machine without a default route, such as one in an isolated LAN, uses the address of its
+//! first interface, and one without a network uses loopback. `auto` avoids temporary IPv6
+//! addresses. `tracker.rs` follows the address while the node runs.
 
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 
-use rustix::net::netdevice::name_to_index;
-
+use super::interfaces::{self, is_here, source_toward};
 use crate::endpoint::{Endpoint, Socket};
 
-/// Addresses that are reserved for documentation. Only a default route leads there.
-const ELSEWHERE: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
-    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
-];
-
-/// The IPv4 routes of this machine, one a line.
-const ROUTES: &str = "/proc/net/route";
-
-/// Any port: nothing is sent there.
-const PORT: u16 = 9;
+/// The value of `advertiseAddress` with which the node chooses its address.
+pub(super) const AUTO: &str = "auto";
 
 /// Where other nodes reach this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,14 +45,19 @@ impl Address {
         (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_toward)
     }
 
+    /// Tells whether this machine has an address.
+    pub(crate) fn is_here(ip: IpAddr) -> bool {
+        is_here(ip)
+    }
+
     /// Finds the address for a value of `advertiseAddress`. `last` is that of the last start.
     ///
     /// If a DNS name does not resolve, the reason is returned too. The node can start at the
     /// address nevertheless.
     pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
-        if field == "auto" {
-            let kept = last.filter(|ip| is_here(*ip));
+        if field == AUTO {
+            let kept = last.filter(|ip| is_here(*ip)).map(interfaces::stable);
             let ip = kept.or_else(source).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
             return (Address::of_ip(ip), Ok(()));
         }
@@ -87,54 +82,10 @@ impl Address {
     }
 }
 
-/// Tells whether this machine has an address.
-fn is_here(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
-}
-
-/// The source address of the default route, or that of the first interface.
+/// The source address of the default route, or the address of the first interface.
 fn source() -> Option<IpAddr> {
-    let there = ELSEWHERE.iter().map(|ip| SocketAddr::new(*ip, PORT));
-    there.into_iter().find_map(source_toward).or_else(first_of_interfaces)
-}
-
-/// The source address of the route to an address. Connecting a UDP socket sends nothing, but the
-/// kernel chooses the source address.
-fn source_toward(there: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match there {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(there).ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    Some(ip).filter(|ip| !ip.is_loopback() && !ip.is_unspecified())
-}
-
-/// The source address of the route to the network of the first interface that has one. The
-/// interfaces of containers are created later than those of the machine.
-fn first_of_interfaces() -> Option<IpAddr> {
-    let routes = fs::read_to_string(ROUTES).ok()?;
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    let mut networks: Vec<_> = networks(&routes)
-        .filter_map(|(interface, network)| Some((name_to_index(&socket, interface).ok()?, network)))
-        .collect();
-    networks.sort_unstable();
-    // A network's own address may be one for broadcasts.
-    let hosts = networks.iter().map(|(_, network)| Ipv4Addr::from(u32::from(*network) | 1));
-    hosts.into_iter().find_map(|host| source_toward((host, PORT).into()))
-}
-
-/// The interfaces and destinations of routes, without link-local ones.
-fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
-    // The first line has the names of the columns.
-    let rows = routes.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        // The bytes of the address are printed as if they were a number of this machine.
-        let (interface, bytes) = (words.next()?, u32::from_str_radix(words.next()?, 16).ok()?);
-        Some((interface, Ipv4Addr::from(bytes.to_ne_bytes())))
-    });
-    rows.filter(|(_, network)| !network.is_link_local())
+    let first = || interfaces::all().first().map(|(_, ip)| *ip);
+    interfaces::of_default_routes().next().or_else(first)
 }
 
 #[cfg(test)]
@@ -154,12 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_networks_of_a_machine_are_in_its_routes() {
-        let routes = "Iface\tDestination\tGateway \tFlags\n\
-                      eth1\t0000FEA9\t00000000\t0001\n\
-                      eth0\t000200C0\t00000000\t0001\n";
-        let found: Vec<_> = networks(routes).collect();
-        assert_eq!(found, [("eth0", Ipv4Addr::new(192, 0, 2, 0))]);
+    fn a_server_on_loopback_gives_no_address() {
         let local = Endpoint::parse("https://127.0.0.1:9115").unwrap();
         assert_eq!(Address::toward(&local), None);
     }

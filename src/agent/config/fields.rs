@@ -8,7 +8,8 @@ use serde_json::{Value as Json, json};
 use self::Scope::{Cluster, Node};
 use super::diagnose::{Kind, Problem};
 use super::shape::Shape::{
-    self, Advertise, Cidr, Domain, Label, Level, MaybeUrl, Names, Path, Urls, Whole, Words, ZeroOr,
+    self, Advertise, Cidr, Domain, Label, Level, MaybeUrl, Names, Path, Server, Urls, Whole, Words,
+    ZeroOr,
 };
 use super::value::{Meaning, Value};
 
@@ -121,6 +122,10 @@ pub(super) static FIELDS: &[Field] = &[
         "http://127.0.0.1:2381", "metrics, health and the status page, for this machine"),
     row("telemetry.metrics", "KAT_TELEMETRY_METRICS", (Cluster, RESTART),
         Words(&["basic", "extensive"]), "basic", "extensive: histograms for gRPC"),
+    row("join.url", "KAT_JOIN_URL", (Node, RESTART), Server, "",
+        "a node of the cluster that run joins if this machine has no node yet"),
+    row("join.tokenFile", "KAT_JOIN_TOKEN_FILE", (Node, RESTART), Path, "",
+        "the file with the token for join.url"),
 ];
 
 /// Fields of earlier versions: a file may still have them, without effect.
@@ -147,7 +152,7 @@ impl Field {
     /// Returns the default, null where the agent chooses or the operator must.
     pub(super) fn default(&self) -> Json {
         match (self.shape, self.default) {
-            (Label | Path, "") => Json::Null,
+            (Label | Path | Server, "") => Json::Null,
             (shape, text) => self.read(&shape.typed(text)).expect("a default is legal"),
         }
     }

@@ -233,6 +233,8 @@ impl Config {
     pub fn remembered(&self) -> Map<String, Json> {
         let given =
             FIELDS.iter().filter(|field| field.scope == Scope::Node && self.is_set(field.path));
+        // A join happens once.
+        let given = given.filter(|field| !field.path.starts_with("join."));
         given.map(|field| (field.path.to_owned(), self.spec.values[field.path].clone())).collect()
     }
 }

@@ -7,8 +7,8 @@
 //! at their places (`diagnose`).
 //!
 //! The result is a [`Config`] with the fields that the agent reads (`spec`), the name of the node
-//! (`name`), its address (`address`), and the URLs of its listeners (`listen`).
-//! `print` writes it as a file again.
+//! (`name`), its address (`address`, `interfaces`, `tracker`), and the URLs of its listeners
+//! (`listen`). `print` writes it as a file again.
 //!
 //! `apply` tells what a file changes in a cluster that exists.
 //!
@@ -24,6 +24,7 @@ mod document;
 mod fields;
 mod file;
 mod inputs;
+mod interfaces;
 mod layers;
 mod listen;
 mod load;
@@ -31,6 +32,7 @@ mod name;
 mod print;
 mod shape;
 mod spec;
+mod tracker;
 mod value;
 mod yaml;
 
@@ -47,5 +49,6 @@ pub use inputs::{Inputs, Override, Purpose, Stored};
 pub use load::{Config, Difference, load};
 pub use print::{EXAMPLE, schema};
 pub use spec::{LogFormat, Spec, StoreProfile};
+pub(super) use tracker::Tracker;
 pub(super) use value::{Entry, Meaning, Value};
 pub(super) use yaml::parse;

@@ -30,6 +30,8 @@ pub(super) enum Shape {
     Urls,
     /// A URL to listen on, or nothing.
     MaybeUrl,
+    /// The URL of another node, whose scheme and port may be left out.
+    Server,
     /// DNS names or addresses.
     Names,
     /// An address, a name or `auto`.
@@ -52,6 +54,7 @@ impl Shape {
             Shape::Words(words) => return format!("one of {}", words.join(", ")),
             Shape::Urls => "a list of URLs",
             Shape::MaybeUrl => "an http or https URL, or \"\" for none",
+            Shape::Server => "the https URL of a node, such as https://192.0.2.10:9115",
             Shape::Names => "a list of DNS names or IP addresses",
             Shape::Advertise => "an IP address, a DNS name or auto",
             Shape::Path => "an absolute path",
@@ -112,6 +115,7 @@ impl Shape {
             Shape::MaybeUrl if text.is_empty() => return Ok(json!("")),
             Shape::MaybeUrl if text.starts_with("unix") => "no unix socket",
             Shape::Urls | Shape::MaybeUrl => return listen_url(text),
+            Shape::Server if !is_server(text) => "kat-agent token create   prints it",
             Shape::Names if !is_known => "neither a DNS name nor an IP address",
             Shape::Advertise if ip.is_some_and(|ip| ip.is_unspecified()) => {
                 "other nodes cannot reach this node there"
@@ -154,6 +158,14 @@ fn is_name(text: &str) -> bool {
 fn is_cidr(text: &str) -> bool {
     let (address, prefix) = text.split_once('/').unwrap_or((text, ""));
     address.parse::<Ipv4Addr>().is_ok() && (8..=24).any(|length| length.to_string() == prefix)
+}
+
+/// Tells whether a text names a server that is reached over TCP and TLS.
+fn is_server(text: &str) -> bool {
+    let text = text.trim_end_matches('/');
+    let url = if text.contains("://") { text } else { &format!("https://{text}") };
+    let url = Endpoint::parse_or_port(url, 1);
+    url.is_ok_and(|url| url.is_secure && url.host().is_some_and(|host| !host.is_empty()))
 }
 
 /// Checks a URL to listen on. Its port may be left out.

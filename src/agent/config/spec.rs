@@ -89,6 +89,12 @@ pub struct Spec {
     /// `extensive` for histograms of calls.
     #[serde(rename = "telemetry.metrics")]
     pub metrics: String,
+    /// A node of the cluster that `run` joins on a machine without a node.
+    #[serde(rename = "join.url")]
+    pub(crate) join_url: Option<String>,
+    /// The file with the token for that.
+    #[serde(rename = "join.tokenFile")]
+    pub(crate) join_token_file: Option<PathBuf>,
     /// All fields, also those that only the stored form has.
     #[serde(skip)]
     pub(super) values: Values,

@@ -1,0 +1,195 @@
+//! The addresses of this machine, as the kernel shows them in `/proc` and by its choice of routes.
+//!
+//! Nothing here sends a packet: connecting a UDP socket only selects a route and a source address.
+
+use std::cmp::Reverse;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use rustix::net::netdevice::name_to_index;
+
+/// Addresses that are reserved for documentation. Only a default route leads there.
+const ELSEWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+const IPV4_ROUTES: &str = "/proc/net/route";
+const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
+
+/// Any port: nothing is sent there.
+const PORT: u16 = 9;
+
+/// Flags of an IPv6 address, from `linux/if_addr.h`.
+const TEMPORARY: u32 = 0x01;
+const DUPLICATE: u32 = 0x08;
+const DEPRECATED: u32 = 0x20;
+const PERMANENT: u32 = 0x80;
+
+/// An IPv6 address of an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Assigned {
+    ip: Ipv6Addr,
+    interface: u32,
+    flags: u32,
+    /// Whether other machines can use it: its scope is global, and it is not on loopback.
+    is_global: bool,
+}
+
+impl Assigned {
+    /// Tells whether it is usable and not a privacy address, which the kernel replaces daily.
+    fn is_stable(&self) -> bool {
+        self.is_global && self.flags & (TEMPORARY | DUPLICATE) == 0
+    }
+}
+
+/// Tells whether this machine has an address.
+pub(super) fn is_here(ip: IpAddr) -> bool {
+    // With `ip_nonlocal_bind`, as on machines with keepalived, any address can be bound.
+    let binds_any = |family: &str| {
+        let setting = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
+        setting.is_ok_and(|setting| setting.trim() != "0")
+    };
+    let socket = UdpSocket::bind((ip, 0));
+    match ip {
+        IpAddr::V4(_) => {
+            socket.is_ok_and(|socket| socket.connect((ip, PORT)).is_ok() || !binds_any("ipv4"))
+        }
+        // An address cannot be bound while the kernel checks it for duplicates.
+        IpAddr::V6(ip) => {
+            let is_usable = |it: &Assigned| it.ip == ip && it.flags & DUPLICATE == 0;
+            socket.is_ok() && !binds_any("ipv6")
+                || !ip.is_unicast_link_local() && ipv6().iter().any(is_usable)
+        }
+    }
+}
+
+/// Returns the source addresses of the default routes, that of IPv4 first.
+pub(super) fn of_default_routes() -> impl Iterator<Item = IpAddr> {
+    ELSEWHERE.into_iter().filter_map(|ip| source_toward(SocketAddr::new(ip, PORT)))
+}
+
+/// Returns the stable address from which this machine reaches another one, unless that is a
+/// loopback address, or one of IPv6 that is valid on one link only.
+pub(super) fn source_toward(there: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match there {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(there).ok()?;
+    let ip = socket.local_addr().ok()?.ip();
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    (!ip.is_loopback() && !ip.is_unspecified() && !is_link_local).then(|| stable(ip))
+}
+
+/// Replaces a temporary IPv6 address by a stable one of the same interface, if there is one.
+pub(super) fn stable(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(_) => ip,
+        IpAddr::V6(ip) => stable_among(ip, &ipv6()).into(),
+    }
+}
+
+fn stable_among(ip: Ipv6Addr, all: &[Assigned]) -> Ipv6Addr {
+    let Some(temporary) = all.iter().find(|it| it.ip == ip && it.flags & TEMPORARY != 0) else {
+        return ip;
+    };
+    let siblings = all.iter().filter(|it| it.interface == temporary.interface && it.is_stable());
+    let common_prefix = |it: &Assigned| (it.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
+    siblings.min_by_key(|it| (Reverse(common_prefix(it)), rank(it))).map_or(ip, |it| it.ip)
+}
+
+/// Orders the stable addresses of an interface: those that will last longest come first.
+fn rank(address: &Assigned) -> (bool, bool, Ipv6Addr) {
+    (address.flags & DEPRECATED != 0, address.flags & PERMANENT == 0, address.ip)
+}
+
+/// Returns the usable addresses with the indexes of their interfaces, in the order of the
+/// interfaces and IPv4 first. The interfaces of containers come after those of the machine.
+pub(super) fn all() -> Vec<(u32, IpAddr)> {
+    let mut stable: Vec<_> = ipv6().into_iter().filter(Assigned::is_stable).collect();
+    stable.sort_by_key(rank);
+    let mut all = ipv4().unwrap_or_default();
+    all.extend(stable.iter().map(|it| (it.interface, IpAddr::V6(it.ip))));
+    all.sort_by_key(|(interface, _)| *interface);
+    all
+}
+
+/// Returns the source address of the route to each network.
+fn ipv4() -> Option<Vec<(u32, IpAddr)>> {
+    let routes = fs::read_to_string(IPV4_ROUTES).ok()?;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    let mut networks: Vec<_> = networks(&routes)
+        .filter_map(|(interface, network)| Some((name_to_index(&socket, interface).ok()?, network)))
+        .collect();
+    networks.sort_unstable();
+    let source = |(interface, network): (u32, Ipv4Addr)| {
+        // A network's own address may be one for broadcasts.
+        let host = Ipv4Addr::from(u32::from(network) | 1);
+        Some((interface, source_toward((host, PORT).into())?))
+    };
+    Some(networks.into_iter().filter_map(source).collect())
+}
+
+/// Parses the interfaces and destinations of routes, without link-local ones.
+fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+    // The first line has the names of the columns.
+    let rows = routes.lines().skip(1).filter_map(|line| {
+        let mut words = line.split_ascii_whitespace();
+        // The bytes of the address are printed as if they were a number of this machine.
+        let (interface, bytes) = (words.next()?, u32::from_str_radix(words.next()?, 16).ok()?);
+        Some((interface, Ipv4Addr::from(bytes.to_ne_bytes())))
+    });
+    rows.filter(|(_, network)| !network.is_link_local())
+}
+
+fn ipv6() -> Vec<Assigned> {
+    fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default().lines().filter_map(assigned).collect()
+}
+
+/// Parses a line of the kernel's table: address, interface, prefix length, scope, flags, name.
+fn assigned(line: &str) -> Option<Assigned> {
+    let words: Vec<&str> = line.split_ascii_whitespace().collect();
+    let [ip, interface, _, scope, flags, name] = words[..] else { return None };
+    let number = |text: &str| u32::from_str_radix(text, 16).ok();
+    Some(Assigned {
+        ip: Ipv6Addr::from_bits(u128::from_str_radix(ip, 16).ok()?),
+        interface: number(interface)?,
+        flags: number(flags)?,
+        is_global: number(scope)? == 0 && name != "lo",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_networks_of_a_machine_are_in_its_routes() {
+        let routes = "Iface\tDestination\tGateway \tFlags\n\
+                      eth1\t0000FEA9\t00000000\t0001\n\
+                      eth0\t000200C0\t00000000\t0001\n";
+        let found: Vec<_> = networks(routes).collect();
+        assert_eq!(found, [("eth0", Ipv4Addr::new(192, 0, 2, 0))]);
+    }
+
+    #[test]
+    fn a_temporary_address_gives_way_to_the_stable_one_of_its_network() {
+        let table = "20010db8000000001111222233334444 02 40 00 01 eth0\n\
+                     fd000000000000000000000000000005 02 40 00 80 eth0\n\
+                     20010db8000000000000000000000003 02 40 00 c8 eth0\n\
+                     20010db8000000000000000000000004 02 40 00 20 eth0\n\
+                     20010db8000000000000000000000005 02 40 00 00 eth0\n\
+                     20010db8000000000000000000000002 03 40 00 80 eth1\n\
+                     20010db8000100001111222233334444 04 40 00 01 eth2\n\
+                     fe800000000000000000000000000001 04 40 20 80 eth2\n\
+                     nonsense\n";
+        let all: Vec<_> = table.lines().filter_map(assigned).collect();
+        let stable = |ip: &str| stable_among(ip.parse().unwrap(), &all).to_string();
+        assert_eq!(stable("2001:db8::1111:2222:3333:4444"), "2001:db8::5");
+        for kept in ["fd00::5", "2001:db8:1:0:1111:2222:3333:4444"] {
+            assert_eq!(stable(kept), kept);
+        }
+    }
+}
