@@ -1,5 +1,5 @@
 //! [`Endpoint`]: the URL of a listener: `http://host:port`, `https://host:port`, `unix://path`,
-//! and `unixs://path` for a unix socket with TLS.
+//! and `unixs://path` for a unix socket with TLS. The `//` before a path may be left out.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -102,12 +102,13 @@ impl fmt::Display for Endpoint {
 }
 
 fn parse(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
-    let (scheme, rest) = url.split_once("://").ok_or(BadUrl::Scheme)?;
+    let (scheme, after) = url.split_once(':').ok_or(BadUrl::Scheme)?;
     let scheme = scheme.to_ascii_lowercase();
-    let socket = match scheme.as_str() {
-        "http" | "https" => tcp(rest, port_default)?,
-        "unix" | "unixs" if rest.is_empty() => return Err(BadUrl::Address),
-        "unix" | "unixs" => Socket::Unix(rest.into()),
+    let rest = after.strip_prefix("//");
+    let socket = match (scheme.as_str(), rest.unwrap_or(after)) {
+        ("http" | "https", _) => tcp(rest.ok_or(BadUrl::Address)?, port_default)?,
+        ("unix" | "unixs", "") => return Err(BadUrl::Address),
+        ("unix" | "unixs", path) => Socket::Unix(path.into()),
         _ => return Err(BadUrl::Scheme),
     };
     Ok(Endpoint { is_secure: scheme.ends_with('s'), socket })
@@ -146,6 +147,7 @@ mod tests {
             assert_eq!(endpoint.is_secure, url.contains("s://"));
         }
         assert_eq!(Endpoint::parse("HTTP://A:1").unwrap().to_string(), "http://A:1");
+        assert_eq!(Endpoint::parse("unix:/run/etcd"), Endpoint::parse("unix:///run/etcd"));
     }
 
     #[test]

@@ -11,7 +11,8 @@
 //! (`services/`), everything else to the pages (`pages/`). The JSON gateway (`gateway/`) is a
 //! client of the gRPC services. `member.rs` is what all services share.
 //!
-//! `proxy.rs` serves clients with the members of a cluster elsewhere.
+//! `proxy.rs` serves clients with the members of a cluster elsewhere. `dial.rs` opens TCP
+//! connections to hosts, whose names `resolver.rs` looks up.
 //!
 //! The other modules serve all of these: `peers/` talks to the other members, `methods.rs` lists
 //! the gRPC methods, `metrics/` counts their calls, `tokens/` signs and verifies tokens,
@@ -30,6 +31,7 @@ mod access;
 mod blocking;
 mod budget;
 mod client;
+mod dial;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;
@@ -44,6 +46,7 @@ mod pages;
 mod peers;
 mod pieces;
 mod proxy;
+mod resolver;
 mod respond;
 mod server;
 mod services;
@@ -54,6 +57,7 @@ mod unsent;
 mod version;
 
 pub use self::access::{Access, Names};
+pub(crate) use self::dial::dial;
 pub use self::net::listener::{Listener, ListenerConfig, Protocols, probe};
 pub use self::net::page_server::{serve_calls, serve_pages};
 pub use self::options::{ETCD_VERSION, Feature, Options, TokenKind, Web, request_timeout};

@@ -20,6 +20,8 @@ const ORDER: &[(&str, &[&str])] = &[
             "services",
             "member",
             "peers",
+            "dial",
+            "resolver",
             "metrics",
             "unsent",
             "budget",

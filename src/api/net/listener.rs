@@ -239,17 +239,21 @@ impl Accepted {
         }
     }
 
-    /// The client's address, if it has one.
+    /// Returns the client's address, if it has one. A client of IPv4 has an address of IPv4, also
+    /// on a listener for both IP versions.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         match self {
-            Accepted::Tcp(stream) => stream.peer_addr().ok(),
+            Accepted::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {
+                address.set_ip(address.ip().to_canonical());
+                address
+            }),
             Accepted::Unix(_) => None,
         }
     }
 
     /// The client's IP address, if it has one.
     pub(crate) fn host(&self) -> Option<IpAddr> {
-        self.address().map(|address| address.ip().to_canonical())
+        self.address().map(|address| address.ip())
     }
 
     /// The client's address as text; `@` for a Unix socket.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::join_all;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Builder;
 use http::{Method, StatusCode};
@@ -18,10 +19,12 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::client::{Answer, request};
+use super::connector::{host_and_port, page};
 use super::identity::{APPLIED, CLUSTER, hex, is_kat, member_id, text};
 use super::lease_pages::{InternalRequest, InternalResponse, PROTOBUF};
 use super::members;
 use super::transport::Transport;
+use crate::api::resolver;
 use crate::api::respond::JSON;
 use crate::api::status;
 use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId};
@@ -162,6 +165,8 @@ impl Transport {
     /// # Errors
     /// None answers. If one does that runs stock etcd, the code is `FailedPrecondition`.
     pub async fn members(&self, urls: &[String]) -> Result<MemberList, Status> {
+        // A member that joins asks only once, so a slow name server must not use up the timeout.
+        join_all(urls.iter().map(|url| resolve_ahead(url))).await;
         let answer = self.get(urls, "/members").await?;
         if !is_kat(&answer.headers) && self.version(urls).await?.format.is_none() {
             return Err(Status::failed_precondition("it runs stock etcd"));
@@ -287,6 +292,14 @@ impl Transport {
             Err(Status::unavailable(format!("no member answers: {}", failures.join("; "))))
         }));
         asking.await.map_err(|_cancelled| Status::from(status::STOPPED))?
+    }
+}
+
+/// Resolves the host of a URL, so that the next connection need not wait for the name server. That
+/// connection reports a failure.
+async fn resolve_ahead(url: &str) {
+    if let Some((host, port)) = page(url, "/").ok().as_ref().and_then(host_and_port) {
+        resolver::SYSTEM.resolve(&host, port).await.ok();
     }
 }
 

@@ -1,7 +1,9 @@
 //! [`Client`]: sends HTTP requests to other members.
 //!
 //! A connection is used again after a response was read to its end, unless it was idle for
-//! longer than other members leave it open.
+//! longer than other members leave it open, or the response was a refusal. A refusal may come from
+//! the wrong server, at an address that the name no longer has: the next request resolves the name
+//! again.
 
 use std::error::Error;
 use std::io;
@@ -12,9 +14,11 @@ use axum::body::Body;
 use http::request::Builder;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::client::legacy;
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use super::connector::{Connector, page};
+use super::identity::is_kat;
 use crate::api::tls::ClientTls;
 
 /// How long an unused connection is kept. etcd closes it after five seconds.
@@ -80,10 +84,22 @@ impl Client {
         // The name in the URL of a socket is not one of a host.
         let is_socket = page.scheme_str().is_some_and(|scheme| scheme.starts_with("unix"));
         let request = if is_socket { request.header("host", "localhost") } else { request };
-        let request = request.uri(page).body(body).map_err(|why| of(&why))?;
+        let mut request = request.uri(page).body(body).map_err(|why| of(&why))?;
+        let connection = capture_connection(&mut request);
         let response = tokio::time::timeout(patience, self.connections.request(request)).await;
-        let response = response.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))?;
-        Ok(response.map_err(|why| of(&why))?.map(Body::new))
+        let connection = connection.connection_metadata();
+        let response = response.map_err(|_elapsed| match *connection {
+            Some(_) => timed_out("no response from", peer_url, patience),
+            None => timed_out("no connection to", peer_url, patience),
+        })?;
+        let response = response.map_err(|why| of(&why))?;
+        // Members report expired leases with 404, thousands at a time.
+        let is_expected = response.status().is_success()
+            || response.status() == StatusCode::NOT_FOUND && is_kat(response.headers());
+        if let Some(connection) = connection.as_ref().filter(|_| !is_expected) {
+            connection.poison();
+        }
+        Ok(response.map(Body::new))
     }
 
     /// Sends a request and reads the response, which is short, all within `patience`.
@@ -96,7 +112,7 @@ impl Client {
         patience: Duration,
     ) -> io::Result<Answer> {
         let response = self.send(peer_url, path, request, body, patience);
-        read(response, SHORT_BYTES_MAX, patience).await
+        read(peer_url, response, SHORT_BYTES_MAX, patience).await
     }
 
     /// The same for a response that may be long.
@@ -109,23 +125,26 @@ impl Client {
         patience: Duration,
     ) -> io::Result<Answer> {
         let response = self.send(peer_url, path, request, body, patience);
-        read(response, LONG_BYTES_MAX, patience).await
+        read(peer_url, response, LONG_BYTES_MAX, patience).await
     }
 }
 
 /// Waits for a response of at most so many bytes, and reads it to its end.
 async fn read(
+    peer_url: &str,
     response: impl Future<Output = io::Result<Response<Body>>>,
     bytes_max: usize,
     patience: Duration,
 ) -> io::Result<Answer> {
-    let answer = async {
-        let (head, body) = response.await?.into_parts();
-        let body = axum::body::to_bytes(body, bytes_max).await.map_err(|why| of(&why))?;
-        Ok(Answer { status: head.status, headers: head.headers, body })
-    };
-    let answer = tokio::time::timeout(patience, answer).await;
-    answer.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))?
+    let deadline = tokio::time::Instant::now() + patience;
+    let (head, body) = response.await?.into_parts();
+    let body = tokio::time::timeout_at(deadline, axum::body::to_bytes(body, bytes_max)).await;
+    let body = body.map_err(|_elapsed| timed_out("no whole response from", peer_url, patience))?;
+    Ok(Answer { status: head.status, headers: head.headers, body: body.map_err(|why| of(&why))? })
+}
+
+fn timed_out(what: &str, peer_url: &str, patience: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("timed out: {what} {peer_url} in {patience:?}"))
 }
 
 /// An error with all its reasons: the first says no more than that the client failed. Its kind

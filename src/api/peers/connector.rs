@@ -13,13 +13,16 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
 
+use crate::api::dial::dial;
 use crate::api::io::AnyIo;
 use crate::api::tls::ClientTls;
+use crate::endpoint::{Endpoint, Socket};
 
-/// How long it may take to connect, with the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the TLS handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a member may leave what was sent without an acknowledgement. It may be a
 /// snapshot, for whose disk the other member waits.
@@ -42,20 +45,28 @@ pub(super) struct Connector {
 /// A connection to another member.
 pub(super) struct Link(TokioIo<Box<dyn AnyIo>>);
 
-/// The address of a page of a member.
+/// Returns the URI of a path at a peer URL.
 ///
 /// # Errors
-/// The URL makes no sense.
+/// The URL is malformed.
 pub(super) fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
-    let uri = match peer_url.split_once("://") {
+    let uri = match Endpoint::parse(peer_url) {
         // The path of a socket can hold what the name of a host cannot.
-        Some((scheme @ ("unix" | "unixs"), socket)) => {
-            let socket: String = socket.bytes().map(|byte| format!("{byte:02x}")).collect();
-            format!("{scheme}://{socket}{path}")
+        Ok(Endpoint { is_secure, socket: Socket::Unix(socket) }) => {
+            let socket = socket.as_os_str().as_encoded_bytes().iter();
+            let socket: String = socket.map(|byte| format!("{byte:02x}")).collect();
+            format!("{}://{socket}{path}", if is_secure { "unixs" } else { "unix" })
         }
         _ => format!("{}{path}", peer_url.trim_end_matches('/')),
     };
     Ok(uri.parse()?)
+}
+
+/// Returns the host and the port to dial for an `http` or `https` URI.
+pub(super) fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
+    // A URL escapes the `%` before the interface of a link-local address.
+    let host = uri.host()?.trim_matches(['[', ']']).replacen("%25", "%", 1);
+    Some((host, uri.port_u16()?))
 }
 
 /// The path of a socket from the address of a page.
@@ -72,17 +83,19 @@ impl Connector {
             Some("unix" | "unixs") => {
                 let path = socket_path(host).ok_or(io::ErrorKind::InvalidInput)?;
                 let name = path.split([':', '/']).next().unwrap_or_default().to_owned();
-                (Box::new(UnixStream::connect(path).await?), name)
+                let stream = UnixStream::connect(&path).await;
+                let failed =
+                    |why: io::Error| io::Error::new(why.kind(), format!("dial unix {path}: {why}"));
+                (Box::new(stream.map_err(failed)?), name)
             }
             Some("http" | "https") => {
-                let name = host.trim_start_matches('[').trim_end_matches(']');
-                let port = uri.port_u16().ok_or(io::ErrorKind::InvalidInput)?;
-                let stream = match self.local {
-                    None => TcpStream::connect((name, port)).await?,
-                    Some(local) => connect_from(local, name, port).await?,
-                };
+                let no_port = || io::Error::other(format!("dial tcp {host}: missing port"));
+                let (host, port) = host_and_port(&uri).ok_or_else(no_port)?;
+                let stream = dial(&host, port, self.local).await?;
                 watch(&stream)?;
-                (Box::new(stream), name.to_owned())
+                // A certificate has an address without its interface.
+                let name = host.split('%').next().filter(|name| !name.is_empty());
+                (Box::new(stream), name.unwrap_or("localhost").to_owned())
             }
             _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a peer URL")),
         };
@@ -90,22 +103,16 @@ impl Connector {
             Some("https" | "unixs") => {
                 let no_tls = || io::Error::other("this member has no TLS options for its peers");
                 let tls = self.tls.ok_or_else(no_tls)?;
-                Box::new(tls.connect(io, &name).await?)
+                let late = |_elapsed| {
+                    let text = format!("the TLS handshake with {name} timed out");
+                    io::Error::new(io::ErrorKind::TimedOut, text)
+                };
+                Box::new(timeout(HANDSHAKE_TIMEOUT, tls.connect(io, &name)).await.map_err(late)??)
             }
             _ => io,
         };
         Ok(Link(TokioIo::new(io)))
     }
-}
-
-/// Connects from a local address, to the first address of the host that is of its kind.
-async fn connect_from(local: IpAddr, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut found = tokio::net::lookup_host((host, port)).await?;
-    let remote = found.find(|remote| remote.is_ipv4() == local.is_ipv4());
-    let remote = remote.ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let socket = if local.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind((local, 0).into())?;
-    socket.connect(remote).await
 }
 
 /// Lets the kernel end a connection whose other end is gone.
@@ -128,8 +135,7 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.clone().connect(uri));
-        Box::pin(async { connecting.await? })
+        Box::pin(self.clone().connect(uri))
     }
 }
 
@@ -192,6 +198,9 @@ mod tests {
             assert_eq!((page.scheme_str(), page.path()), (Some("unix"), "/raft"));
             assert_eq!(socket_path(page.host().unwrap()).as_deref(), Some(path));
         }
+        assert_eq!(page("unix:/run/a"), page("unix:///run/a"));
+        let link_local = host_and_port(&page("http://[fe80::1%25eth0]:2380"));
+        assert_eq!(link_local, Some(("fe80::1%eth0".to_owned(), 2380)));
         for nonsense in ["", "a", "abc", "zz", "ff"] {
             assert_eq!(socket_path(nonsense).filter(|path| !path.is_empty()), None, "{nonsense}");
         }

@@ -87,7 +87,8 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
     let path = format!("/raft/stream/{}/{}", channel.name(), local.id());
     let request = local.request(Method::GET).header(identity::TO, identity::hex(from.id.0));
     let has_served = local.has_served(from.id);
-    let response = local.client.send(url, &path, request, Body::empty(), SILENCE_MAX).await?;
+    let response = local.client.send(url, &path, request, Body::empty(), SILENCE_MAX).await;
+    let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
     if !runs_kat(&local.client, response.headers(), url).await {
         return Err(io::Error::other(format!("{url} does not run kat")));
     }
