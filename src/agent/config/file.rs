@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use super::diagnose::{Invalid, Kind, Place, Problem};
-
-/// How long a file may be; a longer one is refused.
-const BYTES_MAX: u64 = 1024 * 1024;
+use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// Where the file is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,38 +72,32 @@ impl Text {
     }
 
     fn read(name: &str, path: &Path, from: impl Read) -> Result<Self, Invalid> {
-        let mut bytes = Vec::new();
-        if let Err(error) = from.take(BYTES_MAX + 1).read_to_end(&mut bytes) {
-            return Err(unreadable(name, &error).into());
-        }
-        if bytes.len() as u64 > BYTES_MAX {
-            let what = format!("{name} is larger than 1 MiB");
+        let bytes = small_file::read_from(from, CONFIG_BYTES_MAX).map_err(|error| {
+            if error.kind() != io::ErrorKind::FileTooLarge {
+                return unreadable(name, &error);
+            }
+            let what = format!("{name} is larger than {} MiB", CONFIG_BYTES_MAX >> 20);
             let fix = "kat-agent config example   prints a complete file";
-            return Err(Problem::new(Kind::UNREADABLE, what, fix).into());
-        }
+            Problem::new(Kind::UNREADABLE, what, fix)
+        })?;
         Ok(Self { name: name.to_owned(), path: path.to_owned(), content: text(name, &bytes)? })
     }
 }
 
-/// Returns the text of a file, without the mark that some editors put first, and with the line
-/// breaks of Unix.
+/// Decodes the bytes of a file. An error shows the first byte that is not UTF-8.
 pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, Invalid> {
-    match str::from_utf8(bytes) {
-        Ok(text) => {
-            let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-            Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    small_file::decode(bytes).map_err(|error| {
+        let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        let what = "the file is not UTF-8 text";
+        let problem = Problem::new(Kind::SYNTAX, what, "save the file as UTF-8");
+        if valid.is_empty() || valid.contains('\0') {
+            return problem.because(error.to_string()).into();
         }
-        Err(error) => {
-            let text = String::from_utf8_lossy(bytes).into_owned();
-            let before = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-            let line = before.matches('\n').count() + 1;
-            let column = before.rsplit('\n').next().unwrap_or("").chars().count() + 1;
-            let what = "the file is not UTF-8 text";
-            let problem = Problem::new(Kind::SYNTAX, what, "save the file as UTF-8")
-                .at(Place { line, column, width: 1 }, "this byte is not UTF-8");
-            Err(Invalid::new(vec![problem], name, &text))
-        }
-    }
+        let line = valid.matches('\n').count() + 1;
+        let column = valid.rsplit('\n').next().unwrap_or("").chars().count() + 1;
+        let problem = problem.at(Place { line, column, width: 1 }, "this byte is not UTF-8");
+        Invalid::new(vec![problem], name, &String::from_utf8_lossy(bytes))
+    })
 }
 
 /// The places where a file is looked for, in order.

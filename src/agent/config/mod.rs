@@ -10,7 +10,8 @@
 //! (`name`), its address (`address`, `interfaces`, `tracker`), and the URLs of its listeners
 //! (`listen`). `print` writes it as a file again.
 //!
-//! `apply` tells what a file changes in a cluster that exists.
+//! `apply` tells what a file changes in a cluster that exists. `lenient` parses the YAML of etcd's
+//! configuration file into the same tree.
 //!
 //! - A wrong configuration creates nothing: no effect precedes its check.
 //! - All mistakes come in one pass.
@@ -26,6 +27,7 @@ mod file;
 mod inputs;
 mod interfaces;
 mod layers;
+mod lenient;
 mod listen;
 mod load;
 mod name;
@@ -46,9 +48,9 @@ pub(super) use diagnose::is_invisible;
 pub use diagnose::{Invalid, Kind, Place, Problem};
 pub use file::ConfigSource;
 pub use inputs::{Inputs, Override, Purpose, Stored};
+pub(super) use lenient::{Document, parse_lenient};
 pub use load::{Config, Difference, load};
 pub use print::{EXAMPLE, schema};
 pub use spec::{LogFormat, Spec, StoreProfile};
 pub(super) use tracker::Tracker;
 pub(super) use value::{Entry, Meaning, Value};
-pub(super) use yaml::parse;

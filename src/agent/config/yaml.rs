@@ -1,6 +1,6 @@
 //! From text to a tree of values: YAML 1.2 without what makes it surprising.
 //!
-//! Anchors, aliases, merge keys, tags and further documents are refused.
+//! Anchors, aliases, merge keys, tags and further documents are refused, but not a closing `---`.
 //! The tree is built without recursion and only so deep, whatever the text.
 
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
@@ -9,17 +9,19 @@ use super::diagnose::{Kind, Place, Problem};
 use super::value::{Body, Entry, Value};
 
 /// How deep values may nest; the format itself needs four.
-const DEPTH_MAX: usize = 16;
+pub(super) const DEPTH_MAX: usize = 16;
 
 /// A list or mapping that is not complete, and the key whose value comes next.
 type Open = (Value, Option<(String, Place)>);
 
 /// Reads the one document of a text.
-pub(in crate::agent) fn parse(text: &str) -> Result<Value, Problem> {
+pub(super) fn parse(text: &str) -> Result<Value, Problem> {
+    let text = &with_spaces_after_colons(text);
     let lines: Vec<&str> = text.split('\n').collect();
     let mut parser = Parser::new_from_str(text);
     let mut open: Vec<Open> = Vec::new();
     let mut document = None;
+    let mut document_start = Place::default();
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
             let place = place_of(*error.marker(), *error.marker(), &lines);
@@ -27,9 +29,20 @@ pub(in crate::agent) fn parse(text: &str) -> Result<Value, Problem> {
         })?;
         let place = place_of(span.start, span.end, &lines);
         let begun = match event {
-            Event::DocumentStart(_) if document.is_some() => {
+            Event::DocumentStart(_) => {
+                document_start = place;
+                continue;
+            }
+            Event::Scalar(text, ScalarStyle::Plain, ..)
+                if open.is_empty() && ["", "~"].contains(&&*text) =>
+            {
+                continue;
+            }
+            Event::Scalar(..) | Event::SequenceStart(..) | Event::MappingStart(..)
+                if document.is_some() =>
+            {
                 let what = "the file has more than one YAML document";
-                return Err(syntax(place, what, "only one is accepted"));
+                return Err(syntax(document_start, what, "only one is accepted"));
             }
             Event::Alias(_) => return Err(refused(place, "aliases")),
             Event::Scalar(text, style, anchor, tag) => {
@@ -62,6 +75,32 @@ pub(in crate::agent) fn parse(text: &str) -> Result<Value, Problem> {
     }
     let empty = || syntax(Place { line: 1, column: 1, width: 1 }, "the file is empty", "");
     document.ok_or_else(empty)
+}
+
+/// Replaces a tab after a colon by a space, except inside quotes and block scalars. YAML allows
+/// the tab, but the parser refuses it.
+pub(super) fn with_spaces_after_colons(text: &str) -> String {
+    let spaced = text.replace(":\t", ": ");
+    if spaced == text {
+        return spaced;
+    }
+    let chars = |text: &str| -> Vec<Vec<char>> {
+        text.split('\n').map(|line| line.chars().collect()).collect()
+    };
+    let (original, mut lines) = (chars(text), chars(&spaced));
+    for (event, span) in Parser::new_from_str(&spaced).map_while(Result::ok) {
+        if !matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain) {
+            continue;
+        }
+        let (start, end) = (span.start, span.end);
+        for line in start.line().max(1)..=end.line().min(lines.len()) {
+            let length = lines[line - 1].len();
+            let to = if line == end.line() { end.col().min(length) } else { length };
+            let from = if line == start.line() { start.col().min(to) } else { 0 };
+            lines[line - 1][from..to].copy_from_slice(&original[line - 1][from..to]);
+        }
+    }
+    lines.iter().map(String::from_iter).collect::<Vec<_>>().join("\n")
 }
 
 /// Adds a complete value to the list or mapping that it stands in.
@@ -150,6 +189,13 @@ mod tests {
             let found = format!("{line}:{column}: {}", problem.what);
             assert_eq!(found, expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_tab_after_a_colon_and_a_closing_line_change_nothing() {
+        let clean = parse("é: b\nc: {d: 'e:\tf', g: h}\n").unwrap();
+        assert_eq!(parse("é:\tb\nc:\t{d:\t'e:\tf', g:\th}\n---\n# end\n").unwrap(), clean);
+        assert_eq!(with_spaces_after_colons("a:\t'b:\tc'"), "a: 'b:\tc'");
     }
 
     #[test]

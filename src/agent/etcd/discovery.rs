@@ -12,7 +12,9 @@ use tonic::transport::Channel;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
+use super::secrets::without_passwords;
 use super::tls::for_discovery;
+use super::url::client_url;
 use crate::agent::errors::{Kind, Report};
 use crate::api::{ClientTls, TlsOptions, connect_to};
 use crate::ids::{MemberId, Revision};
@@ -72,6 +74,11 @@ impl Discovery {
         let request_timeout = flags.duration("discovery-request-timeout");
         let options = Options { request_timeout, credentials };
         let (token, tls) = (token.to_owned(), for_discovery(flags));
+        let files = ["discovery-cert", "discovery-key", "discovery-cacert"];
+        let has_tls = files.iter().any(|file| !flags.text(file).is_empty())
+            || flags.is_on("discovery-insecure-skip-tls-verify")
+            || !flags.is_on("discovery-insecure-transport");
+        let endpoints = endpoints.iter().map(|endpoint| client_url(endpoint, has_tls)).collect();
         Ok(Some(Discovery { token, endpoints, options, tls }))
     }
 
@@ -99,12 +106,13 @@ impl Discovery {
 
     /// A channel to each endpoint. The certificates are needed only for `https`.
     fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
-        let needs_tls = self.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
+        let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
+        let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
         let tls = needs_tls.then(|| ClientTls::new(&self.tls)).transpose();
         let tls = tls.map_err(|why| why.to_string())?;
         let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {
             Ok(channel) => Ok((endpoint.clone(), channel)),
-            Err(why) => Err(format!("{endpoint:?} is no endpoint: {why}")),
+            Err(why) => Err(without_passwords(&format!("{endpoint:?} is no endpoint: {why}"))),
         };
         self.endpoints.iter().map(channel).collect()
     }
@@ -185,7 +193,7 @@ mod tests {
             assert_eq!(refused, "both --discovery-token and --discovery-endpoints must be set");
         }
         let both = discovery(&[token, endpoints, "--discovery-user=a:b"]).unwrap().unwrap();
-        assert_eq!(both.endpoints, ["http://a:1", "b:2"]);
+        assert_eq!(both.endpoints, ["http://a:1", "http://b:2"]);
         assert_eq!(both.options.credentials.unwrap().password, "b");
         let named = discovery(&[token, endpoints, "--initial-cluster=a=http://a:1"]);
         assert!(named.unwrap_err().text.contains("give only one"));

@@ -1,14 +1,16 @@
 //! The configuration file of an etcd (`etcd.conf.yml`), as YAML or JSON.
 //!
 //! Its keys are the names of flags; those for TLS, sockets and discovery are in groups.
-//! Unknown keys are ignored, and a key without a value leaves the default.
+//! A key without a value leaves the default. Keys without an effect are named in the log, but
+//! never their values.
 
 use std::collections::BTreeMap;
 
 use super::flag_error::FlagError;
-use super::flags::{Flag, Kind, find};
-use super::value::check;
-use crate::agent::config::{Entry, Meaning, Value, parse};
+use super::flags::{Flag, Kind, NOW_GATES, find};
+use super::number::whole_number;
+use super::value::{boolean, check, normalized};
+use crate::agent::config::{Document, Entry, Meaning, Value, parse_lenient};
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// Every key in a group, and its flag.
@@ -41,109 +43,199 @@ const IN_GROUPS: &[(&str, &str)] = &[
     ("discovery-config.client.keepalive-timeout", "discovery-keepalive-timeout"),
 ];
 
+/// Keys in a group whose flags are also keys outside of it.
+const ALSO_IN_GROUPS: &[(&str, &str)] = &[
+    ("discovery-config.client.secure.cert", "discovery-cert"),
+    ("discovery-config.client.secure.key", "discovery-key"),
+    ("discovery-config.client.secure.cacert", "discovery-cacert"),
+    ("discovery-config.client.secure.insecure-transport", "discovery-insecure-transport"),
+    (
+        "discovery-config.client.secure.insecure-skip-tls-verify",
+        "discovery-insecure-skip-tls-verify",
+    ),
+    ("discovery-config.client.auth.username", "discovery-user"),
+    ("discovery-config.client.auth.password", "discovery-password"),
+];
+
+/// Flags whose keys began with `experimental-` in etcd 3.5 or 3.6.
+#[rustfmt::skip]
+const WERE_EXPERIMENTAL: &[&str] = &[
+    "bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
+    "compaction-sleep-interval", "corrupt-check-time", "max-learners", "snapshot-catchup-entries",
+    "warning-apply-duration", "warning-unary-request-duration", "watch-progress-notify-interval",
+];
+
 /// Flags that are no keys. etcd's own sample file has `discovery-fallback: 'proxy'`, which
 /// etcd ignores.
 const NOT_KEYS: &[&str] =
     &["config-file", "version", "discovery-fallback", "client-crl-file", "peer-crl-file"];
 
-/// Flags that restrict access: an empty text in the file is no restriction.
-const ALLOWED_NAMES: &[&str] =
-    &["client-cert-allowed-hostname", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
+/// Flags for which an empty text in the file leaves the default, beside those that take URLs.
+const EMPTY_IS_DEFAULT: &[&str] = &[
+    "client-cert-allowed-hostname",
+    "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname",
+    "host-whitelist",
+];
 
 /// A key that restricts access, and for which there is no flag.
 const NOT_SUPPORTED: &str = "client-transport-security.allowed-cn";
 
-/// The values in the file, by flag.
-type Given = BTreeMap<&'static str, String>;
+/// The settings of a file, and what the log must say about it.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    /// The values, by flag.
+    pub(super) given: BTreeMap<&'static str, String>,
+    pub(super) warnings: Vec<String>,
+    /// The keys that stand for no flag.
+    pub(super) unknown: Vec<String>,
+}
 
 /// Reads a file.
-pub(super) fn read(path: &str) -> Result<Given, FlagError> {
+pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
     read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}")))
 }
 
-fn read_text(text: &str) -> Result<Given, FlagError> {
-    let mut given = Given::new();
-    let is_comment = |line: &str| line.is_empty() || line.starts_with('#') || line == "---";
-    if text.lines().map(str::trim).all(is_comment) {
-        return Ok(given);
-    }
+fn read_text(text: &str) -> Result<Contents, FlagError> {
     // JSON may contain tabs where YAML may not.
-    let root = match serde_json::from_str(text) {
-        Ok(json) => Value::of_json(&json),
-        Err(_) => parse(text).map_err(|problem| {
-            let line = problem.labels.first().map_or(1, |(place, _)| place.line);
-            FlagError::new(format!("line {line}: {}", problem.what))
-        })?,
+    let Document { root, warnings } = match serde_json::from_str(text) {
+        Ok(json) => Document { root: Value::of_json(&json), warnings: Vec::new() },
+        Err(_) => parse_lenient(text).map_err(FlagError::new)?,
     };
-    read_group(&root, "", &mut given)?;
-    Ok(given)
-}
-
-/// Reads the file or one of its groups, whose name is the prefix of its keys.
-fn read_group(value: &Value, prefix: &str, given: &mut Given) -> Result<(), FlagError> {
-    let entries = match value.meaning() {
-        Meaning::Map(entries) => entries,
-        Meaning::Nothing => return Ok(()),
-        _ => {
-            let place = if prefix.is_empty() { "the file" } else { prefix.trim_end_matches('.') };
-            let text = format!("{place} must have keys and values");
-            return Err(FlagError::new(text));
-        }
-    };
-    for Entry { key, value, .. } in entries {
-        let key = format!("{prefix}{}", key.to_ascii_lowercase());
-        let group = format!("{key}.");
-        if IN_GROUPS.iter().any(|(inside, _)| inside.starts_with(&group)) {
-            read_group(value, &group, given)?;
-            continue;
-        }
-        if key == NOT_SUPPORTED && value.meaning() != Meaning::Nothing {
-            return Err(FlagError::new(format!("{key} is not supported")));
-        }
-        let name = IN_GROUPS.iter().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
-        // What has its place in a group does not count outside of it.
-        let is_outside = name.is_none() && IN_GROUPS.iter().any(|(_, flag)| *flag == key);
-        let flag = find(name.unwrap_or(&key)).filter(|flag| !NOT_KEYS.contains(&flag.name));
-        let flag = flag.filter(|_| !is_outside);
-        let Some(flag) = flag else { continue };
-        if matches!(value.meaning(), Meaning::Map(_)) {
-            return Err(FlagError::new(format!("{key} must have a value, not keys")));
-        }
-        let Some(text) = as_flag(flag, value) else { continue };
-        check(flag, &text)
-            .map_err(|why| FlagError::new(format!("invalid value {text:?} for {key}: {why}")))?;
-        given.insert(flag.name, text);
+    let mut contents = Contents { warnings, ..Contents::default() };
+    if root.meaning() == Meaning::Nothing {
+        contents.warnings.push("the file has no settings: all have their defaults".to_owned());
     }
-    Ok(())
+    contents.read_group(&root, "")?;
+    Ok(contents)
 }
 
-/// Writes a value as its flag would have it; `None` if the default stays.
-fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
-    let text = match (value.meaning(), flag.kind) {
-        (Meaning::Text(""), _) if ALLOWED_NAMES.contains(&flag.name) => return None,
-        (Meaning::Nothing | Meaning::List([]), _) | (Meaning::Text(""), Kind::Choice(_)) => {
-            return None;
-        }
-        (Meaning::List(list), _) => {
-            list.iter().map(Value::plain_text).collect::<Vec<_>>().join(",")
-        }
-        // A duration is a number of nanoseconds in this file.
-        (Meaning::Whole(nanos), Kind::Duration) => format!("{nanos}ns"),
-        // YAML 1.1, which etcd reads, has more words for booleans.
-        (Meaning::Text(text), Kind::Bool) if value.is_plain() => {
-            match text.to_ascii_lowercase().as_str() {
-                "y" | "yes" | "on" => "true".to_owned(),
-                "n" | "no" | "off" => "false".to_owned(),
-                _ => text.to_owned(),
+impl Contents {
+    /// Reads the file or one of its groups, whose name is the prefix of its keys.
+    fn read_group(&mut self, value: &Value, prefix: &str) -> Result<(), FlagError> {
+        let entries = match value.meaning() {
+            Meaning::Map(entries) => entries,
+            Meaning::Nothing => return Ok(()),
+            _ => {
+                let place = prefix.strip_suffix('.').unwrap_or("the file");
+                return Err(FlagError::new(format!("{place} must have keys and values")));
+            }
+        };
+        let mut old = Vec::new();
+        for Entry { key, value, .. } in entries {
+            let key = format!("{prefix}{}", key.to_ascii_lowercase());
+            let group = format!("{key}.");
+            if in_groups().any(|(inside, _)| inside.starts_with(&group)) {
+                self.read_group(value, &group)?;
+            } else if key.starts_with("experimental-") {
+                old.push((key, value));
+            } else {
+                self.read_key(key, value)?;
             }
         }
+        // After the current keys, which win.
+        for (key, value) in old {
+            self.read_experimental(key, value);
+        }
+        Ok(())
+    }
+
+    fn read_key(&mut self, key: String, value: &Value) -> Result<(), FlagError> {
+        if key == NOT_SUPPORTED {
+            return match value.meaning() {
+                Meaning::Nothing | Meaning::List([]) | Meaning::Text("") => Ok(()),
+                _ => Err(FlagError::new(format!("{key} is not supported"))),
+            };
+        }
+        if let Some((inside, _)) = IN_GROUPS.iter().find(|(_, flag)| *flag == key) {
+            self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
+            return Ok(());
+        }
+        let name = in_groups().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
+        match find(name.unwrap_or(&key)).filter(|flag| !NOT_KEYS.contains(&flag.name)) {
+            Some(flag) => self.given.extend(checked(flag, &key, value)?.map(|it| (flag.name, it))),
+            None => self.unknown.push(key),
+        }
+        Ok(())
+    }
+
+    /// Reads a key of an older etcd as the setting that has replaced it. etcd 3.7 ignores such
+    /// keys, so an invalid value is no reason to refuse the file.
+    fn read_experimental(&mut self, key: String, value: &Value) {
+        let gate = NOW_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
+        let name = WERE_EXPERIMENTAL.iter().find(|name| key == format!("experimental-{name}"));
+        let warning = if let Some(gate) = gate
+            && let Some(is_on) = boolean(&as_boolean(value.plain_text()))
+        {
+            // The last setting of a gate counts.
+            let gates = self.given.entry("feature-gates").or_default();
+            *gates = format!("{gate}={is_on},{gates}").trim_end_matches(',').to_owned();
+            format!("the key {key} is now feature-gates: {gate}={is_on}")
+        } else if let Some(flag) = name.and_then(|name| find(name))
+            && !self.given.contains_key(flag.name)
+            && let Ok(Some(text)) = checked(flag, &key, value)
+        {
+            self.given.insert(flag.name, text);
+            format!("the key {key} is now {}", flag.name)
+        } else {
+            return self.unknown.push(key);
+        };
+        self.warnings.push(warning);
+    }
+}
+
+fn in_groups() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    IN_GROUPS.iter().chain(ALSO_IN_GROUPS)
+}
+
+/// Returns the value of a key as its flag would have it; `None` if the default stays.
+fn checked(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
+    let is_nested = |item: &Value| matches!(item.meaning(), Meaning::Map(_) | Meaning::List(_));
+    match value.meaning() {
+        Meaning::Map(_) => {
+            return Err(FlagError::new(format!("{key} must have a value, not keys")));
+        }
+        Meaning::List(list) if list.iter().any(is_nested) => {
+            return Err(FlagError::new(format!("the items of {key} must be plain values")));
+        }
+        _ => {}
+    }
+    let Some(text) = as_flag(flag, value) else { return Ok(None) };
+    check(flag, &text)
+        .map_err(|why| FlagError::new(format!("invalid value {text:?} for {key}: {why}")))?;
+    Ok(Some(normalized(flag, &text)))
+}
+
+/// Writes a value in the syntax of its flag; `None` if the default stays.
+fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
+    let text = value.plain_text();
+    Some(match (value.meaning(), flag.kind, whole_number(text)) {
+        (Meaning::Text(""), ..) if EMPTY_IS_DEFAULT.contains(&flag.name) => return None,
+        (Meaning::Nothing | Meaning::List([]), ..)
+        | (Meaning::Text(""), Kind::Choice(_) | Kind::Urls, _) => return None,
+        (Meaning::List(list), ..) => {
+            list.iter().map(Value::plain_text).collect::<Vec<_>>().join(",")
+        }
+        (.., Some(0)) if flag.name == "self-signed-cert-validity" => return None,
+        (_, Kind::Int | Kind::Uint, Some(number)) => number.to_string(),
+        // A duration is a number of nanoseconds in this file.
+        (_, Kind::Duration, Some(nanos)) if value.is_plain() => format!("{nanos}ns"),
+        (_, Kind::Bool, _) if value.is_plain() => as_boolean(text),
         // Files for etcd 3.5 have its default, `not-yet`, which 3.7 ignores.
-        _ if flag.name == "v2-deprecation" => return None,
-        _ => value.plain_text().to_owned(),
-    };
-    Some(text)
+        _ if flag.name == "v2-deprecation" => flag.default.to_owned(),
+        _ => text.to_owned(),
+    })
+}
+
+/// Translates the further words that YAML 1.1 has for booleans.
+fn as_boolean(text: &str) -> String {
+    match text.to_ascii_lowercase().as_str() {
+        "y" | "yes" | "on" => "true".to_owned(),
+        "n" | "no" | "off" => "false".to_owned(),
+        _ => text.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -151,7 +243,7 @@ mod tests {
     use super::*;
 
     fn given(text: &str) -> Vec<(&'static str, String)> {
-        read_text(text).unwrap().into_iter().collect()
+        read_text(text).unwrap().given.into_iter().collect()
     }
 
     #[test]
@@ -171,6 +263,7 @@ mod tests {
             ("peer-cert-allowed-cn", "x,y"),
             ("pre-vote", "false"),
             ("socket-reuse-port", "true"),
+            ("v2-deprecation", "write-only"),
             ("watch-progress-notify-interval", "5000000000ns"),
         ];
         let expected: Vec<_> = expected.map(|(name, text)| (name, text.to_owned())).into();
@@ -184,6 +277,50 @@ mod tests {
         let no_state = "name:\ninitial-cluster-state: ''\n";
         for text in ["", "# comment\n", "---\n", "null", no_state, no_hosts] {
             assert_eq!(given(text), [], "{text}");
+        }
+    }
+
+    #[test]
+    fn experimental_keys_stand_for_their_successors_unless_those_are_given() {
+        let text = "experimental-max-learners: 3\nexperimental-compaction-batch-limit: 5\n\
+                    compaction-batch-limit: 6\nexperimental-initial-corrupt-check: yes\n\
+                    feature-gates: AllBeta=true\nexperimental-corrupt-check-time: often\n\
+                    experimental-force-new-cluster: true\n";
+        let expected = [
+            ("compaction-batch-limit", "6"),
+            ("feature-gates", "InitialCorruptCheck=true,AllBeta=true"),
+            ("max-learners", "3"),
+        ];
+        assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
+        let Contents { warnings, unknown, .. } = read_text(text).unwrap();
+        assert_eq!((warnings.len(), unknown.len()), (2, 3), "{warnings:?} {unknown:?}");
+    }
+
+    #[test]
+    fn aliases_cannot_make_a_small_file_large() {
+        let level = |at: u32| format!("a{}: &a{0} [{}]\n", at + 1, format!("*a{at},").repeat(9));
+        let text = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
+        assert!(read_text(&text).unwrap_err().text.contains("too large"));
+        assert!(read_text("a: &a [*a]").unwrap_err().text.starts_with("line 1: "));
+    }
+
+    #[test]
+    fn any_sequence_of_yaml_marks_is_read_or_refused() {
+        let marks: Vec<_> = "name|max-txn-ops|socket-options|: |:\t|\n|\n  |- |? |[|]|{|}|,|#|&a |\
+                             *a |<<: |!!str |!x |>|'|\"|---\n|...\n|~|é|\u{85}|\0|0x|1e9|_|\\"
+            .split('|')
+            .collect();
+        let mut state = 21_u64;
+        let mut mark = |_| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            marks[usize::from(state.to_be_bytes()[0]) % marks.len()]
+        };
+        for round in 0..5000 {
+            let text: String = (0..round % 16).map(&mut mark).collect();
+            match read_text(&text) {
+                Ok(contents) => assert!(contents.given.keys().all(|flag| text.contains(flag))),
+                Err(refused) => assert_eq!(refused.exit, 1, "{text:?}"),
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! [`FlagError`]: a flag, a variable or a setting of a file that is not accepted.
 
+use super::secrets::without_passwords;
 use crate::agent::errors::Report;
 
 /// Why a command line is refused.
@@ -15,12 +16,12 @@ pub struct FlagError {
 impl FlagError {
     /// The value of a flag cannot be used.
     pub(super) fn new(text: impl Into<String>) -> FlagError {
-        FlagError { text: text.into(), exit: 1 }
+        FlagError { text: without_passwords(&text.into()), exit: 1 }
     }
 
     /// A flag cannot be parsed.
     pub(super) fn syntax(text: impl Into<String>) -> FlagError {
-        FlagError { text: text.into(), exit: 2 }
+        FlagError { text: without_passwords(&text.into()), exit: 2 }
     }
 }
 

@@ -98,8 +98,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Interval of pings to clients; 0 is off."),
     flag("grpc-keepalive-timeout", Duration, "20s", Works,
         "Time until a silent client is dropped."),
-    flag("socket-reuse-port", Bool, "false", HasNone, "Listen with SO_REUSEPORT."),
-    flag("socket-reuse-address", Bool, "false", HasNone, "Listen with SO_REUSEADDR."),
+    flag("socket-reuse-port", Bool, "false", Works, "Listen with SO_REUSEPORT."),
+    flag("socket-reuse-address", Bool, "false", Works, "Listen with SO_REUSEADDR; always on."),
     flag("raft-read-timeout", Duration, "5s", HasNone,
         "Time a peer connection may be silent on reading."),
     flag("raft-write-timeout", Duration, "5s", HasNone,
@@ -120,7 +120,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("discovery-keepalive-time", Duration, "2s", HasNone, "V3 discovery: keepalive time."),
     flag("discovery-keepalive-timeout", Duration, "6s", HasNone,
         "V3 discovery: keepalive timeout."),
-    flag("discovery-insecure-transport", Bool, "true", HasNone,
+    flag("discovery-insecure-transport", Bool, "true", Works,
         "V3 discovery: insecure transport."),
     flag("discovery-insecure-skip-tls-verify", Bool, "false", Works,
         "V3 discovery: insecure skip tls verify."),
@@ -216,7 +216,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Turn this member into a cluster of its own."),
     flag("unsafe-no-fsync", Bool, "false", HasNone,
         "Do not wait for the disk; this store always waits."),
-    flag("config-file", Text, "", Works, "File that replaces all other flags."),
+    flag("config-file", Text, "", Works, "File of at most 1 MiB that replaces all other flags."),
     flag("version", Bool, "false", Works, "Print the version and exit."),
 ];
 
@@ -262,6 +262,14 @@ pub(super) const GATES: &[Gate] = &[
     gate("SetMemberLocalAddr", Stage::Alpha),
     gate("StopGRPCServiceOnDefrag", Stage::Alpha),
     gate("TxnModeWriteWithSharedBuffer", Stage::Beta),
+];
+
+/// Gates that are accepted and change nothing.
+pub(super) const GATES_WITHOUT_EFFECT: &[&str] = &[
+    "FastLeaseKeepAlive",
+    "PriorityRequest",
+    "StopGRPCServiceOnDefrag",
+    "TxnModeWriteWithSharedBuffer",
 ];
 
 /// Sets all gates that are off by default.

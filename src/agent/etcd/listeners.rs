@@ -2,10 +2,9 @@
 
 use std::io;
 
-use tokio::net::TcpListener;
-
 use super::flag_error::FlagError;
 use super::settings::{Settings, Urls};
+use super::sockets::listen;
 use super::url::{Address, ListenUrl};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::process::check_open_files;
@@ -18,7 +17,7 @@ pub(super) struct ClientListeners {
 }
 
 /// Binds the listeners for clients and metrics.
-pub(super) async fn bind_for_clients(settings: &Settings) -> Result<ClientListeners, Report> {
+pub(super) fn bind_for_clients(settings: &Settings) -> Result<ClientListeners, Report> {
     check_open_files()?;
     let Urls { listen_clients, listen_http, listen_metrics, .. } = &settings.urls;
     let all = [listen_clients.as_slice(), listen_http, listen_metrics].concat();
@@ -31,41 +30,43 @@ pub(super) async fn bind_for_clients(settings: &Settings) -> Result<ClientListen
     }
     let tls = settings.tls.client.load(&settings.data_dir, &all)?;
     let serves = if listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
-    let mut clients = bind("clients", listen_clients, tls.as_ref(), serves).await?;
-    clients.extend(bind("clients", listen_http, tls.as_ref(), Protocols::Http).await?);
-    let metrics = bind("metrics", listen_metrics, tls.as_ref(), Protocols::Http).await?;
+    let mut clients = bind(settings, "clients", listen_clients, tls.as_ref(), serves)?;
+    clients.extend(bind(settings, "clients", listen_http, tls.as_ref(), Protocols::Http)?);
+    let metrics = bind(settings, "metrics", listen_metrics, tls.as_ref(), Protocols::Http)?;
     Ok(ClientListeners { clients, metrics })
 }
 
 /// Binds the listeners for other members.
-pub(super) async fn bind_for_peers(
+pub(super) fn bind_for_peers(
     settings: &Settings,
     tls: Option<&Tls>,
 ) -> Result<Vec<Listener>, Report> {
-    bind("peers", &settings.urls.listen_peers, tls, Protocols::All).await
+    bind(settings, "peers", &settings.urls.listen_peers, tls, Protocols::All)
 }
 
 /// Binds URLs of one kind. An `http` URL and an `https` URL with the same address share a
 /// listener.
-async fn bind(
+fn bind(
+    settings: &Settings,
     kind: &str,
     urls: &[ListenUrl],
     tls: Option<&Tls>,
     serves: Protocols,
 ) -> Result<Vec<Listener>, Report> {
+    let reuses_port = settings.flags.is_on("socket-reuse-port");
     let mut listeners = Vec::new();
     for (at, ListenUrl { endpoint, address }) in urls.iter().enumerate() {
-        if urls[..at].iter().any(|before| before.address == *address) {
+        if urls[..at].iter().any(|before| before.address.is_same(address)) {
             continue;
         }
-        let same = || urls.iter().filter(|other| other.address == *address);
+        let same = || urls.iter().filter(|other| other.address.is_same(address));
         let manner = ListenerConfig {
             accepts_plain: same().any(|url| !url.endpoint.is_secure),
             tls: tls.filter(|_| same().any(|url| url.endpoint.is_secure)).cloned(),
             protocols: serves,
         };
         let bound = match address {
-            Address::Tcp(address) => TcpListener::bind(address).await.map(Listener::from),
+            Address::Tcp(address) => listen(*address, reuses_port).map(Listener::from),
             Address::Unix(path) => Listener::unix(path),
         };
         let listener = bound.map_err(|why| refused(kind, address, &why))?;
@@ -77,12 +78,18 @@ async fn bind(
 
 fn refused(kind: &str, address: &Address, why: &io::Error) -> Report {
     let network = if matches!(address, Address::Tcp(_)) { "tcp" } else { "unix" };
-    let why = match why.kind() {
+    let (why, fix) = match why.kind() {
         // Scripts that start an etcd look for these words, and try another port.
-        io::ErrorKind::AddrInUse => "address already in use".to_owned(),
-        _ => why.to_string(),
+        io::ErrorKind::AddrInUse => (
+            "address already in use".to_owned(),
+            "stop the process that listens there, or choose another port",
+        ),
+        io::ErrorKind::AddrNotAvailable => (
+            "cannot assign requested address".to_owned(),
+            "listen on an address that this machine has, or on 0.0.0.0",
+        ),
+        _ => (why.to_string(), "correct the URL, or the permissions of this process"),
     };
-    let fix = "stop the process that listens there, or choose another port";
     let report = Kind::PORT_TAKEN.report(format!("failed to listen for {kind}"), fix);
     Report { exit: 1, ..report.because(format!("listen {network} {address}: bind: {why}")) }
 }

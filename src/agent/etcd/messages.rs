@@ -3,8 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::flag_error::FlagError;
-use super::flags::{Effect, FLAGS, Flag, Kind};
+use super::flags::{Effect, FLAGS, Flag, GATES, GATES_WITHOUT_EFFECT, Kind};
 use super::parse::{Flags, Note};
+use super::secrets::without_passwords;
 use super::settings::Settings;
 use crate::agent::errors::Report;
 use crate::agent::log::{self, FATAL, Form, Output};
@@ -35,8 +36,9 @@ pub(super) fn log_failure(report: &Report) {
     tracing::error!(target: FATAL, error, what, fix, code = &**code, "discovery failed");
 }
 
-/// Logs which variables were used, and which flags have no effect.
-pub(super) fn log_flags(flags: &Flags) {
+/// Logs which variables were used, and which flags, keys and feature gates have no effect.
+pub(super) fn log_flags(settings: &Settings) {
+    let flags = &settings.flags;
     for note in &flags.notes {
         match note {
             Note::Warning(text) => tracing::warn!("{text}"),
@@ -48,6 +50,10 @@ pub(super) fn log_flags(flags: &Flags) {
             Note::Unrecognized(pair) => tracing::warn!(
                 "environment-variable" = pair.as_str(),
                 "unrecognized environment variable"
+            ),
+            Note::UnknownKeys(keys) => tracing::warn!(
+                keys = keys.join(","),
+                "keys of the configuration file that have no effect here"
             ),
             Note::Loaded(path) => tracing::info!(
                 path = path.as_str(),
@@ -64,13 +70,32 @@ pub(super) fn log_flags(flags: &Flags) {
         let flags = without_effect.join(",");
         tracing::warn!(flags, "accepted flags that have no effect here");
     }
+    let gates = gates_without_effect(settings).join(",");
+    if !gates.is_empty() {
+        tracing::warn!(gates, "accepted feature gates that have no effect here");
+    }
+}
+
+/// Returns the gates that the operator has set, and that do nothing or lack what they need.
+fn gates_without_effect(settings: &Settings) -> Vec<&'static str> {
+    let flags = &settings.flags;
+    let is_idle = |name: &&str| match *name {
+        "LeaseCheckpointPersist" => flags.is_gate_on(name) && !flags.is_gate_on("LeaseCheckpoint"),
+        "SetMemberLocalAddr" => flags.is_gate_on(name) && settings.local_address.is_none(),
+        "CompactHashCheck" => {
+            flags.is_gate_on(name) && settings.upkeep.checks.compactions.is_none()
+        }
+        name => GATES_WITHOUT_EFFECT.contains(&name),
+    };
+    let given = GATES.iter().filter(|gate| flags.is_gate_given(gate));
+    given.map(|gate| gate.name).filter(is_idle).collect()
 }
 
 /// Logs the version and all flags. etcd's end-to-end tests read values from this line.
 pub(super) fn log_start(settings: &Settings, is_initialized: bool) {
     let mut fields = Map::new();
     for flag in FLAGS {
-        // The flags for discovery have no effect, and one of them is a password.
+        // The flags for discovery include secrets.
         if !flag.name.starts_with("discovery-") {
             fields.insert(flag.name.to_owned(), value(flag, &settings.flags));
         }
@@ -92,7 +117,9 @@ fn value(flag: &Flag, flags: &Flags) -> Value {
         Kind::Bool => json!(flags.is_on(flag.name)),
         Kind::Int | Kind::Uint => json!(flags.number(flag.name)),
         Kind::Urls => json!(flags.list(flag.name)),
-        Kind::Text | Kind::Duration | Kind::Gates | Kind::Choice(_) => json!(flags.text(flag.name)),
+        Kind::Text | Kind::Duration | Kind::Gates | Kind::Choice(_) => {
+            json!(without_passwords(flags.text(flag.name)))
+        }
     }
 }
 

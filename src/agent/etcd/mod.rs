@@ -10,16 +10,19 @@
 //! ```
 //!
 //! - `bootstrap.rs` founds or joins a cluster; `discovery.rs` finds the other founders.
-//! - `flags.rs` is the table of flags; `value.rs` and `url.rs` check their values.
-//! - `settings.rs` says what they mean, with `tls.rs`, `tokens.rs` and `log_output.rs`.
-//! - `listeners.rs` binds the ports, and `self_signed.rs` makes certificates.
-//! - `messages.rs` has the log lines that scripts and operators look for.
+//! - `flags.rs` is the table of flags; `value.rs`, `number.rs` and `url.rs` check their values.
+//! - `settings.rs` says what they mean, with `advertise.rs`, `tls.rs`, `tokens.rs` and
+//!   `log_output.rs`.
+//! - `listeners.rs` binds the ports through `sockets.rs`, and `self_signed.rs` makes certificates.
+//! - `messages.rs` has the log lines that scripts and operators look for; `secrets.rs` keeps
+//!   passwords out of them.
 //! - `proxies/` has `etcd gateway` and `etcd grpc-proxy`.
 //! - `flag_error.rs` is the error of everything before the start.
 //!
 //! A flag that the operator needs and that is not supported is refused. Other flags without
 //! an effect are accepted, and named once in the log.
 
+mod advertise;
 mod bootstrap;
 mod discovery;
 mod file;
@@ -28,11 +31,14 @@ mod flags;
 mod listeners;
 mod log_output;
 mod messages;
+mod number;
 mod parse;
 mod proxies;
+mod secrets;
 mod self_signed;
 mod serve;
 mod settings;
+mod sockets;
 mod tls;
 mod tokens;
 mod url;

@@ -16,7 +16,8 @@ use super::flag_error::FlagError;
 use super::flags::{
     ALL_ALPHA, ALL_BETA, Effect, FLAGS, Flag, GATES, Gate, Kind, NOW_GATES, REMOVED, Stage, find,
 };
-use super::value::{boolean, check, duration};
+use super::secrets::{REDACTED, loggable};
+use super::value::{boolean, check, duration, normalized};
 
 /// The prefix of variables.
 const PREFIX: &str = "ETCD_";
@@ -31,8 +32,10 @@ pub(super) enum Note {
     Warning(String),
     /// A variable that was used, and its value.
     Used(String, String),
-    /// A variable that stands for no flag, as `NAME=value`.
+    /// A variable that stands for no flag, as `NAME=value` with the value redacted.
     Unrecognized(String),
+    /// Keys of the configuration file that mean nothing here.
+    UnknownKeys(Vec<String>),
     /// The configuration file.
     Loaded(String),
 }
@@ -64,7 +67,13 @@ impl Flags {
                 return word.map_or(Ok(flags), |word| Err(not_a_flag(word)));
             }
             if body.starts_with(['-', '=']) {
-                return Err(FlagError::syntax(format!("bad flag syntax: {argument}")));
+                let shown = match argument.split_once('=') {
+                    Some((flag, value)) => {
+                        &format!("{flag}={}", loggable(flag.trim_start_matches('-'), value))
+                    }
+                    None => argument,
+                };
+                return Err(FlagError::syntax(format!("bad flag syntax: {shown}")));
             }
             let (name, value) = match body.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
@@ -93,8 +102,22 @@ impl Flags {
             self.take_variables(environment)?;
             return Ok(self);
         }
-        let notes = vec![Note::Loaded(path.to_owned())];
-        Ok(Flags { given: file::read(path)?, notes, wants_help: false, is_file: true })
+        let file::Contents { given, warnings, unknown } = file::read(path)?;
+        let mut notes = vec![Note::Loaded(path.to_owned())];
+        notes.extend(warnings.into_iter().map(|text| Note::Warning(format!("{path}: {text}"))));
+        notes.extend((!unknown.is_empty()).then_some(Note::UnknownKeys(unknown)));
+        let arguments = self.given.keys().filter(|name| **name != "config-file");
+        let is_setting = |name: &&String| {
+            name.starts_with(PREFIX)
+                && ![IMAGE_VERSION, "ETCD_CONFIG_FILE"].contains(&name.as_str())
+        };
+        let variables = environment.keys().filter(is_setting).cloned();
+        let ignored: Vec<_> = arguments.map(|name| format!("--{name}")).chain(variables).collect();
+        if !ignored.is_empty() {
+            let ignored = ignored.join(", ");
+            notes.push(Note::Warning(format!("no effect beside a configuration file: {ignored}")));
+        }
+        Ok(Flags { given, notes, wants_help: false, is_file: true })
     }
 
     fn take(
@@ -119,7 +142,7 @@ impl Flags {
         check(flag, value).map_err(|why| {
             FlagError::syntax(format!("invalid value {value:?} for flag -{name}: {why}"))
         })?;
-        self.set(flag, value.to_owned());
+        self.set(flag, normalized(flag, value));
         Ok(())
     }
 
@@ -132,7 +155,10 @@ impl Flags {
                 continue;
             }
             let Some(flag) = self.find_current(&name) else {
-                self.notes.push(Note::Unrecognized(format!("{variable}={value}")));
+                // Images keep passwords for their own scripts in such variables.
+                let is_harmless = ["", "true", "false"].contains(&value.as_str());
+                let shown = if is_harmless { value.as_str() } else { REDACTED };
+                self.notes.push(Note::Unrecognized(format!("{variable}={shown}")));
                 continue;
             };
             if value.is_empty() {
@@ -145,8 +171,8 @@ impl Flags {
             check(flag, value).map_err(|why| {
                 FlagError::new(format!("invalid value {value:?} for {variable}: {why}"))
             })?;
-            self.notes.push(Note::Used(variable.clone(), value.clone()));
-            self.set(flag, value.clone());
+            self.notes.push(Note::Used(variable.clone(), loggable(flag.name, value)));
+            self.set(flag, normalized(flag, value));
         }
         Ok(())
     }
@@ -242,6 +268,18 @@ impl Flags {
         last(gate.name).or(of_stage).unwrap_or(gate.stage == Stage::Beta)
     }
 
+    /// Tells whether the feature gate with this name is on.
+    pub(super) fn is_gate_on(&self, name: &str) -> bool {
+        self.gates().any(|(gate, is_on)| gate.name == name && is_on)
+    }
+
+    /// Tells whether a feature gate is named in the flags, or switched by that of its stage.
+    pub(super) fn is_gate_given(&self, gate: &Gate) -> bool {
+        let names_it = |given: &String| given.split('=').next().map(str::trim) == Some(gate.name);
+        self.list("feature-gates").iter().any(names_it)
+            || self.is_open(gate) != (gate.stage == Stage::Beta)
+    }
+
     /// Returns the given flags with this effect whose value is not the default.
     pub(super) fn changed(&self, effect: Effect) -> Vec<&'static str> {
         let is_changed =
@@ -315,7 +353,7 @@ mod tests {
         assert_eq!(wrong.text, r#"invalid value "x" for ETCD_MAX_TXN_OPS: parse error"#);
         assert_eq!(wrong.exit, 1);
         let unknown = with(&[], "ETCD_UNHEARD_OF", "x").unwrap().notes;
-        assert_eq!(unknown, [Note::Unrecognized("ETCD_UNHEARD_OF=x".into())]);
+        assert_eq!(unknown, [Note::Unrecognized("ETCD_UNHEARD_OF=<redacted>".into())]);
         assert_eq!(with(&[], "ETCD_VERSION", "3").unwrap().notes, []);
     }
 

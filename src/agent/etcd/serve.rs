@@ -56,9 +56,9 @@ pub async fn serve(settings: Settings) -> Ended {
 }
 
 async fn run(settings: &Settings) -> Result<Ended, Report> {
-    log_flags(&settings.flags);
+    log_flags(settings);
     let stop = Stop::listen(SecondSignal::IsIgnored)?;
-    let ClientListeners { clients, metrics } = bind_for_clients(settings).await?;
+    let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {
         tracing::warn!("{warning}");
@@ -189,7 +189,7 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,
     };
-    let peers = bind_for_peers(settings, tls.server.as_ref()).await?;
+    let peers = bind_for_peers(settings, tls.server.as_ref())?;
     make_data_dir(data_dir)?;
     let lock = Lock::wait(data_dir).await?;
     let was_initialized = member_exists(data_dir)?;

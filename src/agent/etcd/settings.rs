@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::advertise::{advertised, await_names, check_hosts};
 use super::bootstrap::Bootstrap;
 use super::flag_error::FlagError;
 use super::flags::{Effect, Stage};
@@ -78,7 +79,12 @@ impl Settings {
         };
         let bootstrap = match member_exists(&data_dir).unwrap_or(false) {
             true => None,
-            false => Some(Bootstrap::from_flags(flags, &name, &urls.advertise_peers)?),
+            false => {
+                check_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
+                check_hosts("advertise-client-urls", &urls.advertise_clients)?;
+                await_names(flags, &urls.advertise_peers)?;
+                Some(Bootstrap::from_flags(flags, &name, &urls.advertise_peers)?)
+            }
         };
         let (tokens, token_warning) = tokens::kind(flags)?;
         Ok(Settings {
@@ -86,7 +92,7 @@ impl Settings {
             local_address: local_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
             upkeep: Upkeep { history: history(flags)?, checks: checks(flags) },
-            checks_at_start: is_open(flags, "InitialCorruptCheck"),
+            checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
             name,
             data_dir,
@@ -114,25 +120,16 @@ impl Urls {
             listen_http: listen("listen-client-http-urls")?,
             listen_peers: listen("listen-peer-urls")?,
             listen_metrics: listen("listen-metrics-urls")?,
-            advertise_clients: sorted(urls(flags.text("advertise-client-urls"))),
-            advertise_peers: sorted(urls(flags.text("initial-advertise-peer-urls"))),
+            advertise_clients: advertised(flags, "advertise-client-urls", "listen-client-urls"),
+            advertise_peers: advertised(flags, "initial-advertise-peer-urls", "listen-peer-urls"),
         })
     }
-}
-
-/// Sorts URLs and removes repeated ones. The ids of the cluster and of its members are
-/// derived from them in this order, as in etcd.
-fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let mut urls: Vec<_> = urls.map(str::to_owned).collect();
-    urls.sort_unstable();
-    urls.dedup();
-    urls
 }
 
 /// The address from which this member connects to others, if the operator wants that to be
 /// the advertised one: the first that other machines can reach.
 fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
-    if !is_open(flags, "SetMemberLocalAddr") {
+    if !flags.is_gate_on("SetMemberLocalAddr") {
         return None;
     }
     let endpoints = advertised.iter().filter_map(|url| Endpoint::parse(url).ok());
@@ -166,13 +163,8 @@ fn checks(flags: &Flags) -> Checks {
     Checks {
         stores: every("corrupt-check-time"),
         compactions: every("compact-hash-check-time")
-            .filter(|_| is_open(flags, "CompactHashCheck")),
+            .filter(|_| flags.is_gate_on("CompactHashCheck")),
     }
-}
-
-/// Whether a feature gate is on.
-fn is_open(flags: &Flags, name: &str) -> bool {
-    flags.gates().any(|(gate, is_on)| gate.name == name && is_on)
 }
 
 fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {

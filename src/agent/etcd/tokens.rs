@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use super::flag_error::FlagError;
 use super::parse::Flags;
 use super::value::duration;
 use crate::api::{BadKeys, Jwt, TokenKind};
+use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// For how long a signed token is valid by default.
 const SIGNED_TTL: &str = "5m";
@@ -53,12 +53,16 @@ fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = option("ttl").unwrap_or(SIGNED_TTL);
     let ttl = duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is no duration")))?;
-    let read = |name: &str| match option(name) {
-        None => Ok(Vec::new()),
-        Some(path) => fs::read(path).map_err(|why| invalid(format!("cannot read {path}: {why}"))),
+    let method = option("sign-method").unwrap_or_default();
+    let read = |name: &str| {
+        let Some(path) = option(name) else { return Ok(Vec::new()) };
+        let bytes = small_file::read(path, CONFIG_BYTES_MAX);
+        let bytes = bytes.map_err(|why| invalid(format!("cannot read {path}: {why}")))?;
+        // The secret of an HMAC is the bytes as they are. All other keys are PEM text.
+        let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
+        Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
     };
     let (public, private) = (read("pub-key")?, read("priv-key")?);
-    let method = option("sign-method").unwrap_or_default();
     let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
     Jwt::new(method, &public, &private, nanos).map_err(|BadKeys(why)| FlagError::new(why))
 }
@@ -96,7 +100,7 @@ mod tests {
         let key = folder.path().join("key");
         let given = |rest: &str| format!("jwt,priv-key={}{rest}", key.display());
         assert!(refused(&given(",sign-method=HS256")).contains("cannot read"));
-        fs::write(&key, "secret").unwrap();
+        std::fs::write(&key, "secret").unwrap();
         assert!(matches!(read(&given(",sign-method=HS256")), Ok((TokenKind::Signed(_), None))));
         let (_, warning) = read(&given(",sign-method=HS256,salt=1,ttl=3s")).unwrap();
         assert_eq!(warning.as_deref(), Some("unknown JWT options: salt"));

@@ -1,10 +1,12 @@
 //! [`ListenUrl`]: a URL that a flag gives to listen on, and lists of URLs.
 
 use std::fmt;
+use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
 use super::flag_error::FlagError;
+use super::sockets::canonical;
 use crate::endpoint::{Endpoint, Socket};
 
 /// A URL to listen on.
@@ -20,6 +22,16 @@ pub(super) struct ListenUrl {
 pub(super) enum Address {
     Tcp(SocketAddr),
     Unix(PathBuf),
+}
+
+impl Address {
+    /// Tells whether two addresses mean the same socket.
+    pub(super) fn is_same(&self, other: &Address) -> bool {
+        match (self, other) {
+            (Address::Tcp(one), Address::Tcp(other)) => canonical(*one) == canonical(*other),
+            _ => self == other,
+        }
+    }
 }
 
 impl fmt::Display for Address {
@@ -49,23 +61,63 @@ pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
         urls.sort_unstable();
         urls
     };
-    let resolved = |urls: &[String]| {
-        let mut places: Vec<_> = urls.iter().map(|url| resolve(url)).collect::<Option<_>>()?;
-        places.sort_unstable();
-        Some(places)
+    let resolve_alike = || {
+        let mut unmatched: Vec<_> = others.iter().map(|url| resolve(url).ok()).collect();
+        some.iter().all(|url| {
+            let places = resolve(url).unwrap_or_default();
+            let shares =
+                |other: &Option<Vec<_>>| other.iter().flatten().any(|place| places.contains(place));
+            unmatched.iter().position(shares).map(|at| unmatched.swap_remove(at)).is_some()
+        })
     };
-    some.len() == others.len()
-        && (sorted(some) == sorted(others)
-            || resolved(some).is_some_and(|places| Some(places) == resolved(others)))
+    some.len() == others.len() && (sorted(some) == sorted(others) || resolve_alike())
 }
 
-/// The address of a URL, of IPv4 if there is one, and whether it is secure.
-fn resolve(url: &str) -> Option<(bool, SocketAddr)> {
-    let Endpoint { is_secure, socket } = parse(url).ok()?;
-    let Socket::Tcp(host, port) = socket else { return None };
-    let addresses: Vec<_> = (host.as_str(), port).to_socket_addrs().ok()?.collect();
-    let address = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
-    Some((is_secure, *address?))
+/// Returns the addresses that stand for a URL in a comparison, as URLs: the first one of its host,
+/// and the first one of IPv4.
+pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
+    let Ok(endpoint) = parse(url) else { return Ok(Vec::new()) };
+    let Socket::Tcp(host, port) = &endpoint.socket else { return Ok(vec![endpoint]) };
+    if host.is_empty() {
+        return Ok(vec![endpoint]);
+    }
+    let found: Vec<_> = (host.replacen("%25", "%", 1), *port).to_socket_addrs()?.collect();
+    let place = |address: &SocketAddr| Endpoint {
+        is_secure: endpoint.is_secure,
+        socket: Socket::Tcp(address.ip().to_canonical().to_string(), *port),
+    };
+    let chosen = [found.first(), found.iter().find(|address| address.is_ipv4())];
+    Ok(chosen.into_iter().flatten().map(place).collect())
+}
+
+/// Returns the URL of an endpoint in any form that etcd's client takes. One without a scheme has
+/// TLS if the client has TLS settings. A user and a path are ignored.
+pub(super) fn client_url(endpoint: &str, has_tls: bool) -> String {
+    if let Ok(url) = Endpoint::parse(endpoint) {
+        return url.to_string();
+    }
+    let default = if has_tls { "https" } else { "http" };
+    let (scheme, rest) = endpoint.split_once("://").unwrap_or((default, endpoint));
+    format!("{}://{}", scheme.to_ascii_lowercase(), authority(rest))
+}
+
+/// Returns `host:port` of what follows the scheme of a URL.
+pub(super) fn authority(rest: &str) -> &str {
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    authority.rsplit('@').next().unwrap_or_default()
+}
+
+/// Writes the schemes in a list of URLs in lower case. etcd does so before it derives ids from
+/// them. A part of the list may have the form `name=url`.
+pub(super) fn with_lower_case_schemes(list: &str) -> String {
+    let lower = |part: &str| {
+        let end = part.find("://").unwrap_or(0);
+        let mut part = part.to_owned();
+        let begin = part[..end].find('=').map_or(0, |at| at + 1);
+        part[begin..end].make_ascii_lowercase();
+        part
+    };
+    list.split(',').map(lower).collect::<Vec<_>>().join(",")
 }
 
 fn parse(url: &str) -> Result<Endpoint, FlagError> {
@@ -103,6 +155,18 @@ mod tests {
     }
 
     #[test]
+    fn an_endpoint_without_a_scheme_has_tls_if_the_client_has() {
+        for (endpoint, plain, secure) in [
+            ("a:1", "http://a:1", "https://a:1"),
+            ("[::1]:1", "http://[::1]:1", "https://[::1]:1"),
+            ("HTTP://u:p@a:1/v3?x", "http://a:1", "http://a:1"),
+            ("unixs:/run/a", "unixs:///run/a", "unixs:///run/a"),
+        ] {
+            assert_eq!([false, true].map(|has_tls| client_url(endpoint, has_tls)), [plain, secure]);
+        }
+    }
+
+    #[test]
     fn urls_are_the_same_if_they_lead_to_the_same_address() {
         let same = |some: &[&str], others: &[&str]| {
             let owned = |urls: &[&str]| urls.iter().map(|&url| url.to_owned()).collect::<Vec<_>>();
@@ -113,6 +177,8 @@ mod tests {
         assert!(same(&["http://localhost:1"], &["http://127.0.0.1:1"]));
         assert!(!same(&["http://localhost:1"], &["https://127.0.0.1:1"]));
         assert!(!same(&["http://127.0.0.1:1"], &["http://127.0.0.1:2"]));
+        assert!(same(&["http://[0:0::1]:01"], &["http://[::1]:1"]));
+        assert!(same(&["http://[::ffff:127.0.0.1]:1"], &["http://127.0.0.1:1"]));
         assert!(!same(&["unix://a"], &["unix://b"]));
         assert!(!same(&[a], &[a, b]));
     }

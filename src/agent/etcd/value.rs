@@ -6,7 +6,8 @@ use jiff::fmt::friendly::SpanParser;
 
 use super::flag_error::FlagError;
 use super::flags::{Flag, GATES, Kind};
-use super::url::{check_url, urls};
+use super::number::integer;
+use super::url::{check_url, urls, with_lower_case_schemes};
 
 /// Checks the value of a flag; the error does not name the flag.
 pub(super) fn check(flag: &Flag, value: &str) -> Result<(), FlagError> {
@@ -15,14 +16,24 @@ pub(super) fn check(flag: &Flag, value: &str) -> Result<(), FlagError> {
         Kind::Gates => return check_gates(value),
         Kind::Urls => return urls(value).filter(|url| *url != "*").try_for_each(check_url),
         Kind::Bool => boolean(value).is_some(),
-        Kind::Int => value.parse::<i64>().is_ok(),
-        Kind::Uint => value.parse::<u64>().is_ok(),
+        Kind::Int => integer(value).is_some_and(|number| i64::try_from(number).is_ok()),
+        Kind::Uint => integer(value).is_some_and(|number| u64::try_from(number).is_ok()),
         Kind::Duration => duration(value).is_some(),
         Kind::Choice(words) if words.contains(&value) => true,
         // etcd's end-to-end tests look for the value in this message.
         Kind::Choice(_) => return Err(FlagError::new(format!("invalid value {value:?}"))),
     };
     if is_valid { Ok(()) } else { Err(FlagError::new("parse error")) }
+}
+
+/// Returns a checked value in its usual spelling: numbers in decimal, schemes in lower case.
+pub(super) fn normalized(flag: &Flag, value: &str) -> String {
+    match (flag.kind, integer(value)) {
+        (Kind::Int | Kind::Uint, Some(number)) => number.to_string(),
+        (Kind::Urls, _) => with_lower_case_schemes(value),
+        _ if flag.name == "initial-cluster" => with_lower_case_schemes(value),
+        _ => value.to_owned(),
+    }
 }
 
 fn check_gates(gates: &str) -> Result<(), FlagError> {

@@ -15,8 +15,7 @@ const BOTH: &[(&str, &str)] =
 /// The flags of the gateway.
 const GATEWAY: &[(&str, &str)] = &[("retry-delay", "1m0s")];
 
-/// The flags of the gRPC proxy. `advertise-client-url` and `data-dir` have no effect: the proxy
-/// does not register itself, and makes no certificates.
+/// The flags of the gRPC proxy.
 const GRPC: &[(&str, &str)] = &[
     ("endpoints-auto-sync-interval", "0s"),
     ("advertise-client-url", "127.0.0.1:23790"),
@@ -112,6 +111,17 @@ impl ProxyFlags {
     /// A path; `None` if it is not given.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
+    /// Returns the flags that are set and have no effect: the gateway does not look into
+    /// connections, and the gRPC proxy neither registers itself nor makes certificates.
+    pub(super) fn without_effect(&self, proxy: &str) -> Vec<&'static str> {
+        let idle: &[&str] = match proxy {
+            "gateway" => &["trusted-ca-file"],
+            _ => &["advertise-client-url", "data-dir"],
+        };
+        let set = known(proxy).filter(|(name, default)| self.text(name) != *default);
+        set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()
     }
 
     /// Whether the certificates of members are not checked.

@@ -2,21 +2,20 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::net::TcpStream;
 
 use super::flags::ProxyFlags;
 use crate::agent::etcd::flag_error::FlagError;
-use crate::api::probe;
-
-/// How long an endpoint may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::agent::etcd::sockets::{host_and_port, listen_on_host};
+use crate::agent::etcd::url::authority;
+use crate::api::{dial, probe};
 
 /// The pause after an error of `accept`: usually no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -31,29 +30,28 @@ struct Endpoints {
 
 struct Endpoint {
     address: String,
+    host: String,
+    port: u16,
     failed: Mutex<Option<Instant>>,
 }
 
 /// Forwards connections. Returns only with an error.
 pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
-    let without_scheme = |url: String| match url.split_once("://") {
-        Some((_, address)) => address.to_owned(),
-        None => url,
-    };
-    let endpoint = |url| Endpoint { address: without_scheme(url), failed: Mutex::new(None) };
+    let all = flags.list("endpoints");
     let endpoints = Arc::new(Endpoints {
-        all: flags.list("endpoints").into_iter().map(endpoint).collect(),
+        all: all.iter().map(|url| Endpoint::parse(url)).collect::<Result<_, _>>()?,
         next: AtomicUsize::new(0),
         retry_delay: flags.duration("retry-delay")?,
     });
     if endpoints.all.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
-    let address = flags.text("listen-addr");
-    let listener = TcpListener::bind(address).await;
-    let listener =
-        listener.map_err(|why| FlagError::new(format!("listen tcp {address}: {why}")))?;
-    tracing::info!(endpoints = flags.text("endpoints"), "ready to proxy client requests");
+    let listener = listen_on_host(flags.text("listen-addr")).await?;
+    if let Ok(own) = listener.local_addr() {
+        endpoints.refuse_loop(own).await?;
+    }
+    let addresses: Vec<_> = endpoints.all.iter().map(|it| it.address.as_str()).collect();
+    tracing::info!(endpoints = addresses.join(","), "ready to proxy client requests");
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
@@ -73,6 +71,23 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
 }
 
 impl Endpoints {
+    /// Refuses an endpoint that leads to the gateway itself: one client would make it connect to
+    /// itself until no file descriptor is left.
+    async fn refuse_loop(&self, own: SocketAddr) -> Result<(), FlagError> {
+        for Endpoint { address, host, .. } in self.all.iter().filter(|it| it.port == own.port()) {
+            let is_own = |found: SocketAddr| {
+                found.ip() == own.ip() || own.ip().is_unspecified() && found.ip().is_loopback()
+            };
+            let found = tokio::net::lookup_host((host.as_str(), 0)).await;
+            if found.is_ok_and(|mut found| found.any(is_own)) {
+                return Err(FlagError::new(format!(
+                    "endpoint {address} should not resolve to the gateway listen addr ({own})"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
         let mut member = self.connect().await?;
         client.set_nodelay(true)?;
@@ -90,8 +105,7 @@ impl Endpoints {
             in_turn.partition(|endpoint| endpoint.has_failed(self.retry_delay));
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);
         for endpoint in good.into_iter().chain(failed) {
-            let connecting = TcpStream::connect(&endpoint.address);
-            match timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|why| Err(why.into())) {
+            match dial(&endpoint.host, endpoint.port, None).await {
                 Ok(stream) => {
                     *endpoint.failed.lock() = None;
                     return Ok(stream);
@@ -108,6 +122,15 @@ impl Endpoints {
 }
 
 impl Endpoint {
+    /// Parses `host:port`, or a URL of which nothing else counts.
+    fn parse(url: &str) -> Result<Endpoint, FlagError> {
+        let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
+        let (host, port) = host_and_port(address)
+            .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
+        let host = host.replacen("%25", "%", 1);
+        Ok(Endpoint { address: address.to_owned(), host, port, failed: Mutex::new(None) })
+    }
+
     fn has_failed(&self, within: Duration) -> bool {
         self.failed.lock().is_some_and(|failed| failed.elapsed() < within)
     }

@@ -2,12 +2,13 @@
 
 use std::convert::Infallible;
 
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
 use crate::agent::etcd::flag_error::FlagError;
+use crate::agent::etcd::sockets::listen_on_host;
 use crate::agent::etcd::tls::for_client;
+use crate::agent::etcd::url::client_url;
 use crate::api::{
     BadTls, ClientTls, Listener, ListenerConfig, Protocols, Tls, TlsOptions, TlsVersion, Upstream,
     common_name, serve_proxy,
@@ -25,8 +26,10 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
         }
     }
     let every = flags.duration("endpoints-auto-sync-interval")?;
+    let has_tls =
+        flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
     let upstream = Upstream {
-        endpoints: flags.list("endpoints"),
+        endpoints: flags.list("endpoints").iter().map(|it| client_url(it, has_tls)).collect(),
         tls: Some(ClientTls::new(&members(flags)).map_err(refused)?),
         update_every: Some(every).filter(|every| !every.is_zero()),
     };
@@ -35,11 +38,9 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     }
     let tls = clients(flags).map_err(refused)?.map(Tls::new).transpose().map_err(refused)?;
     let address = flags.text("listen-addr");
-    let listener = TcpListener::bind(address).await;
-    let listener =
-        listener.map_err(|why| FlagError::new(format!("listen tcp {address}: {why}")))?;
+    let listener = listen_on_host(address).await?;
     let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };
-    tracing::info!(address, endpoints = flags.text("endpoints"), "started gRPC proxy");
+    tracing::info!(address, endpoints = upstream.endpoints.join(","), "started gRPC proxy");
     let listener = Listener::from(listener).with(config);
     serve_proxy(listener, upstream, CancellationToken::new()).await;
     Err(FlagError::new("the proxy has ended"))

@@ -30,6 +30,10 @@ pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
     };
     let flags = ProxyFlags::parse(command, rest)?;
     log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
+    let without_effect = flags.without_effect(command).join(",");
+    if !without_effect.is_empty() {
+        tracing::warn!(flags = without_effect, "accepted flags that have no effect here");
+    }
     match command {
         "gateway" => gateway::run(&flags).await,
         _ => grpc::run(&flags).await,

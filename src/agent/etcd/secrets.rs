@@ -1,0 +1,41 @@
+//! Keeps secrets out of the log and of error messages.
+
+/// The text that stands for a secret.
+pub(super) const REDACTED: &str = "<redacted>";
+
+/// Flags whose values are secrets. `--discovery-user` may be `user:password`, and the token lets
+/// any client of the discovery service join the new cluster.
+const SECRET_FLAGS: &[&str] = &["discovery-password", "discovery-user", "discovery-token"];
+
+/// Returns the value of a flag as the log may show it.
+pub(super) fn loggable(flag: &str, value: &str) -> String {
+    if SECRET_FLAGS.contains(&flag) { REDACTED.to_owned() } else { without_passwords(value) }
+}
+
+/// Removes the user and the password from every URL in a text.
+pub(super) fn without_passwords(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut clean = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let url = part.split([' ', '/']).next().unwrap_or_default();
+        clean += "://";
+        // A unix socket may have an `@` at the beginning of its name.
+        match url.rfind('@').filter(|at| *at > 0) {
+            Some(at) => clean.extend([REDACTED, &part[at..]]),
+            None => clean += part,
+        }
+    }
+    clean
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_lose_their_passwords_and_nothing_else() {
+        let text = "a=http://u:p@ss@a:1,b=https://b:2/x@y, unix://@c and d@e";
+        let clean = "a=http://<redacted>@a:1,b=https://b:2/x@y, unix://@c and d@e";
+        assert_eq!(without_passwords(text), clean);
+    }
+}
