@@ -1,4 +1,5 @@
-# Prometheus rules for kat, on metrics that it shares with etcd.
+# Prometheus rules for kat. Most use metrics that it shares with etcd, and so also work for
+# `kat-agent etcd`. The kat_cluster_* metrics of a node have the verdict of `kat-agent status`.
 #
 # kat serves them on http://127.0.0.1:2381/metrics, but only to its own machine. A Prometheus
 # elsewhere reads https://NODE:2379/metrics, with the files of `kat-agent cert prometheus`. The
@@ -14,19 +15,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "Start it again there: systemctl start kat-agent"
+          description: "See there whether it runs, or why not: kat-agent status. Do not start a node
+            of a cluster that was recovered or restored on another node."
 
       - alert: KatNoQuorum
         expr: |
           max by (job) (etcd_server_has_leader) == 0
+          or max by (job) (kat_cluster_has_quorum) == 0
           or max by (job) (up) == 0
             and on (job) group by (job) (present_over_time(etcd_server_has_leader[7d]))
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: no member has a leader, so that all writes fail"
-          description: "Start the members that are down. If they are lost for good:
-            kat-agent recover --dry-run"
+          summary: "{{ $labels.job }}: there is no quorum, so that all writes fail"
+          description: "kat-agent status names the cause for each member. If most are lost for
+            good: kat-agent recover --dry-run"
 
       - alert: KatNoLeader
         expr: etcd_server_has_leader == 0 and on (job) max by (job) (etcd_server_has_leader) == 1
@@ -36,16 +39,57 @@ groups:
           summary: "{{ $labels.instance }} has no leader, and other members have one"
           description: "Check the network between {{ $labels.instance }} and the other members."
 
+      # The member has not applied what was committed two minutes ago.
+      - alert: KatMemberBehind
+        expr: |
+          etcd_server_proposals_applied_total < on (job) group_left ()
+            max by (job) (etcd_server_proposals_committed_total offset 2m)
+          and on (job, instance) etcd_server_has_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but does not catch up with the raft log"
+          description: "Check the free space on its disk, and read its log."
+
+      # The first part is the verdict of the nodes. The second one counts the voters that have a
+      # leader and are not behind. The number of voters is that of the members without the targets
+      # that are learners, or were when they last answered.
       - alert: KatToleratesNoFailure
         expr: |
-          count by (job) (etcd_server_has_leader == 1)
-            <= floor(max by (job) (count by (job, instance) (etcd_network_known_peers)) / 2) + 1
-          and max by (job) (count by (job, instance) (etcd_network_known_peers)) > 2
+          max by (job) (kat_cluster_failures_tolerated) == 0
+            and max by (job) (kat_cluster_voters) > 2
+            and max by (job) (kat_cluster_has_quorum) == 1
+          or count by (job) (
+            etcd_server_has_leader == 1
+            unless on (job, instance) etcd_server_is_learner == 1
+            unless on (job, instance) etcd_server_proposals_applied_total < on (job) group_left ()
+              max by (job) (etcd_server_proposals_committed_total offset 2m)
+          ) <= 1 + floor(
+            (
+              (
+                max by (job) (kat_cluster_voters)
+                or max by (job) (count by (job, instance) (etcd_network_known_peers))
+                  - count by (job) (
+                    last_over_time(etcd_server_is_learner[7d]) == 1 and on (job, instance) up
+                  )
+                or max by (job) (count by (job, instance) (etcd_network_known_peers))
+              ) > 2
+            ) / 2
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: the next failure of a member stops all writes"
-          description: "Start the members that are down, or replace them."
+          description: "kat-agent status names the voters that do not count, and the cause."
+
+      # As `kat-agent status --check`: it also covers the causes that have no rule of their own.
+      - alert: KatDegraded
+        expr: max by (job) (kat_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: kat-agent status is not OK"
+          description: "Run it on a node: it names the cause, and what to do."
 
       - alert: KatLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4

@@ -82,6 +82,7 @@ impl Kind {
     pub(super) const UNSAFE: Kind = Kind("KAT-E0504", 12);
     pub(super) const NO_MEMBER: Kind = Kind("KAT-E0505", 2);
     pub(super) const EXCLUDED: Kind = Kind("KAT-E0506", 8);
+    pub(super) const REPLACED: Kind = Kind("KAT-E0509", 13);
     pub(super) const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
     pub(super) const OTHER_AUTHORITY: Kind = Kind("KAT-E0802", 9);
     pub(super) const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
@@ -217,7 +218,7 @@ impl std::error::Error for Failure {}
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let below = |text: &str| text.replace('\n', "\n        ");
-        writeln!(f, "error: {}", self.what)?;
+        writeln!(f, "error: {}", below(&self.what))?;
         if let Some(why) = &self.why {
             writeln!(f, "  why:  {}", below(why))?;
         }

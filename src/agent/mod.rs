@@ -38,11 +38,13 @@ pub use etcd::{
     log_refusal as log_etcd_refusal, proxy_help, run_proxy, serve as serve_etcd,
     start_log as start_etcd_log,
 };
+pub(crate) use log::printable;
 #[cfg(test)]
 pub(crate) use node::combine;
 pub use node::{
-    Alarm, Backup, ClusterStatus, DiskSpace, Health, KatLeader, LargePrefix, MemberState,
-    NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration, size, status,
+    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
+    MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration,
+    size, status,
 };
 pub use node::{
     ClientFiles, JoinRequest, ListedSnapshot, NewToken, News, OnNews, OnReady, Paths,

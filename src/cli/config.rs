@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
 use super::apply::apply;
-use super::global::{Format, Global};
+use super::global::{Format, Global, escaped};
 
 use crate::agent::config::{
     Config, ConfigSource, EXAMPLE, Inputs, Invalid, Kind, Override, Problem, Purpose, load, schema,
@@ -111,8 +111,8 @@ pub(super) fn run(args: &ConfigArgs, global: &Global) -> ExitCode {
     // An error in the file is reported by the command itself.
     let inputs = remember(inputs.clone()).unwrap_or(inputs);
     let Output { out, err, exit } = output(args, &inputs, global.format());
-    let written = io::stdout().write_all(out.as_bytes());
-    let reported = io::stderr().write_all(err.as_bytes());
+    let written = io::stdout().write_all(escaped(&out).as_bytes());
+    let reported = io::stderr().write_all(escaped(&err).as_bytes());
     match written.and(reported) {
         Ok(()) => ExitCode::from(exit),
         Err(_) => ExitCode::from(exit.max(1)),

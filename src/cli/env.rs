@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::global::{Format, Global, block_on, print};
+use super::global::{Format, Global, block_on, print, print_for_shell};
 use crate::agent::{Failure, client_certificate, endpoint, endpoints_of_members};
 
 /// Where etcdctl finds the store.
@@ -67,7 +67,7 @@ pub(super) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
     }
     match global.format() {
         Format::Text => {
-            values.iter().for_each(|(name, value)| print(args.shell.set(name, value)));
+            values.iter().for_each(|(name, value)| print_for_shell(&args.shell.set(name, value)));
         }
         Format::Json => print(json!(BTreeMap::from_iter(values))),
     }

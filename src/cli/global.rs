@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
 use crate::agent::config::{ConfigSource, Inputs, Override};
-use crate::agent::{Failure, Report};
+use crate::agent::{Failure, Report, printable};
 
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
@@ -77,15 +77,32 @@ pub(super) fn environment() -> BTreeMap<String, String> {
     std::env::vars_os().filter_map(text).collect()
 }
 
-/// Prints a line to standard output. `println!` would panic if the reader has exited, as
-/// `head` does, or if the terminal is closed.
-pub(super) fn print(text: impl Display) {
-    writeln!(io::stdout(), "{text}").ok();
+/// Escapes the control characters in the output of a command, except line breaks and tabs: text
+/// from the store must not control a terminal. JSON stays valid and keeps its meaning.
+///
+/// A value that belongs on one line is passed through [`printable`] first.
+pub(super) fn escaped(text: &str) -> String {
+    let cells = |line: &str| line.split('\t').map(printable).collect::<Vec<_>>().join("\t");
+    text.split('\n').map(cells).collect::<Vec<_>>().join("\n")
 }
 
-/// Prints a line to standard error.
+/// Prints lines to standard output, [`escaped`]. `println!` would panic if the reader has exited,
+/// as `head` does, or if the terminal is closed.
+pub(super) fn print(text: impl Display) {
+    writeln!(io::stdout(), "{}", escaped(&text.to_string())).ok();
+}
+
+/// Prints a line to standard output that is escaped only for a terminal: a shell reads it.
+pub(super) fn print_for_shell(text: &str) {
+    match io::stdout().is_terminal() {
+        true => print(text),
+        false => drop(writeln!(io::stdout(), "{text}")),
+    }
+}
+
+/// Prints lines to standard error, [`escaped`].
 pub(super) fn print_error(text: impl Display) {
-    writeln!(io::stderr(), "{text}").ok();
+    writeln!(io::stderr(), "{}", escaped(&text.to_string())).ok();
 }
 
 /// Runs a future to completion, on a thread for each processor.

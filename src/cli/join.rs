@@ -10,7 +10,7 @@ use clap::Args;
 
 use super::global::{Global, block_on, print};
 use super::node_args::{Description, greet_when_ready};
-use crate::agent::{Failure, JoinRequest, News, OnNews, Report, join as join_cluster};
+use crate::agent::{Failure, JoinRequest, News, OnNews, Report, join as join_cluster, printable};
 
 const EXAMPLES: &str = "Examples:
   kat-agent token create                 on a node of the cluster: print the command to run here
@@ -88,10 +88,12 @@ fn tell() -> OnNews {
     let last: Mutex<Option<Instant>> = Mutex::default();
     Arc::new(move |news| {
         let mut last = last.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let clear = if is_terminal && last.is_some() { "\r\x1b[K" } else { "" };
+        if is_terminal && last.is_some() {
+            write!(stdout(), "\r\x1b[K").ok();
+        }
         match news {
             News::Progress(text) if is_terminal => {
-                write!(stdout(), "{clear}{text}").and_then(|()| stdout().flush()).ok();
+                write!(stdout(), "{}", printable(&text)).and_then(|()| stdout().flush()).ok();
                 *last = Some(Instant::now());
             }
             News::Progress(text) => {
@@ -101,11 +103,11 @@ fn tell() -> OnNews {
                 }
             }
             News::Done(what, took) => {
-                print(format_args!("{clear}{what:<WIDTH$}{:>7.2} s", took.as_secs_f64()));
+                print(format_args!("{what:<WIDTH$}{:>7.2} s", took.as_secs_f64()));
                 *last = None;
             }
             News::Note(text) => {
-                print(format_args!("{clear}{text}"));
+                print(text);
                 *last = None;
             }
         }

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::confirm::{confirm, read_line};
 use super::global::{Format, Global, block_on, print};
-use crate::agent::{Failure, Removal, remove_member};
+use crate::agent::{Failure, Removal, printable, remove_member};
 
 const EXAMPLES: &str = "Examples:
   kat-agent member remove node-c --dry-run         show what would be left
@@ -77,7 +77,7 @@ fn text(removal: &Removal) -> String {
     let Removal { name, voters, tolerates, .. } = removal;
     let [voter, failure] = [(voters, "voter"), (tolerates, "failure")]
         .map(|(count, noun)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" }));
-    format!("{name}: {voter} left, tolerates {failure}")
+    format!("{}: {voter} left, tolerates {failure}", printable(name))
 }
 
 #[cfg(test)]

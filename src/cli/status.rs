@@ -7,8 +7,8 @@ use clap::Args;
 
 use super::global::{Format, Global, block_on, print};
 use crate::agent::{
-    ClusterStatus, Failure, Health, MemberState, NodeFacts, NodeStatus, Role, Status,
-    StoppedStatus, duration, size, status,
+    ClusterStatus, Failure, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status,
+    StoppedStatus, duration, printable, size, status,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -17,8 +17,9 @@ const EXAMPLES: &str = "Examples:
   kat-agent status -o json          the same facts for programs
 
 Exit codes: 0; 3 this node does not run or does not answer; with --check also 20 degraded
-(a voter down, an old backup, a certificate that was not renewed, a store above 80% of its quota,
-a disk that is nearly full) and 21 critical (no quorum, an alarm, an expired certificate).
+(a voter that is down, behind or cut off from another one, an old backup, a certificate that was
+not renewed, a store above 80% of its quota, a disk that is nearly full) and
+21 critical (no quorum, an alarm, an expired certificate).
 ";
 
 /// The exit code if the node does not run.
@@ -33,8 +34,11 @@ const UNKNOWN: &str = "unknown";
 const NONE: &str = "-";
 
 /// The columns of the table.
-const COLUMNS: [&str; 8] =
-    ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION"];
+const COLUMNS: [&str; 9] =
+    ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION", "ADDRESS"];
+
+/// The cells of a line of the table.
+type Row = [String; COLUMNS.len()];
 
 /// `kat-agent status ...`
 #[derive(Args, Debug)]
@@ -69,7 +73,8 @@ pub(super) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
 }
 
 fn cluster(status: &ClusterStatus) -> String {
-    let mut text = format!("{}   {}\n", title(&status.cluster, &status.uid), status.summary);
+    let mut text = String::new();
+    line(&mut text, &format!("{}   {}", title(&status.cluster, &status.uid), status.summary));
     let kat_leader = match &status.kat_leader {
         Some(leader) => match leader.since {
             Some(since) => {
@@ -103,8 +108,9 @@ fn title(cluster: &str, uid: &str) -> String {
     format!("Cluster  {cluster} (uid {begin}..)")
 }
 
+/// Appends one line, whatever the names in it contain.
 fn line(text: &mut String, line: &str) {
-    writeln!(text, "{line}").expect("memory takes any text");
+    writeln!(text, "{}", printable(line)).expect("memory takes any text");
 }
 
 /// The same text with a capital letter.
@@ -114,7 +120,7 @@ fn sentence(text: &str) -> String {
 }
 
 /// The cells of a member.
-fn row(node: &NodeStatus, status: &ClusterStatus) -> [String; 8] {
+fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };
     let own = node.facts.as_ref().filter(|_| is_up);
@@ -124,6 +130,8 @@ fn row(node: &NodeStatus, status: &ClusterStatus) -> [String; 8] {
         None => NONE.to_owned(),
     };
     let state = match (node.state, node.down_seconds) {
+        (MemberState::Up, _) if node.fault == Some(Fault::Behind) => "BEHIND".to_owned(),
+        (MemberState::Up, _) if node.fault.is_some() => "PARTITIONED".to_owned(),
         (MemberState::Up, _) => "up".to_owned(),
         (MemberState::Down, Some(seconds)) => format!("DOWN {}", duration(seconds)),
         (MemberState::Down, None) => "DOWN".to_owned(),
@@ -145,15 +153,24 @@ fn row(node: &NodeStatus, status: &ClusterStatus) -> [String; 8] {
         of_own(&|facts| Some(size(facts.store_bytes.max(0).unsigned_abs()))),
         certificate.map_or(NONE.to_owned(), |ends| format!("{}d", days(ends))),
         node.version.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
+        address(node),
     ]
+    .map(|cell| printable(&cell).into_owned())
+}
+
+/// The hosts and ports at which other members connect to a member.
+fn address(node: &NodeStatus) -> String {
+    let urls = node.peer_urls.iter();
+    let hosts: Vec<_> = urls.map(|url| url.split_once("://").map_or(&**url, |it| it.1)).collect();
+    if hosts.is_empty() { UNKNOWN.to_owned() } else { hosts.join(",") }
 }
 
 /// Lays out the rows below their headings.
-fn table(rows: &[[String; 8]]) -> String {
+fn table(rows: &[Row]) -> String {
     let headings = COLUMNS.map(str::to_owned);
     let all = || std::iter::once(&headings).chain(rows);
     let width = |at: usize| all().map(|row| row[at].chars().count()).max().unwrap_or_default();
-    let widths: [usize; 8] = std::array::from_fn(width);
+    let widths: [usize; COLUMNS.len()] = std::array::from_fn(width);
     let mut text = String::new();
     for row in all() {
         let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
@@ -169,23 +186,27 @@ fn backup(node: &NodeStatus, status: &ClusterStatus) -> Option<String> {
 }
 
 fn stopped(status: &StoppedStatus) -> String {
-    let StoppedStatus { cluster, uid, node, data_dir, cause, store, next } = status;
+    let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
     let reason = cause.as_ref().map_or("nothing keeps it from starting", |cause| &cause.what);
-    let mut text = format!("{}   NOT RUNNING: {node}: {reason}\n", title(cluster, uid));
+    let mut text = String::new();
+    line(&mut text, &format!("{}   NOT RUNNING: {node}: {reason}", title(cluster, uid)));
     line(&mut text, &format!("Directory  {}", data_dir.display()));
     let store = store.map_or(UNKNOWN.to_owned(), |store| store.to_string());
     line(&mut text, &format!("Store      {store}"));
     if let Some(cause) = cause {
-        let below = |text: &str| text.replace('\n', "\n           ");
-        if let Some(why) = &cause.why {
-            line(&mut text, &format!("Why        {}", below(why)));
+        for (heading, lines) in [("Why", cause.why.as_deref()), ("Fix", Some(&cause.fix))] {
+            for (at, each) in lines.unwrap_or_default().lines().enumerate() {
+                line(&mut text, &format!("{:<11}{each}", if at == 0 { heading } else { "" }));
+            }
         }
-        line(&mut text, &format!("Fix        {}", below(&cause.fix)));
     }
     line(
         &mut text,
         &format!("{}{next}", if cause.is_some() { "Then       " } else { "Next       " }),
     );
+    if let (None, Some(warning)) = (cause, warning) {
+        line(&mut text, &format!("But        {warning}"));
+    }
     text
 }
 

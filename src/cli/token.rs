@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::global::{Format, Global, block_on, print, print_error};
-use crate::agent::{Failure, NewToken, create_token, delete_token, list_tokens};
+use crate::agent::{Failure, NewToken, create_token, delete_token, list_tokens, printable};
 
 const EXAMPLES: &str = "Examples:
   kat-agent token create              print the command for one new node
@@ -74,7 +74,7 @@ pub(super) fn run(args: &TokenArgs, global: &Global) -> Result<(), Failure> {
             }
             print(format_args!("{:<10}{:<9}{:<22}NODE", "ID", "STATE", "EXPIRES"));
             for token in tokens {
-                let node = token.node.as_deref().unwrap_or("-");
+                let node = printable(token.node.as_deref().unwrap_or("-"));
                 let role = if token.is_learner { "  (learner)" } else { "" };
                 let (id, state, expires) = (token.id, token.state, token.expires);
                 print(format_args!("{id:<10}{state:<9}{expires:<22}{node}{role}"));

@@ -11,5 +11,5 @@ mod rotation;
 pub(super) use lines::{
     FATAL, Form, Output, change_level, filter, start, write_to, write_to_journal,
 };
-pub(super) use printable::printable;
+pub(crate) use printable::printable;
 pub(super) use rotation::{Rotating, Rotation};

@@ -7,6 +7,7 @@
 //!   run.rs ────┘
 //!   client_only.rs ─────────────────────────── election.rs     with a store elsewhere
 //!   recover.rs ─ survivors.rs                                  after a lost quorum
+//!   fence.rs ─ lineage.rs                                      after the cluster was replaced
 //! ```
 //!
 //! - Only `init` creates a cluster. A data directory that belongs to something else is
@@ -34,10 +35,12 @@ mod backup;
 mod certificates;
 mod client_only;
 mod election;
+mod fence;
 mod init;
 mod join;
 mod keys;
 mod lifecycle;
+mod lineage;
 mod local;
 mod options;
 mod page;
@@ -77,6 +80,7 @@ pub use run::{run, run_or_init};
 #[cfg(test)]
 pub(crate) use status::combine;
 pub use status::{
-    Alarm, Backup, ClusterStatus, DiskSpace, Health, KatLeader, LargePrefix, MemberState,
-    NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration, size, status,
+    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
+    MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration,
+    size, status,
 };

@@ -1,8 +1,8 @@
 //! `kat-agent recover`: makes a cluster of one member after a quorum is lost for good.
 //!
 //! The other members are removed by commands in the raft log of this node, without their
-//! consent, and the cluster gets another id: members that come back are refused, and learn that
-//! the cluster goes on without them. Everything that this node has acknowledged stays; writes
+//! consent, and the cluster gets another id: members that come back are refused, and stop for good
+//! (`fence.rs`). Everything that this node has acknowledged stays; writes
 //! that only the other members have are lost. The operator is therefore shown how much this node
 //! has, and the members that answer (`survivors.rs`), and confirms with the name of the cluster.
 
@@ -14,6 +14,7 @@ use std::time::SystemTime;
 use uuid::Uuid;
 
 use super::certificates::subject;
+use super::lineage;
 use super::options::replica_options;
 use super::paths::Paths;
 use super::place::{self, Place};
@@ -24,6 +25,7 @@ use super::status::Position;
 use super::survivors::{self, Advice, Other};
 use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report};
+use crate::agent::log::printable;
 use crate::agent::member::{Lock, MEMBER, Member, StoppedMember, transport};
 use crate::api;
 use crate::ids::ClusterId;
@@ -79,10 +81,15 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let others = survivors::ask(own, &subject(&config), &pki_dir, members).await;
     let has_vote = member.reader.voters().contains(&own.member);
     let position = Position::of(&member, written);
-    let advice = Advice::new(has_vote, position, member.term, &others);
+    let replaced_by = lineage::replaced_by(&data_dir)?;
+    let advice = match (Advice::new(has_vote, position, member.term, &others), &replaced_by) {
+        // This node refuses to start.
+        (Advice::Start, Some(by)) => Advice::Join(by.clone()),
+        (advice, _) => advice,
+    };
     Ok(StoppedNode {
         cluster: record.cluster_name.clone(),
-        summary: describe(&record, position, &others, &advice),
+        summary: describe(&record, position, &others, &advice, replaced_by.as_deref()),
         has_other_members: !others.is_empty(),
         next,
         advice,
@@ -123,6 +130,7 @@ impl StoppedNode {
             let fix = "run the same command again";
             Kind::STORE.report("the other members cannot be removed", fix).because(why)
         })?;
+        lineage::forget_replacement(&self.data_dir)?;
         if self.record.state == State::JoinInProgress {
             // There is no cluster any more that it could go on to join.
             Record { state: State::Joined, ..self.record }.write(&self.data_dir)?;
@@ -155,10 +163,16 @@ pub(super) fn last_written(directory: &Path) -> Option<SystemTime> {
     times.max()
 }
 
-fn describe(record: &Record, position: Position, others: &[Other], advice: &Advice) -> String {
+fn describe(
+    record: &Record,
+    position: Position,
+    others: &[Other],
+    advice: &Advice,
+    replaced_by: Option<&str>,
+) -> String {
     let mut text = String::new();
     let mut line = |name: &str, what: String| {
-        writeln!(text, "{name:<13}{what}").expect("memory takes any text");
+        writeln!(text, "{name:<13}{}", printable(&what)).expect("memory takes any text");
     };
     line("Cluster", format!("{}  (uid {})", record.cluster_name, record.uid));
     line("Node", format!("{}  (member {})", record.node_name, record.member_id));
@@ -172,6 +186,11 @@ fn describe(record: &Record, position: Position, others: &[Other], advice: &Advi
     }
     if !others.is_empty() {
         line("Recommended", advice.to_string());
+    }
+    if let Some(by) = replaced_by {
+        let text =
+            format!("{by} has replaced this cluster: join it, unless it is given up for good");
+        line("Warning", text);
     }
     text
 }

@@ -102,6 +102,21 @@ pub(super) fn removed(record: &Record, data_dir: &Path) -> Report {
     Kind::REMOVED.report(what, fix).because("a removed member never makes a cluster of its own")
 }
 
+/// The cluster of this node was replaced on another one, by `recover` or `snapshot restore`.
+pub(super) fn replaced(by: &str, data_dir: &Path) -> Report {
+    let what = format!("the cluster of this node was replaced: {by} was recovered or restored");
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "run   kat-agent token create   on {by}, and here\n\
+         kat-agent join URL --token TOKEN --data-dir {dir}\n\
+         do the same on the other nodes of the old cluster\n\
+         if {by} was recovered or restored by mistake, stop it, and on the old nodes compare\n\
+         kat-agent recover --dry-run --data-dir {dir}"
+    );
+    let why = "this node never votes again, or two clusters could take writes; its data is kept";
+    Kind::REPLACED.report(what, fix).because(why)
+}
+
 /// The other members refuse the data directory of this node.
 pub(super) fn refused(why: Exclusion, data_dir: &Path) -> Report {
     let fix = match why {

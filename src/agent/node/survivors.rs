@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use tempfile::tempdir;
 use tokio::time::timeout;
 
+use super::lineage;
 use super::local::Local;
 use super::recover::last_written;
-use super::status::{Position, reason};
+use super::status::{Position, UNLESS_REPLACED, reason};
 use crate::agent::admin::Refusal;
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
@@ -31,7 +32,7 @@ use crate::replica::Identity;
 
 /// Where a member says how far its store has come, on its peer port. The id of the cluster of the
 /// node that asks follows, and after a `?` that of its member.
-const PAGE: &str = "/kat/position/";
+pub(super) const PAGE: &str = "/kat/position/";
 
 /// How long the members have to answer. They are asked at the same time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -45,6 +46,35 @@ pub(super) struct Answer {
     /// refused when it starts.
     #[serde(default)]
     promised: (u64, u64),
+    /// The ids of the members whose cluster it has replaced by `snapshot restore`.
+    #[serde(default)]
+    predecessors: Vec<String>,
+    /// The node on which its own cluster was replaced, if it has learnt that.
+    #[serde(default)]
+    replaced_by: Option<String>,
+}
+
+impl Answer {
+    /// Parses the response from the peer URL of a member.
+    pub(super) fn parse(body: &[u8], member: &Member) -> Result<Answer, String> {
+        let mut answer: Answer = serde_json::from_slice(body).map_err(|why| why.to_string())?;
+        let is_successor = answer.predecessors.contains(&MemberId(member.id).to_string());
+        if answer.cluster == Relation::Other && is_successor {
+            answer.cluster = Relation::Recovered;
+        }
+        Ok(answer)
+    }
+
+    /// The node on which the cluster of the node that asked was replaced, if this response from a
+    /// member proves that it was. Another cluster at the member's address proves nothing.
+    pub(super) fn replacement(self, member: &Member) -> Option<String> {
+        match self.cluster {
+            Relation::Recovered if member.name.is_empty() => Some(member.peer_ur_ls.join(", ")),
+            Relation::Recovered => Some(member.name.clone()),
+            Relation::Same => self.replaced_by,
+            Relation::Other => None,
+        }
+    }
 }
 
 /// What the cluster of the member that answers is to the one that asks. A recovery makes another
@@ -54,7 +84,7 @@ pub(super) struct Answer {
 enum Relation {
     /// The same.
     Same,
-    /// It was the same until the member was recovered.
+    /// It was the same until the member was recovered or restored.
     Recovered,
     /// Another one: the recovery of the node that asks was interrupted.
     Other,
@@ -76,11 +106,13 @@ async fn answer(
     UrlPath(asking): UrlPath<String>,
     uri: Uri,
 ) -> Result<Json<Answer>, Refusal> {
-    let (replica, directory) = (&local.replica, local.paths.data_dir.join(MEMBER));
+    let replica = &local.replica;
     let stops = || Kind::STORE.report("the store stops", "start the node again");
     let last = replica.last_log_entry().await.ok_or_else(stops)?;
-    let written = tokio::task::spawn_blocking(move || last_written(&directory)).await;
-    let position = Position::new(last, replica.reader().revision(), written.ok().flatten());
+    let data_dir = local.paths.data_dir.clone();
+    let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
+    let (written, predecessors) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+    let position = Position::new(last, replica.reader().revision(), written);
     let id = |text: &str| u64::from_str_radix(text, 16).unwrap_or_default();
     let (asking, member) = (ClusterId(id(&asking)), MemberId(uri.query().map_or(0, id)));
     let (term, index) = local.peers.promised(member);
@@ -89,7 +121,8 @@ async fn answer(
         false if replica.was_cluster(asking) => Relation::Recovered,
         false => Relation::Other,
     };
-    Ok(Json(Answer { cluster, position, promised: (term.0, index.0) }))
+    let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
+    Ok(Json(Answer { cluster, position, promised, predecessors, replaced_by }))
 }
 
 /// Asks members as this node of their cluster, whose keys are in a directory.
@@ -124,9 +157,7 @@ async fn question(
     let mut failure = "it has no address".to_owned();
     for url in &member.peer_ur_ls {
         match client.ask(url, page, None, ANSWER_WITHIN).await {
-            Ok((StatusCode::OK, body)) => {
-                return serde_json::from_slice(&body).map_err(|why| why.to_string());
-            }
+            Ok((StatusCode::OK, body)) => return Answer::parse(&body, member),
             Ok((status, _)) => failure = format!("it has no such page ({status})"),
             Err(why) => failure = reason(&why.to_string()),
         }
@@ -224,11 +255,12 @@ impl Advice {
                 "the cluster has not lost its quorum: it lacks only this node".to_owned(),
                 format!(
                     "{START}   starts this node\n\
+                     {UNLESS_REPLACED}\n\
                      if the others are given up, stop them first"
                 ),
             ),
             Advice::Join(name) => (
-                format!("{name} was recovered already, without this node"),
+                format!("{name} was recovered or restored already, without this node"),
                 format!(
                     "on {name}, kat-agent token create   prints the command with which this node \
                      joins it\n\
@@ -249,7 +281,7 @@ impl Advice {
                     "choose the one to keep, and stop the nodes of the other one\n\
                      {recovered} has {position}\n\
                      the others have {of_others}\n\
-                     {START}   starts this node as one of the others\n\
+                     once {recovered} is stopped, {START}   starts this node as one of the others\n\
                      kat-agent token create   on a node that is kept prints the command with which \
                      a stopped one joins it"
                 ),
@@ -267,7 +299,9 @@ impl fmt::Display for Advice {
             }
             Advice::UseOther(name) => write!(f, "{name}, which has newer data"),
             Advice::Start => f.write_str("no recovery: start this node, and there is a quorum"),
-            Advice::Join(name) => write!(f, "to join {name}, which was recovered already"),
+            Advice::Join(name) => {
+                write!(f, "to join {name}, which was recovered or restored already")
+            }
             Advice::JoinAgain(name) => {
                 write!(f, "to join {name} again: there is a quorum, which refuses old data")
             }
@@ -290,10 +324,32 @@ mod tests {
     }
 
     fn other(name: &str, is_learner: bool, answer: Option<(Relation, Position)>) -> Other {
-        let promised = (0, 0);
-        let answer = answer.map(|(cluster, position)| Answer { cluster, position, promised });
+        let answer = answer.map(|(cluster, position)| Answer {
+            cluster,
+            position,
+            promised: (0, 0),
+            predecessors: Vec::new(),
+            replaced_by: None,
+        });
         let member = Member { name: name.to_owned(), is_learner, ..Member::default() };
         Other { member, answer: answer.ok_or_else(|| "refused".to_owned()) }
+    }
+
+    #[test]
+    fn only_a_successor_or_a_member_that_knows_one_proves_a_replacement() {
+        let member = Member { id: 0xa, name: "a".to_owned(), ..Member::default() };
+        let replacement = |cluster: &str, more: &str| {
+            let position = r#""position": {"term": 1, "index": 1, "revision": 1}"#;
+            let body = format!(r#"{{"cluster": "{cluster}", {position}{more}}}"#);
+            Answer::parse(body.as_bytes(), &member).unwrap().replacement(&member)
+        };
+        let by = |name: &str| Some(name.to_owned());
+        assert_eq!(replacement("recovered", ""), by("a"));
+        assert_eq!(replacement("other", r#", "predecessors": ["b", "a"]"#), by("a"));
+        assert_eq!(replacement("same", r#", "replaced_by": "e""#), by("e"));
+        assert_eq!(replacement("same", r#", "predecessors": ["a"]"#), None);
+        assert_eq!(replacement("other", r#", "predecessors": ["b"]"#), None);
+        assert_eq!(replacement("other", r#", "replaced_by": "e""#), None);
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! What the service manager (systemd) is told while a node runs.
+//! Reports a running node to the service manager (systemd).
 //!
-//! A node without a quorum counts as started after a minute, because it answers commands, and
-//! because the service manager may start other services, or other nodes, only then. The watchdog
-//! is fed while the raft loop answers.
+//! A node that cannot serve counts as started after a while, so that `systemctl start` returns: it
+//! answers commands, and the service manager may start other services, or other nodes, only then.
+//! `systemctl status` shows the summary of `kat-agent status` unless that is OK. The watchdog is
+//! fed while the raft loop answers.
 
 use std::time::Duration;
 
@@ -10,30 +11,41 @@ use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::time::{sleep, timeout};
 
 use super::local::Local;
+use crate::agent::log::printable;
 use crate::agent::process::notify;
-use crate::ids::MemberId;
 use crate::replica::Replica;
 
-/// How long the service manager waits for a quorum.
-const QUORUM_PATIENCE: Duration = Duration::from_secs(60);
+/// The seconds for which the service manager waits at most, such as for a quorum or a snapshot.
+const START_SECONDS_MAX: u64 = 60;
+/// The same for a node that has a raft leader, and receives no snapshot.
+const CATCH_UP_SECONDS_MAX: u64 = 10;
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Reports a node to the service manager. The node itself reports when it serves.
 pub(super) async fn report(local: Local) {
-    tokio::join!(report_missing_quorum(&local), feed_watchdog(&local.replica));
+    tokio::join!(report_state(&local), feed_watchdog(&local.replica));
 }
 
-async fn report_missing_quorum(local: &Local) {
-    sleep(QUORUM_PATIENCE).await;
-    if local.replica.status().leader.is_some() {
-        return;
+async fn report_state(local: &Local) {
+    let (replica, mut seconds_with_leader) = (&local.replica, 0);
+    while local.memory.up_seconds() < START_SECONDS_MAX
+        && seconds_with_leader < CATCH_UP_SECONDS_MAX
+    {
+        sleep(CHECK_EVERY).await;
+        let is_importing = replica.counters().imports.get() > 0;
+        seconds_with_leader += u64::from(replica.status().leader.is_some() && !is_importing);
     }
-    let me = local.replica.identity().member;
-    let members = local.replica.reader().members();
-    let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-    let is_up = |id| id == me || local.peers.active_since(id).is_some();
-    let up = voters.iter().filter(|voter| is_up(MemberId(voter.id))).count();
-    let status = format!("waiting for quorum, {up} of {}", voters.len());
-    notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
+    // If the node has reported this already, the repetition has no effect.
+    notify(&[NotifyState::Ready]);
+    let mut reported = None;
+    loop {
+        let complaint = local.memory.findings().complaint;
+        if reported.as_ref() != Some(&complaint) {
+            notify(&[NotifyState::Status(&printable(complaint.as_deref().unwrap_or("serving")))]);
+            reported = Some(complaint);
+        }
+        sleep(CHECK_EVERY).await;
+    }
 }
 
 /// Does nothing unless the service has a watchdog.

@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 
 use super::*;
-use crate::agent::{Alarm, Backup, DiskSpace, KatLeader, LargePrefix, combine};
+use crate::agent::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix, combine};
 
 /// The time of the tests.
 fn now() -> Timestamp {
@@ -50,6 +50,7 @@ fn voter(id: &str) -> NodeStatus {
         role: Role::Voter,
         is_this: id == "a",
         state: MemberState::Up,
+        fault: None,
         down_seconds: None,
         reason: None,
         peer_urls: vec![format!("https://10.0.0.{id}:2380")],
@@ -83,10 +84,10 @@ fn the_table_shows_a_voter_that_is_down() {
     let expected = "\
 Cluster  home (uid 7f3c..)   DEGRADED: 2 of 3 voters up, tolerates 0 more failures
 KAT Leader   node-a  (for 3d 4h)      Raft leader  node-b  (term 14)
-NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB    CERT  VERSION
-node-a*  voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0
-node-b   voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0
-node-c   voter  DOWN 4m  88010 (?)  -         -     61d   1.0.0
+NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB    CERT  VERSION  ADDRESS
+node-a*  voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0    10.0.0.a:2380
+node-b   voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0    10.0.0.b:2380
+node-c   voter  DOWN 4m  88010 (?)  -         -     61d   1.0.0    10.0.0.c:2380
 Backups  node-a 12m ago, node-b 12m ago, node-c 12m ago
 !  node-c does not answer at https://10.0.0.c:2380: connection refused. Start it there: \
                     systemctl start kat-agent, or kat-agent run
@@ -211,4 +212,95 @@ fn a_problem_that_is_not_a_voter_is_in_the_first_line() {
     let summary = of(vec![voter("a"), large, voter("c")]).summary;
     let begin = "DEGRADED: 3 of 3 voters up, tolerates 1 more failure; the store of node-b has";
     assert!(summary.starts_with(begin), "{summary}");
+}
+
+/// A voter whose read has succeeded, and that cannot connect to these others.
+fn checked(id: &str, unreached: &[&str]) -> NodeStatus {
+    let all = ["a", "b", "c", "d", "e"].into_iter();
+    let checks = Checks {
+        is_current: true,
+        reached: all.filter(|it| *it != id && !unreached.contains(it)).map(str::to_owned).collect(),
+        unreached: unreached.iter().map(|it| ((*it).to_owned(), "no route".to_owned())).collect(),
+        ..Checks::default()
+    };
+    with(id, |facts| facts.checks = Some(checks))
+}
+
+/// A voter whose reads have failed for so many seconds.
+fn stalled(id: &str, seconds: u64) -> NodeStatus {
+    let checks = Checks { stalled_seconds: Some(seconds), ..Checks::default() };
+    with(id, |facts| facts.checks = Some(checks))
+}
+
+#[test]
+fn a_voter_that_does_not_replicate_does_not_count() {
+    let mut stuck = stalled("c", 70);
+    let facts = stuck.facts.as_mut().unwrap();
+    facts.disk = Some(DiskSpace { free_bytes: 30_000_000, is_short: false });
+    facts.applied_index -= 48;
+    let nodes = vec![checked("a", &[]), checked("b", &[]), stuck.clone()];
+    assert_eq!((of(nodes.clone()).voters_up, of(nodes.clone()).tolerates), (2, 0));
+    check(nodes, Health::Degraded, &["for 1m: its disk has 30MB free for a store of 41MB"]);
+    // It confirms the reads of the leader, but acknowledges no write.
+    for leader in [checked("b", &["a"]), stalled("b", 9)] {
+        let status = of(vec![down(voter("a")), leader, stuck.clone()]);
+        assert!(status.summary.starts_with("NO QUORUM: 1 of 3"), "{}", status.summary);
+        assert!(!cluster(&status).contains("recover --dry-run"));
+    }
+}
+
+#[test]
+fn nothing_is_tolerated_until_a_read_has_succeeded() {
+    let all = |seconds| of(["a", "b", "c"].map(|id| stalled(id, seconds)).to_vec());
+    assert_eq!((all(1).health, all(1).tolerates), (Health::Degraded, 0));
+    assert_eq!((all(9).health, all(9).tolerates), (Health::Critical, 0));
+}
+
+#[test]
+fn every_majority_that_is_promised_is_fully_connected() {
+    let ids = ["a", "b", "c", "d", "e"];
+    let links: Vec<_> = (0..5).flat_map(|from| (0..from).map(move |to| (from, to))).collect();
+    for cuts in 0..1_u32 << links.len() {
+        let cut = links.iter().enumerate().filter(|(at, _)| cuts >> at & 1 == 1);
+        let cut: Vec<(usize, usize)> = cut.map(|(_, link)| *link).collect();
+        let node = |at: usize| {
+            let targets = cut.iter().filter(|(from, _)| *from == at);
+            checked(ids[at], &targets.map(|(_, to)| ids[*to]).collect::<Vec<_>>())
+        };
+        let status = of((0..5).map(node).collect());
+        let is_whole = |set: &u32| cut.iter().all(|(from, to)| set >> from & set >> to & 1 == 0);
+        let largest = (0..32).filter(is_whole).map(u32::count_ones).max().unwrap() as usize;
+        assert_eq!((status.voters_up, status.tolerates), (largest, largest.saturating_sub(3)));
+        assert_eq!(status.health == Health::Ok, cut.is_empty(), "{cut:?}");
+    }
+}
+
+#[test]
+fn only_a_node_that_may_be_stopped_is_to_be_started() {
+    let text = |b: NodeStatus, fault| {
+        let c = NodeStatus { fault: Some(fault), ..down(voter("c")) };
+        cluster(&of(vec![checked("a", &["c"]), b, c])).to_lowercase()
+    };
+    assert!(text(checked("b", &["c"]), Fault::Refused).contains("start it"));
+    assert!(text(checked("b", &[]), Fault::Refused).contains("node-c runs, and node-b reaches"));
+    assert!(!text(checked("b", &[]), Fault::Refused).contains("start it"));
+    for fault in [Fault::Unreachable, Fault::Untrusted, Fault::OtherCluster, Fault::OtherMember] {
+        assert!(!text(checked("b", &["c"]), fault).contains("start it"), "{fault:?}");
+    }
+    // The read of this node shows that others run.
+    let alone = text(down(voter("b")), Fault::Refused);
+    assert!(alone.contains("degraded") && !alone.contains("start it"), "{alone}");
+    let lost = cluster(&of(vec![stalled("a", 9), down(voter("b")), down(voter("c"))]));
+    let starts: Vec<_> = lost.lines().filter(|line| line.contains("start it")).collect();
+    assert!(starts.len() == 2 && starts[0].contains("recovered or restored"), "{lost}");
+}
+
+#[test]
+fn a_name_neither_forges_a_line_nor_controls_the_terminal() {
+    let name = "x\u{1b}[31m\u{9b}\r\nOK: all is well".to_owned();
+    let leader = Some(KatLeader { name: name.clone(), since: None });
+    let nodes = vec![NodeStatus { name, ..with("b", |facts| facts.kat_leader = leader) }];
+    let text = cluster(&of(nodes));
+    assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
+    assert!(!text.lines().any(|line| line.starts_with("OK")), "{text}");
 }

@@ -29,6 +29,8 @@ fn alerts_are_about_metrics_that_an_agent_exports() {
         let mut client = host.client().await;
         client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
     });
+    // The node takes the status by itself, too, but perhaps has not yet.
+    assert!(host.output(&["status"]).status.success());
     let mut stream = TcpStream::connect(("127.0.0.1", host.client_port)).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let mut page = String::new();

@@ -85,3 +85,94 @@ tests:
         exp_samples:
           - {labels: '{alertname="KatMemberDown"}', value: 3}
           - {labels: '{alertname="KatNoQuorum"}', value: 1}
+
+  # Of three voters one is missing. Two learners do not make up for it.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="b"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="d"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="e"}', values: '1x30'}
+      - {series: 'etcd_server_is_learner{job="kat", instance="d"}', values: '1x30'}
+      - {series: 'etcd_server_is_learner{job="kat", instance="e"}', values: '1x30'}
+      - {series: 'up{job="kat", instance="d"}', values: '1x30'}
+      - {series: 'up{job="kat", instance="e"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="1"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="2"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="3"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="4"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="5"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatToleratesNoFailure"}', value: 1}
+
+  # Three voters tolerate a failure, although their learner is down.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="b"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="c"}', values: '1x30'}
+      - {series: 'etcd_server_is_learner{job="kat", instance="d"}', values: '1x2 stale'}
+      - {series: 'up{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'up{job="kat", instance="d"}', values: '1x2 0x28'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="1"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="2"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="3"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="4"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatMemberDown"}', value: 1}
+
+  # A voter has a leader, and applies nothing.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="b"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="c"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="1"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="2"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="3"}', values: '1x30'}
+      - {series: 'etcd_server_proposals_committed_total{job="kat", instance="a"}', values: '50+9x30'}
+      - {series: 'etcd_server_proposals_applied_total{job="kat", instance="a"}', values: '49+9x30'}
+      - {series: 'etcd_server_proposals_applied_total{job="kat", instance="c"}', values: '7x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatMemberBehind"}', value: 1}
+          - {labels: '{alertname="KatToleratesNoFailure"}', value: 1}
+
+  # All voters have a leader, but the nodes find that two cannot reach each other.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="b"}', values: '1x30'}
+      - {series: 'etcd_server_has_leader{job="kat", instance="c"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="1"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="2"}', values: '1x30'}
+      - {series: 'etcd_network_known_peers{job="kat", instance="a", Remote="3"}', values: '1x30'}
+      - {series: 'kat_cluster_voters{job="kat", instance="a"}', values: '3x30'}
+      - {series: 'kat_cluster_has_quorum{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'kat_cluster_failures_tolerated{job="kat", instance="a"}', values: '0x30'}
+      - {series: 'kat_cluster_health{job="kat", instance="a"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatDegraded"}', value: 1}
+          - {labels: '{alertname="KatToleratesNoFailure"}', value: 1}
+
+  # The leader stays, but too few voters replicate.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'kat_cluster_has_quorum{job="kat", instance="a"}', values: '0x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatNoQuorum"}', value: 1}

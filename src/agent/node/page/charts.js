@@ -1,4 +1,5 @@
-// The charts of the last hour: five strips above one time axis, with one cursor for all.
+// The charts of up to an hour: five strips above one time axis, with one cursor for all. The axis
+// is as short as the samples allow.
 //
 // The pointer or the arrow keys move the cursor, and beside each strip stands its exact value
 // there. Without a cursor, that is the newest value.
@@ -8,6 +9,8 @@ import { bytes, find, make, number, read, repeat, time } from './elements.js';
 const HOUR = 3600;
 /** Seconds between two samples; without a sample for longer than two of them, the line ends. */
 const STEP = 10;
+/** The lengths of the axis, in minutes. Each has round quarters. */
+const SPANS = [1, 2, 4, 8, 12, 20, 40, 60];
 const HEIGHT = 56;
 const TOP = 12;
 
@@ -41,12 +44,29 @@ function roundUp(value, base) {
   return steps.find((step) => step >= value * 0.999);
 }
 
+/** The seconds that the axis covers: the shortest span that holds all samples. */
+function span() {
+  const covered = samples.length ? samples.at(-1).time - samples[0].time : 0;
+  return 60 * (SPANS.find((minutes) => minutes * 60 >= covered) ?? SPANS.at(-1));
+}
+
+function drawAxis() {
+  const length = span();
+  const label = (seconds) => (length < 240 ? `${seconds} s` : `${seconds / 60} min`);
+  const earlier = [3, 2, 1].map((quarters) => label((length * quarters) / 4));
+  const labels = [`${label(length)} ago`, ...earlier, 'now'];
+  find('axis').replaceChildren(...labels.map((text) => make('span', {}, text)));
+  const minutes = length === 60 ? 'minute' : `${length / 60} minutes`;
+  find('span').textContent = length === HOUR ? 'hour' : minutes;
+}
+
 function draw({ field, show, base, value, plot }) {
   const width = plot.clientWidth;
   const end = samples.at(-1)?.time ?? Date.now() / 1000;
   const highest = Math.max(...samples.map((sample) => sample[field] ?? 0), 0);
   const top = highest > 0 ? roundUp(highest, base) : 1;
-  const x = (at) => (1 - (end - at) / HOUR) * (width - 6) + 3;
+  const length = span();
+  const x = (at) => (1 - (end - at) / length) * (width - 6) + 3;
   const y = (amount) => HEIGHT - 1 - (amount / top) * (HEIGHT - TOP - 1);
 
   // Samples without a gap between them are a line, and one between two gaps is a dot.
@@ -90,6 +110,7 @@ function nearest(at) {
 
 function drawAll() {
   strips.forEach(draw);
+  drawAxis();
   const sample = cursor === undefined ? samples.at(-1) : samples.length && nearest(cursor);
   const slider = find('strips');
   slider.setAttribute('aria-valuenow', sample ? samples.indexOf(sample) : 0);
@@ -111,7 +132,7 @@ function move(to) {
 function onPointer(event) {
   const { left, width } = strips[0].plot.getBoundingClientRect();
   if (!samples.length || event.clientX < left) return move(undefined);
-  move(samples.at(-1).time - HOUR * (1 - (event.clientX - left) / width));
+  move(samples.at(-1).time - span() * (1 - (event.clientX - left) / width));
 }
 
 function onKey(event) {

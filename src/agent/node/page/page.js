@@ -24,15 +24,24 @@ function duration(length) {
 
 const known = (value, show) => (value === null || value === undefined ? 'unknown' : show(value));
 
+function state(node) {
+  if (node.state !== 'up') {
+    const down = known(node.downSeconds, duration).replace('unknown', '');
+    return make('span', { class: 'bad' }, `■ DOWN ${down}`);
+  }
+  if (node.fault) return make('span', { class: 'warn' }, `▲ ${node.fault.toUpperCase()}`);
+  return make('span', { class: 'good' }, '● up');
+}
+
 function cells(node) {
   const { facts } = node;
   const isUp = node.state === 'up';
-  const down = known(node.downSeconds, duration).replace('unknown', '');
   const lag = node.lag === null ? '' : ` (${number(node.lag)} behind)`;
   return [
     [node.name || '(never started)', node.isThis ? ' (this node)' : ''].join(''),
+    node.peerUrls.map((url) => url.replace(/^\w+:\/\//, '')).join(', ') || 'unknown',
     node.role,
-    make('span', { class: isUp ? 'good' : 'bad' }, isUp ? '● up' : `■ DOWN ${down}`),
+    state(node),
     known(node.logIndex, (index) => number(index) + lag),
     isUp ? known(facts?.syncP99Millis, (millis) => `${number(millis)} ms`) : '–',
     isUp ? known(facts?.storeBytes, bytes) : '–',
@@ -48,7 +57,8 @@ function backup(made) {
 }
 
 const COLUMNS = [
-  'Name', 'Role', 'State', 'Log', 'Sync p99', 'Database', 'Certificate', 'Version', 'Backup',
+  'Name', 'Address', 'Role', 'State', 'Log', 'Sync p99', 'Database', 'Certificate', 'Version',
+  'Backup',
 ];
 
 function show(status) {

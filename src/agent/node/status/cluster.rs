@@ -1,21 +1,24 @@
 //! Combines what the members say to the state of their cluster: [`ClusterStatus`].
 //!
-//! A voter is up if it answers this node. The raft leader knows how much of the log each member
+//! `tally.rs` decides which voters count. The raft leader knows how much of the log each member
 //! has, also of those that are down.
 
 use jiff::Timestamp;
 
-use super::facts::{ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Role};
-use super::problems::{self, ELECTION_MAX};
-use super::{others, own};
+use super::facts::{
+    ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Problem, Role,
+};
+use super::tally::{self, Tally};
+use super::{others, own, problems};
 use crate::agent::errors::Report;
 use crate::agent::node::local::Local;
+use crate::agent::node::refusals::replaced;
 
-/// Asks all members, and combines their answers.
-pub(super) async fn status(local: &Local) -> Result<ClusterStatus, Report> {
+/// Asks all members, combines their answers, and updates the metrics.
+pub(in crate::agent::node) async fn status(local: &Local) -> Result<ClusterStatus, Report> {
     let record = local.record()?;
     let members = local.replica.reader().members();
-    let (facts, mut nodes) = tokio::join!(own::facts(local), others::ask(local, &members));
+    let (facts, mut nodes) = tokio::join!(own::checked_facts(local), others::ask(local, &members));
     let me = local.replica.identity().member;
     let row = members.into_iter().find(|member| member.id == me.0);
     nodes.push(NodeStatus {
@@ -24,6 +27,7 @@ pub(super) async fn status(local: &Local) -> Result<ClusterStatus, Report> {
         role: facts.role,
         is_this: true,
         state: MemberState::Up,
+        fault: None,
         down_seconds: None,
         reason: None,
         peer_urls: row.map(|row| row.peer_ur_ls).unwrap_or_default(),
@@ -33,7 +37,45 @@ pub(super) async fn status(local: &Local) -> Result<ClusterStatus, Report> {
         clock_ahead_millis: Some(0),
         facts: Some(facts),
     });
-    Ok(combine(record.cluster_name, record.uid, Timestamp::now(), nodes))
+    let mut status = combine(record.cluster_name, record.uid, Timestamp::now(), nodes);
+    if let Some(by) = local.memory.findings().replaced_by {
+        mark_replaced(&mut status, replaced(&by, &local.paths.data_dir));
+    }
+    publish(local, &status);
+    Ok(status)
+}
+
+/// The status of a node that has stopped voting, and is about to exit. No other advice applies.
+fn mark_replaced(status: &mut ClusterStatus, report: Report) {
+    (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
+    status.summary = format!("REPLACED: {}", report.what);
+    let fix = report.fix.replace('\n', "   ");
+    status.problems = vec![Problem::new(Health::Critical, report.what, fix)];
+}
+
+/// Passes the verdict on to Prometheus and to the service manager.
+fn publish(local: &Local, status: &ClusterStatus) {
+    let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+    let gauges = [
+        ("kat_cluster_health", "0: OK; 1: degraded; 2: critical.", status.health as i64),
+        ("kat_cluster_has_quorum", "Whether a majority replicates.", status.has_quorum.into()),
+        ("kat_cluster_voters", "Members that have a vote.", count(status.voters)),
+        (
+            "kat_cluster_voters_up",
+            "Voters that replicate, and can all connect to one another.",
+            count(status.voters_up),
+        ),
+        (
+            "kat_cluster_failures_tolerated",
+            "Nodes that can stop without stopping writes.",
+            count(status.tolerates),
+        ),
+    ];
+    for (name, help, value) in gauges {
+        local.api.export(name, help, value);
+    }
+    let complaint = (status.health != Health::Ok).then(|| status.summary.clone());
+    local.memory.note(|findings| findings.complaint = complaint);
 }
 
 /// The state of a cluster with these members.
@@ -45,14 +87,10 @@ pub(crate) fn combine(
 ) -> ClusterStatus {
     nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
     let is_up = |node: &&NodeStatus| node.state == MemberState::Up;
-    let voters = nodes.iter().filter(|node| node.role == Role::Voter);
-    let (voters, voters_up) = (voters.clone().count(), voters.filter(is_up).count());
-    let majority = voters / 2 + 1;
+    let Tally { voters, voters_up, tolerates, has_quorum } = tally::count(&mut nodes);
     let facts: Vec<NodeFacts> =
         nodes.iter().filter(is_up).filter_map(|node| node.facts.clone()).collect();
     let seen_by = nodes.iter().find(|node| node.is_this).map(|node| node.name.clone());
-    let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);
-    let has_quorum = voters_up >= majority && facts.iter().any(has_leader);
     let age = |it: &&NodeFacts| (it.raft_leader.is_some(), it.term, it.applied_index);
     let newest = facts.iter().max_by_key(age);
     let leader = newest.and_then(|facts| facts.raft_leader.as_ref());
@@ -71,7 +109,7 @@ pub(crate) fn combine(
         now,
         voters,
         voters_up,
-        tolerates: if has_quorum { voters_up - majority } else { 0 },
+        tolerates,
         has_quorum,
         term: newest.map_or(0, |facts| facts.term),
         raft_leader: leader.map(|(name, _)| name),
@@ -116,8 +154,9 @@ fn summary(status: &ClusterStatus) -> String {
     let failures = if *tolerates == 1 { "failure" } else { "failures" };
     let text =
         format!("{word}: {voters_up} of {voters} voters up, tolerates {tolerates} more {failures}");
-    // The number of voters explains the rest.
-    let worst =
-        status.problems.first().filter(|worst| voters_up == voters && worst.health > Health::Ok);
+    // A voter that is down needs no more words than the count.
+    let is_down = |node: &NodeStatus| node.role == Role::Voter && node.state == MemberState::Down;
+    let worst = status.problems.first().filter(|worst| worst.health > Health::Ok);
+    let worst = worst.filter(|_| !status.nodes.iter().any(is_down));
     worst.map_or(text.clone(), |worst| format!("{text}; {}", worst.text))
 }

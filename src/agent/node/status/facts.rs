@@ -69,6 +69,24 @@ pub struct NodeFacts {
     pub backup_interval_minutes: Option<u32>,
     /// The KAT Leader, if there is one.
     pub kat_leader: Option<KatLeader>,
+    /// The results of its checks; older versions run none.
+    pub checks: Option<Checks>,
+}
+
+/// The results of the checks that a node runs for a status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Checks {
+    /// Whether a linearizable read has succeeded: it has applied all that is committed.
+    pub is_current: bool,
+    /// For how many seconds such reads have failed.
+    pub stalled_seconds: Option<u64>,
+    /// Whether it is receiving a snapshot.
+    pub is_importing: bool,
+    /// The ids of the other voters to which it has connected.
+    pub reached: Vec<String>,
+    /// The voters to which it cannot connect, by id, with the reason.
+    pub unreached: BTreeMap<String, String>,
 }
 
 /// The role of a member in raft.
@@ -149,11 +167,11 @@ pub struct ClusterStatus {
     pub now: Timestamp,
     /// The voters.
     pub voters: usize,
-    /// The voters that answer.
+    /// The voters that answer, replicate, and can all connect to one another.
     pub voters_up: usize,
     /// How many further voters can fail before the store refuses writes.
     pub tolerates: usize,
-    /// Whether writes are served: a majority of the voters answers, and has a raft leader.
+    /// Whether a majority of the voters replicates, or is electing a raft leader.
     pub has_quorum: bool,
     /// The raft term.
     pub term: u64,
@@ -193,6 +211,9 @@ pub struct NodeStatus {
     pub is_this: bool,
     /// Whether it answers.
     pub state: MemberState,
+    /// The reason for which it does not count, if it does not.
+    #[serde(default)]
+    pub fault: Option<Fault>,
     /// For how many seconds it has not answered, if the node that was asked knows.
     pub down_seconds: Option<u64>,
     /// Why it does not answer.
@@ -221,6 +242,28 @@ pub enum MemberState {
     Down,
 }
 
+/// The reason for which a member does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Fault {
+    /// Its peer port is closed.
+    Refused,
+    /// Its peer port does not answer.
+    Unreachable,
+    /// It is starting or stopping.
+    Starting,
+    /// The TLS handshake with it fails.
+    Untrusted,
+    /// A node of another cluster, or another program, has its address.
+    OtherCluster,
+    /// Another member has its address.
+    OtherMember,
+    /// It answers, but has not applied all that is committed.
+    Behind,
+    /// It answers, but it and another voter cannot both connect to each other.
+    Partitioned,
+}
+
 /// Something that the operator should know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -230,4 +273,10 @@ pub struct Problem {
     pub text: String,
     /// What to do, with a command.
     pub fix: String,
+}
+
+impl Problem {
+    pub(super) fn new(health: Health, text: impl Into<String>, fix: impl Into<String>) -> Problem {
+        Problem { health, text: text.into(), fix: fix.into() }
+    }
 }

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::facts::{Backup, DiskSpace, LargePrefix, NodeFacts};
-use super::others;
 use crate::agent::node::local::Local;
 
 /// How often the node looks for a raft leader.
@@ -23,8 +22,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Looks between two counts of the syncs, and how many counts are kept: those of five minutes.
 const LOOKS_PER_COUNT: u64 = 15;
 const COUNTS_MAX: usize = 21;
-/// Looks between two questions to the other members.
-const LOOKS_PER_QUESTION: u64 = 60;
 
 /// How many syncs took at most so many seconds. Each number includes those before it.
 pub(in crate::agent::node) type SyncTimes = Vec<(f64, u64)>;
@@ -32,6 +29,10 @@ pub(in crate::agent::node) type SyncTimes = Vec<(f64, u64)>;
 /// What the periodic tasks of a node have found last.
 #[derive(Clone, Debug, Default)]
 pub(in crate::agent::node) struct Findings {
+    /// The summary of the last status, unless that was OK.
+    pub(in crate::agent::node) complaint: Option<String>,
+    /// The node on which the cluster was replaced, once that is known.
+    pub(in crate::agent::node) replaced_by: Option<String>,
     /// The disk that holds the store.
     pub(in crate::agent::node) disk: Option<DiskSpace>,
     /// What takes the most space, while there is an alarm `NOSPACE`.
@@ -50,13 +51,15 @@ pub(in crate::agent::node) struct Memory {
     syncs: Mutex<VecDeque<SyncTimes>>,
     /// Since when there is no raft leader.
     leaderless: Mutex<Option<Instant>>,
+    /// Since when linearizable reads have failed.
+    stalled: Mutex<Option<Instant>>,
     /// What other members said last, by id.
     others: Mutex<BTreeMap<String, NodeFacts>>,
     findings: Mutex<Findings>,
 }
 
 /// Fills the memory of a node. It never returns.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(super) async fn run(local: &Local) {
     let memory = &local.memory;
     let mut ticks = interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -65,10 +68,7 @@ pub(in crate::agent::node) async fn run(local: Local) {
         memory.see_leader(local.replica.status().leader.is_some());
         if look.is_multiple_of(LOOKS_PER_COUNT) {
             memory.count(local.replica.counters().log_sync_times());
-        }
-        if look.is_multiple_of(LOOKS_PER_QUESTION) {
             let members = local.replica.reader().members();
-            others::ask(&local, &members).await;
             let is_member = |id: &String| members.iter().any(|it| format!("{:x}", it.id) == *id);
             memory.others.lock().retain(|id, _| is_member(id));
         }
@@ -81,6 +81,7 @@ impl Default for Memory {
             started: Instant::now(),
             syncs: Mutex::default(),
             leaderless: Mutex::default(),
+            stalled: Mutex::new(Some(Instant::now())),
             others: Mutex::default(),
             findings: Mutex::default(),
         }
@@ -91,6 +92,17 @@ impl Memory {
     fn see_leader(&self, has_leader: bool) {
         let mut since = self.leaderless.lock();
         *since = if has_leader { None } else { since.or_else(|| Some(Instant::now())) };
+    }
+
+    /// Records the result of a linearizable read.
+    pub(super) fn see_read(&self, has_succeeded: bool) {
+        let mut since = self.stalled.lock();
+        *since = if has_succeeded { None } else { since.or_else(|| Some(Instant::now())) };
+    }
+
+    /// For how many seconds linearizable reads have failed.
+    pub(super) fn stalled_seconds(&self) -> Option<u64> {
+        self.stalled.lock().map(|since| since.elapsed().as_secs())
     }
 
     fn count(&self, syncs: SyncTimes) {

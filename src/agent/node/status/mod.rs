@@ -1,43 +1,50 @@
 //! `kat-agent status`: the state of the cluster, as one of its nodes sees it.
 //!
 //! ```text
-//!   own.rs ─▶ NodeFacts ──┐
-//!   others.rs ─▶ Answer ──┴─ cluster.rs ─▶ ClusterStatus ◀─ problems.rs
+//!   checks.rs ─▶ own.rs ─┐                                  ┌─ tally.rs
+//!              others.rs ─┴─ cluster.rs ─▶ ClusterStatus ◀──┴─ problems.rs ─ voters.rs
 //! ```
 //!
-//! Each node knows some facts about itself (`own.rs`), and tells them to the other members on
-//! its peer port. A node that is asked for the status asks all others at the same time
-//! (`others.rs`), and combines what it gets (`cluster.rs`) with a list of what is wrong
-//! (`problems.rs`). The forms of all this are in `facts.rs`.
+//! Each node collects facts about itself (`own.rs`), checks that it replicates and reaches the
+//! voters (`checks.rs`), and reports both on its peer port. A node that is asked for the status
+//! asks all others at the same time (`others.rs`), counts the voters (`tally.rs`), and adds a list
+//! of what is wrong (`problems.rs`, `voters.rs`). The forms of all this are in `facts.rs`.
 //!
+//! - If the status says that N failures are tolerated, writes go on after any N nodes stop.
 //! - The status needs no quorum: it is what this node and those that answer know.
-//! - A member that does not answer delays the status by a second.
+//! - A member that does not answer, or does not replicate, delays the status by a second or two.
 //! - What is not known is `None`, never zero.
 //!
 //! `memory.rs` remembers what only time shows, and `units.rs` writes numbers. `pages.rs` serves
 //! the results, and `signal.rs` logs them at SIGUSR1. The command reads them, or, if the node is
-//! stopped, its data directory (`stopped.rs`).
+//! stopped, its data directory (`stopped.rs`). `monitor.rs` takes the status for the metrics.
 
+mod checks;
 mod cluster;
 mod facts;
 mod memory;
+mod monitor;
 mod others;
 mod own;
 mod pages;
 mod problems;
 mod signal;
 mod stopped;
+mod tally;
 mod units;
+mod voters;
 
+pub(super) use checks::reason;
 #[cfg(test)]
 pub(crate) use cluster::combine;
 pub use facts::{
-    Alarm, Backup, ClusterStatus, DiskSpace, Health, KatLeader, LargePrefix, MemberState,
-    NodeFacts, NodeStatus, Problem, Role,
+    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
+    MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
-pub(super) use memory::{Memory, SyncTimes, percentile, run, since};
-pub(super) use others::reason;
+pub(super) use memory::{Memory, SyncTimes, percentile, since};
+pub(super) use monitor::run;
 pub(super) use pages::{for_members, pages};
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};
 pub use stopped::{Position, Status, StoppedStatus, status};
 pub use units::{duration, size};
+pub(super) use voters::UNLESS_REPLACED;

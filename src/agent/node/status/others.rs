@@ -1,37 +1,31 @@
 //! Asks the other members about themselves, all at the same time.
 //!
-//! Each agent answers on its peer port, where only members can ask. A member that `kat-agent
-//! etcd` runs has no such page, and tells only its version.
+//! An agent answers on its peer port, where only members can ask, and runs its checks first. An
+//! older agent runs none, and a member of `kat-agent etcd` has no such route: their applied index
+//! shows whether they replicate.
 
+use std::io;
 use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::facts::{MemberState, NodeFacts, NodeStatus, Role};
+use super::checks::{APPLY_WITHIN, Unreached, reach};
+use super::facts::{Fault, MemberState, NodeFacts, NodeStatus, Role};
 use crate::agent::node::local::Local;
-use crate::ids::MemberId;
+use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
 
-/// Where a node tells other members about itself, on its peer port.
+/// The route on which a node reports its facts to other members.
 pub(super) const OWN_PAGE: &str = "/kat/node";
+/// The query that makes it run its checks. Older nodes do not wait that long, and do not send it.
+pub(super) const WITH_CHECKS: &str = "check";
 
-/// How long a member has to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-
-/// What the client of the peer ports writes before the reason why it cannot connect.
-const NO_CONNECTION: &str = "client error (Connect): ";
-
-/// What came back from a member.
-enum Answer {
-    /// What its agent says, and how far its clock is ahead, in milliseconds.
-    Facts(Box<NodeFacts>, i64),
-    /// It has no agent, and this version.
-    Version(String),
-    /// Nothing, for this reason.
-    Silence(String),
-}
+/// The time that a member has for its checks and its response.
+const ANSWER_WITHIN: Duration = Duration::from_millis(2500);
+/// The pause before a member is asked for its applied index again.
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Asks all members but this one.
 pub(super) async fn ask(local: &Local, members: &[Member]) -> Vec<NodeStatus> {
@@ -42,14 +36,13 @@ pub(super) async fn ask(local: &Local, members: &[Member]) -> Vec<NodeStatus> {
 
 async fn look(local: &Local, member: &Member) -> NodeStatus {
     let id = MemberId(member.id);
-    let answer = timeout(ANSWER_WITHIN, question(local, member)).await;
-    let answer = answer.unwrap_or_else(|_| Answer::Silence("it takes too long".to_owned()));
-    let known = NodeStatus {
+    let mut node = NodeStatus {
         name: member.name.clone(),
         member: id.to_string(),
         role: if member.is_learner { Role::Learner } else { Role::Voter },
         is_this: false,
         state: MemberState::Up,
+        fault: None,
         down_seconds: None,
         reason: None,
         peer_urls: member.peer_ur_ls.clone(),
@@ -59,70 +52,66 @@ async fn look(local: &Local, member: &Member) -> NodeStatus {
         clock_ahead_millis: None,
         facts: None,
     };
-    match answer {
-        Answer::Facts(facts, ahead) => {
-            local.memory.keep(&facts);
-            NodeStatus {
-                version: Some(facts.version.clone()),
-                clock_ahead_millis: Some(ahead),
-                facts: Some(*facts),
-                ..known
-            }
-        }
-        Answer::Version(version) => NodeStatus { version: Some(version), ..known },
-        Answer::Silence(reason) => {
-            let facts = local.memory.last_facts(&id.to_string());
-            NodeStatus {
-                state: MemberState::Down,
-                down_seconds: local.peers.lost_since(id).map(|since| since.elapsed().as_secs()),
-                reason: Some(reason),
-                version: facts.as_ref().map(|facts| facts.version.clone()),
-                facts,
-                ..known
-            }
-        }
-    }
-}
-
-async fn question(local: &Local, member: &Member) -> Answer {
-    let (sent, begin) = (Timestamp::now(), Instant::now());
-    let body = match local.peers.page(MemberId(member.id), OWN_PAGE).await {
-        Ok(Some(body)) => body,
-        Ok(None) => {
-            return match local.peers.version(&member.peer_ur_ls).await {
-                Ok(versions) => Answer::Version(format!("etcd {}", versions.server)),
-                Err(why) => Answer::Silence(reason(why.message())),
-            };
-        }
-        Err(why) => return Answer::Silence(reason(why.message())),
+    let Err(Unreached { fault, reason }) = fill(local, member, &mut node).await else {
+        return node;
     };
-    // The other clock was read at some time between the question and the answer.
-    let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
-    match serde_json::from_slice::<NodeFacts>(&body) {
-        Ok(facts) => {
-            let ahead = facts.now.as_millisecond() - sent.as_millisecond() - half;
-            let ahead = if ahead.abs() <= half { 0 } else { ahead };
-            Answer::Facts(Box::new(facts), ahead)
+    let facts = local.memory.last_facts(&node.member);
+    NodeStatus {
+        state: MemberState::Down,
+        fault: Some(fault),
+        down_seconds: local.peers.lost_since(id).map(|since| since.elapsed().as_secs()),
+        reason: Some(reason),
+        version: facts.as_ref().map(|facts| facts.version.clone()),
+        facts,
+        ..node
+    }
+}
+
+/// Adds the response of a member to its row.
+async fn fill(local: &Local, member: &Member, node: &mut NodeStatus) -> Result<(), Unreached> {
+    let commit = local.replica.status().commit;
+    let (url, applied) = reach(local, member).await?;
+    let answer = timeout(ANSWER_WITHIN, async {
+        describe(local, &url, node).await?;
+        let has_checks = node.facts.as_ref().is_some_and(|facts| facts.checks.is_some());
+        if !has_checks && applied < commit && !catches_up(local, member, commit).await {
+            node.fault = Some(Fault::Behind);
         }
-        Err(why) => Answer::Silence(format!("it answers something else: {why}")),
-    }
+        Ok::<(), io::Error>(())
+    });
+    Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
 }
 
-/// The part of an error that tells the operator something.
-pub(in crate::agent::node) fn reason(message: &str) -> String {
-    let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
-    text.split(" (os error").next().unwrap_or(text).to_lowercase()
+async fn describe(local: &Local, url: &str, node: &mut NodeStatus) -> io::Result<()> {
+    let (sent, begin) = (Timestamp::now(), Instant::now());
+    let path = format!("{OWN_PAGE}?{WITH_CHECKS}");
+    let Some(body) = local.peers.read_route(url, &path, ANSWER_WITHIN).await? else {
+        let versions = local.peers.version(&[url.to_owned()]).await;
+        let versions = versions.map_err(|why| io::Error::other(why.message().to_owned()))?;
+        node.version = Some(format!("etcd {}", versions.server));
+        return Ok(());
+    };
+    // The other clock was read at some time between the request and the response.
+    let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
+    let facts: NodeFacts = serde_json::from_slice(&body)
+        .map_err(|why| io::Error::other(format!("it answers something else: {why}")))?;
+    if facts.member != node.member {
+        return Err(io::Error::other(format!("{} answers there", facts.name)));
+    }
+    let ahead = facts.now.as_millisecond() - sent.as_millisecond() - half;
+    local.memory.keep(&facts);
+    node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
+    node.version = Some(facts.version.clone());
+    node.facts = Some(facts);
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_reason_is_that_of_the_system() {
-        let text = "no member answers: http://127.0.0.1:1/kat/node: client error (Connect): \
-                    Connection refused (os error 111)";
-        assert_eq!(reason(text), "connection refused");
-        assert_eq!(reason("a member refuses: 503: not ready"), "a member refuses: 503: not ready");
-    }
+/// Whether a member applies the log up to an index in time.
+async fn catches_up(local: &Local, member: &Member, commit: LogIndex) -> bool {
+    let poll = async {
+        while !reach(local, member).await.is_ok_and(|(_, applied)| applied >= commit) {
+            sleep(POLL_EVERY).await;
+        }
+    };
+    timeout(APPLY_WITHIN, poll).await.is_ok()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::timeout;
 
+use super::checks;
 use super::facts::{Alarm, KatLeader, NodeFacts, Role};
 use super::memory::Findings;
 use crate::agent::member::alarm_name;
@@ -26,7 +27,7 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
     let (sizes, is_voter) = (reader.sizes(), !reader.is_learner(me));
     let alarm =
         |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
-    let Findings { disk, large_prefixes, backup, backed_up, certificate_ends } =
+    let Findings { disk, large_prefixes, backup, backed_up, certificate_ends, .. } =
         local.memory.findings();
     NodeFacts {
         name: local.config.node_name.clone(),
@@ -56,7 +57,14 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
         backed_up,
         backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
         kat_leader: kat_leader(local),
+        checks: None,
     }
+}
+
+/// Runs the checks of the node, and collects the facts after them.
+pub(super) async fn checked_facts(local: &Local) -> NodeFacts {
+    let checks = Some(checks::run(local).await);
+    NodeFacts { checks, ..facts(local).await }
 }
 
 /// The KAT Leader. Its own node knows since when it leads.

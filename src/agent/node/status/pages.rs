@@ -4,10 +4,11 @@ use axum::Json;
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
+use http::Uri;
 
 use super::cluster;
 use super::facts::{ClusterStatus, NodeFacts};
-use super::others::OWN_PAGE;
+use super::others::{OWN_PAGE, WITH_CHECKS};
 use super::own;
 use crate::agent::admin::Refusal;
 use crate::agent::node::local::Local;
@@ -26,6 +27,9 @@ async fn status(State(local): State<Local>) -> Result<Json<ClusterStatus>, Refus
     Ok(Json(cluster::status(&local).await?))
 }
 
-async fn own_facts(State(local): State<Local>) -> Json<NodeFacts> {
-    Json(own::facts(&local).await)
+async fn own_facts(State(local): State<Local>, uri: Uri) -> Json<NodeFacts> {
+    Json(match uri.query() {
+        Some(WITH_CHECKS) => own::checked_facts(&local).await,
+        _ => own::facts(&local).await,
+    })
 }

@@ -1,7 +1,7 @@
 //! Finds what is wrong with a cluster, and what the operator can do about it.
 //!
-//! Each function looks at one subject. `Health::Ok` marks what the operator should know and
-//! need not act on at once.
+//! Each function looks at one subject; the quorum and the voters are in `voters.rs`.
+//! `Health::Ok` marks what the operator should know and need not act on at once.
 
 use jiff::Timestamp;
 
@@ -9,11 +9,9 @@ use super::facts::{
     Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
 use super::units::{duration, size};
+use super::voters;
 use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX};
-use crate::agent::process::START;
 
-/// How long an election may take before writes count as refused, in seconds.
-pub(super) const ELECTION_MAX: u64 = 5;
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
 /// does not.
 const CLOCK_MILLIS_MAX: u64 = 1000;
@@ -31,8 +29,7 @@ const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed
 
 /// Finds all problems, the worst first.
 pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
-    let mut found: Vec<_> = quorum(status).into_iter().collect();
-    found.extend(status.nodes.iter().filter_map(down));
+    let mut found = voters::find(status);
     found.extend(alarms(status));
     let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
@@ -41,71 +38,12 @@ pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
         found.extend(certificate(facts, status.now));
         found.extend(slow_disk(facts));
     }
-    found.extend(up.clone().filter_map(|node| lost(node, status)));
     found.extend(up.clone().filter_map(|node| clock(node, &status.seen_by)));
     found.extend(up.clone().filter_map(learner));
     found.extend(up.filter_map(unfinished_join));
     found.extend(status.nodes.iter().filter_map(backup));
     found.sort_by_key(|problem| std::cmp::Reverse(problem.health));
     found
-}
-
-fn problem(health: Health, text: impl Into<String>, fix: impl Into<String>) -> Problem {
-    Problem { health, text: text.into(), fix: fix.into() }
-}
-
-fn quorum(status: &ClusterStatus) -> Option<Problem> {
-    let ClusterStatus { voters, voters_up, seen_by, .. } = status;
-    let needed = voters / 2 + 1;
-    if *voters_up < needed {
-        let text = format!(
-            "no quorum: {needed} of {voters} voters are needed to write. This is only what \
-             {seen_by} knows"
-        );
-        let fix = format!(
-            "start the others there: {START}; if they are lost for good, stop this node, and look \
-             at: kat-agent recover --dry-run"
-        );
-        return Some(problem(Health::Critical, text, fix));
-    }
-    let fix = "wait for the election. If it lasts, compare what the members say: eval \
-               \"$(kat-agent env --all)\" && etcdctl endpoint status -w table";
-    if !status.has_quorum {
-        let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(problem(Health::Critical, text, fix));
-    }
-    if status.raft_leader.is_none() {
-        return Some(problem(Health::Degraded, "the voters are electing a raft leader", fix));
-    }
-    (*voters == 2).then(|| {
-        let text = "2 voters tolerate no failure: either of them can stop the cluster";
-        problem(Health::Ok, text, "add a third one: kat-agent token create")
-    })
-}
-
-fn down(node: &NodeStatus) -> Option<Problem> {
-    if node.state == MemberState::Up {
-        return None;
-    }
-    let health = if node.role == Role::Voter { Health::Degraded } else { Health::Ok };
-    let reason = node.reason.as_deref().unwrap_or("unknown");
-    let urls = node.peer_urls.join(", ");
-    if node.name.is_empty() {
-        let text = format!("a member was added for {urls}, and never started");
-        let fix = format!("start it, or remove it: etcdctl member remove {}", node.member);
-        return Some(problem(health, text, fix));
-    }
-    let text = format!("{} does not answer at {urls}: {reason}", node.name);
-    Some(problem(health, text, format!("start it there: {START}")))
-}
-
-/// A voter that answers this node, but not the raft leader.
-fn lost(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
-    let seconds = node.facts.as_ref()?.leaderless_seconds?;
-    let leader = status.raft_leader.as_ref().filter(|_| seconds >= ELECTION_MAX)?;
-    let time = duration(seconds);
-    let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name);
-    Some(problem(Health::Degraded, text, "let both connect to the peer port of the other"))
 }
 
 fn alarms(status: &ClusterStatus) -> Vec<Problem> {
@@ -141,7 +79,7 @@ fn alarms(status: &ClusterStatus) -> Vec<Problem> {
                 "look at the log of that node, then: etcdctl alarm disarm".to_owned(),
             ),
         };
-        problem(Health::Critical, text, fix)
+        Problem::new(Health::Critical, text, fix)
     });
     found.collect()
 }
@@ -155,7 +93,7 @@ fn space(facts: &NodeFacts) -> Option<Problem> {
     }
     let (used, quota) = (size(store_bytes.unsigned_abs()), size(quota_bytes.unsigned_abs()));
     let text = format!("the store of {name} has {used}, {percent}% of its quota of {quota}");
-    Some(problem(Health::Degraded, text, free_space(&[])))
+    Some(Problem::new(Health::Degraded, text, free_space(&[])))
 }
 
 /// How a store gets smaller, and which keys are worth deleting.
@@ -182,7 +120,7 @@ fn disk(facts: &NodeFacts) -> Option<Problem> {
         facts.name,
         size(free)
     );
-    Some(problem(Health::Degraded, text, FULL_DISK_HINT))
+    Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
 }
 
 fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
@@ -201,7 +139,7 @@ fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
         _ => return None,
     };
     let fix = "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent";
-    Some(problem(health, text, fix))
+    Some(Problem::new(health, text, fix))
 }
 
 fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
@@ -214,7 +152,7 @@ fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
             facts.name
         );
         let fix = "use a faster disk, or a slower storeProfile: kat-agent config schema";
-        problem(Health::Ok, text, fix)
+        Problem::new(Health::Ok, text, fix)
     })
 }
 
@@ -228,14 +166,14 @@ fn clock(node: &NodeStatus, seen_by: &str) -> Option<Problem> {
         if ahead > 0 { "ahead of" } else { "behind" },
     );
     let text = format!("the clock of {} is {time} {way} that of {seen_by}", node.name);
-    Some(problem(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
+    Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
 }
 
 fn learner(node: &NodeStatus) -> Option<Problem> {
     let lag = node.lag.filter(|lag| node.role == Role::Learner && *lag > LAG_MAX)?;
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
     let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
-    Some(problem(Health::Ok, text, fix))
+    Some(Problem::new(Health::Ok, text, fix))
 }
 
 /// A learner that nothing makes a voter: its `join` was interrupted, and `run` does not go on with
@@ -245,7 +183,7 @@ fn unfinished_join(node: &NodeStatus) -> Option<Problem> {
     let text = format!("{} has not finished joining, and has no vote", node.name);
     let fix = "stop it there, and run its join again, which goes on where it was interrupted: \
                kat-agent join URL --token TOKEN";
-    Some(problem(Health::Degraded, text, fix))
+    Some(Problem::new(Health::Degraded, text, fix))
 }
 
 /// A store that was not backed up for long. The clock of the node itself tells for how long, as of
@@ -262,6 +200,6 @@ fn backup(node: &NodeStatus) -> Option<Problem> {
         let (name, age, interval) = (&node.name, duration(age), duration(interval));
         let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
         let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
-        problem(Health::Degraded, text, fix)
+        Problem::new(Health::Degraded, text, fix)
     })
 }

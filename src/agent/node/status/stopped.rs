@@ -15,10 +15,12 @@ use tokio::time::timeout;
 
 use super::facts::ClusterStatus;
 use super::units::size;
+use super::voters::UNLESS_REPLACED;
 use crate::agent::admin::Admin;
 use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report, damaged, disk};
 use crate::agent::member::{Lock, MEMBER, StoppedMember};
+use crate::agent::node::lineage::check_not_replaced;
 use crate::agent::node::options::replica_options;
 use crate::agent::node::place::{self, Place};
 use crate::agent::node::ports::Ports;
@@ -30,8 +32,8 @@ use crate::agent::node::remember::start_command;
 use crate::agent::node::state_file::{Contents, Record, State};
 use crate::ids::{LogIndex, Term};
 
-/// How long a running node has to answer. It waits a second for other members.
-const ANSWER_WITHIN: Duration = Duration::from_millis(1800);
+/// How long a running node has to answer. It waits up to 3.5 s for other members.
+const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
 
 /// With less free space, in bytes, the storage engine cannot start.
 const SPACE_MIN: u64 = 4 << 20;
@@ -64,6 +66,8 @@ pub struct StoppedStatus {
     pub store: Option<Position>,
     /// The command that starts the node.
     pub next: String,
+    /// The case in which it must not be started, if it has other members.
+    pub warning: Option<String>,
 }
 
 /// How far the store of a node has come. Of two nodes, the one with the higher term has the newer
@@ -151,6 +155,7 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
         cause: None,
         store: None,
         next,
+        warning: (record.members > 1).then(|| UNLESS_REPLACED.to_owned()),
     };
     if let Err(held) = Lock::check_free(data_dir) {
         let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
@@ -174,7 +179,9 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
         return Err(joining(data_dir).into());
     }
     status.store = opened.as_ref().ok().map(|member| Position::of(member, written));
-    let of_disk = unwritable(data_dir)
+    let of_disk = check_not_replaced(data_dir)
+        .err()
+        .or_else(|| unwritable(data_dir))
         .or_else(|| full(data_dir))
         .or_else(|| opened.err().map(|report| with_repair(report, data_dir)))
         .or_else(|| joins.then(|| without_vote(data_dir)))
