@@ -108,6 +108,9 @@ impl Discovery {
     fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
         let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
+        if needs_tls {
+            self.tls.check_client_files("discovery-").map_err(|bad| bad.to_string())?;
+        }
         let tls = needs_tls.then(|| ClientTls::new(&self.tls)).transpose();
         let tls = tls.map_err(|why| why.to_string())?;
         let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {

@@ -128,6 +128,9 @@ impl TlsSide {
         let own = &self.options;
         let has_settings = own.ca_file.is_some() || !own.cert_file.as_os_str().is_empty();
         let for_client = options.clone().or_else(|| has_settings.then(|| own.clone()));
+        if options.is_none() && has_settings {
+            self.check_files(own)?;
+        }
         let client = for_client.map(|options| ClientTls::new(&options)).transpose();
         let server = options.map(Tls::new).transpose();
         let refused = |why: BadTls| FlagError::new(why.to_string());
@@ -173,8 +176,19 @@ impl TlsSide {
             let suites = missing.join(",");
             tracing::warn!(suites, "these cipher suites are not supported");
         }
+        // The flags do not name a certificate that the member made.
+        self.check_files(&self.options)?;
         tracing::info!(cert, key, "starting with {name} TLS");
         Ok(Some(options))
+    }
+
+    /// Reads the files. A report names the flag and the file, and its cause has etcd's text.
+    fn check_files(&self, options: &TlsOptions) -> Result<(), Report> {
+        options.check_server_files(self.prefix).map_err(|bad| {
+            let what = format!("cannot use {}", bad.files);
+            Report { exit: 1, ..Report::usage(what, "correct the flag or the file") }
+                .because(bad.why)
+        })
     }
 
     /// Makes a certificate for the hosts of all URLs, unless an earlier start has made it.

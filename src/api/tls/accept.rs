@@ -13,12 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::authorities::Trust;
 use super::certificate::Pair;
-use super::crl;
-use super::names::Names;
+use super::file::TlsFile;
+use super::names::{Allowed, Names};
 use super::options::{BadTls, TlsOptions};
 use super::verifier::Verifier;
 use super::words::words;
+use super::{caller, crl};
 
 /// The first byte of a connection that speaks TLS.
 const HANDSHAKE: u8 = 0x16;
@@ -37,11 +39,9 @@ pub struct Tls(Arc<Inside>);
 struct Inside {
     options: TlsOptions,
     pair: Arc<Pair>,
-    /// For clients that ask for HTTP/2.
-    with_h2: Arc<ServerConfig>,
-    /// For all other clients. rustls refuses a client that offers only protocols that are not
-    /// in the list, unless the list is empty.
-    without: Arc<ServerConfig>,
+    provider: Arc<CryptoProvider>,
+    /// The CAs of clients, if clients need a certificate.
+    trust: Option<Trust>,
 }
 
 /// A connection after its handshake.
@@ -73,23 +73,33 @@ impl Tls {
     /// A file is missing or malformed.
     pub fn new(options: TlsOptions) -> Result<Tls, BadTls> {
         let provider = Arc::new(options.provider());
-        let pair = Pair::open(&options.cert_file, &options.key_file, Arc::clone(&provider))?;
-        let pair = Arc::new(pair);
-        check_client_pair(&options.client_pair, &provider)?;
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let pair = Arc::new(Pair::open(&options.cert_file, &options.key_file)?);
+        check_client_pair(&options.client_pair)?;
+        let verifies = options.ca_file.is_some() || options.client_cert_auth;
+        let trust = verifies.then(|| Trust::open(options.ca_file.as_deref())).transpose()?;
+        let tls = Tls(Arc::new(Inside { options, pair, provider, trust }));
+        tls.config(None, false)?;
+        Ok(tls)
+    }
+
+    /// Makes the settings of one handshake. They share no session with any other handshake, so
+    /// every connection is checked against the current CAs and revocation list.
+    fn config(&self, verifier: Option<Arc<Verifier>>, h2: bool) -> Result<ServerConfig, BadTls> {
+        let Inside { options, pair, provider, .. } = &*self.0;
+        let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&options.versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?;
-        let builder = if options.ca_file.is_some() || options.client_cert_auth {
-            builder.with_client_cert_verifier(Arc::new(Verifier::new(&options, provider)?))
-        } else {
-            builder.with_no_client_auth()
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(pair.clone());
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        let without = Arc::new(config.clone());
-        config.alpn_protocols = vec![H2.to_vec()];
-        Ok(Tls(Arc::new(Inside { options, pair, with_h2: Arc::new(config), without })))
+        // rustls refuses a client that offers only protocols that are not in the list, unless
+        // the list is empty.
+        config.alpn_protocols = if h2 { vec![H2.to_vec()] } else { Vec::new() };
+        Ok(config)
     }
 
     /// Makes the handshake of a connection. If it fails, the reason is logged.
@@ -129,21 +139,29 @@ impl Tls {
     {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await;
         let mut start = start.map_err(|why| Rejection::of(&why, ""))?;
-        let (name, config) = {
+        let (name, h2) = {
             let hello = start.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
             let mut protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
             protocols.retain(|name| *name != b"http/1.1");
-            (name, if protocols.is_empty() { &self.0.without } else { &self.0.with_h2 })
+            (name, !protocols.is_empty())
         };
-        if let Err(why) = self.0.pair.renew() {
-            // The client may have disconnected.
-            start.io.write_all(&INTERNAL_ERROR).await.ok();
-            let (server_name, why) = (name, why.to_string());
-            return Err(Rejection { server_name, why, ..Rejection::default() });
-        }
-        let stream = start.into_stream(Arc::clone(config)).await;
-        let stream = stream.map_err(|why| Rejection::of(&why, &name))?;
+        let verifier = self.0.trust.as_ref().map(|trust| {
+            let allowed = Allowed::of(&self.0.options);
+            Arc::new(Verifier::new(Some(trust.current()), allowed))
+        });
+        let config = match self.0.pair.renew().and_then(|_| self.config(verifier.clone(), h2)) {
+            Ok(config) => Arc::new(config),
+            Err(why) => {
+                // The client may have disconnected.
+                start.io.write_all(&INTERNAL_ERROR).await.ok();
+                return Err(Rejection { server_name: name, why: why.0, ..Rejection::default() });
+            }
+        };
+        let stream = start
+            .into_stream(config)
+            .await
+            .map_err(|why| Rejection::of(&Verifier::explain(verifier.as_deref(), why), &name))?;
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let names = presented.first().map(|certificate| Names::of(certificate));
         let checked = self.check(presented, names.as_ref(), address).await;
@@ -168,12 +186,12 @@ impl Tls {
     ) -> Result<(), BadTls> {
         let options = &self.0.options;
         if let Some(list) = options.crl_file.as_deref().filter(|_| !presented.is_empty()) {
-            crl::check(list, presented)?;
+            crl::check(TlsFile::at(list), presented)?;
         }
         if options.checks_address
             && let (Some(names), Some(address)) = (names, address)
         {
-            check_address(names, address).await?;
+            caller::check(names, address).await?;
         }
         Ok(())
     }
@@ -214,13 +232,10 @@ impl Tls {
 }
 
 /// Checks the certificate that the member presents as a client.
-fn check_client_pair(
-    (cert, key): &(PathBuf, PathBuf),
-    provider: &Arc<CryptoProvider>,
-) -> Result<(), BadTls> {
+fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
     match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
         (true, true) => Ok(()),
-        (false, false) => Pair::open(cert, key, Arc::clone(provider)).map(drop),
+        (false, false) => Pair::open(cert, key).map(drop),
         (true, false) | (false, true) => {
             let (key, cert) = (key.display(), cert.display());
             Err(BadTls(format!(
@@ -229,23 +244,6 @@ fn check_client_pair(
             )))
         }
     }
-}
-
-/// Checks that a certificate is for the host that presents it. One without names is for any
-/// host.
-async fn check_address(names: &Names, address: IpAddr) -> Result<(), BadTls> {
-    if names.addresses.contains(&address) || names.addresses.is_empty() && names.hosts.is_empty() {
-        return Ok(());
-    }
-    for host in &names.hosts {
-        let found = tokio::net::lookup_host((host.as_str(), 0)).await;
-        if found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address)) {
-            return Ok(());
-        }
-    }
-    let addresses = names.addresses.iter().map(IpAddr::to_string);
-    let valid = addresses.chain(names.hosts.iter().cloned()).collect::<Vec<_>>().join(", ");
-    Err(BadTls(format!("x509: certificate is valid for {valid}, not {address}")))
 }
 
 impl Rejection {

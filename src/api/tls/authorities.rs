@@ -1,17 +1,19 @@
-//! [`Authorities`]: the CAs that a member trusts, and the check of a chain of certificates
-//! against them.
+//! [`Trust`]: the CAs that a member trusts, which follow the changes of their file.
+//!
+//! The file is read for each handshake, and parsed if its content has changed. While it is
+//! missing or holds no usable certificate, as during its replacement, the CAs stay as they were.
 
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::{DistinguishedName, Error, RootCertStore};
-use x509_parser::certificate::X509Certificate;
-use x509_parser::prelude::FromDer as _;
+use parking_lot::Mutex;
+use rustls::DistinguishedName;
+use rustls::pki_types::CertificateDer;
 
-use super::chain::{self, Purpose};
-use super::options::{BadTls, read};
+use super::file::TlsFile;
+use super::options::BadTls;
+use super::pem;
+use super::x509::Certificate;
 
 /// The files in which systems keep the CAs that they trust.
 const SYSTEM_BUNDLES: &[&str] = &[
@@ -22,97 +24,143 @@ const SYSTEM_BUNDLES: &[&str] = &[
     "/etc/ssl/cert.pem",
 ];
 
-/// CAs, as DER.
+/// A source of CAs.
 #[derive(Debug)]
-pub(super) struct Authorities(Vec<CertificateDer<'static>>);
+pub(super) struct Trust {
+    /// `None` if the CAs never change.
+    path: Option<PathBuf>,
+    state: Mutex<State>,
+}
 
-impl Authorities {
+#[derive(Debug)]
+struct State {
+    /// The result of the last read, so that each change is parsed and logged once.
+    content: Result<Vec<u8>, BadTls>,
+    authorities: Arc<Authorities>,
+}
+
+/// A set of CAs.
+#[derive(Debug)]
+pub(super) struct Authorities {
+    certificates: Vec<CertificateDer<'static>>,
+    /// The subject of each certificate, in the same order.
+    subjects: Vec<DistinguishedName>,
+}
+
+impl Trust {
     /// Reads the CAs from a file, or those of the system.
-    pub(super) fn read(ca_file: Option<&Path>) -> Result<Authorities, BadTls> {
-        let Some(path) = ca_file else { return Ok(Authorities(of_the_system())) };
-        let found = parse(&read(path)?);
-        found.map(Authorities).map_err(|why| BadTls(format!("{}: {}", path.display(), why.0)))
+    pub(super) fn open(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
+        let Some(path) = ca_file else { return Ok(Trust::new(None, Vec::new(), of_the_system())) };
+        let file = TlsFile::at(path);
+        let content = file.read()?;
+        let authorities = Authorities::parse(file, &content)?;
+        warn_of_skipped_block(file, &content);
+        // A pipe can be read only once.
+        Ok(Trust::new(path.is_file().then(|| path.to_owned()), content, authorities))
     }
 
     /// Reads the CAs from PEM.
-    pub(super) fn of_pem(pem: &[u8]) -> Result<Authorities, BadTls> {
-        parse(pem).map(Authorities)
+    pub(super) fn of_pem(pem: &[u8]) -> Result<Trust, BadTls> {
+        let authorities = Authorities::parse(TlsFile::at(Path::new("the text")), pem)?;
+        Ok(Trust::new(None, Vec::new(), authorities))
     }
 
-    /// Their names.
-    pub(super) fn subjects(&self) -> Vec<DistinguishedName> {
-        let subject = |der: &CertificateDer<'_>| {
-            let parsed = X509Certificate::from_der(der).ok();
-            parsed.map(|(_, found)| DistinguishedName::from(found.subject().as_raw().to_vec()))
-        };
-        self.0.iter().filter_map(subject).collect()
+    fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: Authorities) -> Trust {
+        let state = State { content: Ok(content), authorities: Arc::new(authorities) };
+        Trust { path, state: Mutex::new(state) }
     }
 
-    /// Those that rustls can use.
-    pub(super) fn store(&self) -> RootCertStore {
-        store(&self.0)
-    }
-
-    /// Verifies the chain of a certificate. `by_rustls` does it with rustls, and gets the
-    /// intermediate certificates and CAs that may be used; no CAs means all that are here.
-    pub(super) fn verify(
-        &self,
-        certificate: &CertificateDer<'_>,
-        purpose: Purpose,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-        by_rustls: impl FnOnce(&[CertificateDer<'_>], Option<RootCertStore>) -> bool,
-    ) -> Result<(), Error> {
-        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        if self.0.contains(certificate) {
-            return Ok(chain::check_alone(certificate, purpose, seconds)?);
+    /// Returns the CAs for a handshake that begins now.
+    pub(super) fn current(&self) -> Arc<Authorities> {
+        // The file is read under the lock, so that older content never replaces newer content.
+        let mut state = self.state.lock();
+        if let Some(file) = self.path.as_deref().map(TlsFile::at) {
+            let content = file.read();
+            if content != state.content {
+                state.update(file, content);
+            }
         }
-        let verify_here = || chain::verify(certificate, purpose, intermediates, &self.0, seconds);
-        if chain::is_refused_by_rustls(certificate) {
-            return Ok(verify_here()?);
-        }
-        // rustls gets only issuers that pass the checks which it does not make.
-        let mut issuers = intermediates.to_vec();
-        issuers.retain(|issuer| chain::may_issue(issuer, purpose, None));
-        let mut authorities = self.0.clone();
-        authorities.retain(|authority| {
-            chain::check_time(authority, seconds).is_ok()
-                && chain::may_issue(authority, purpose, Some(issuers.len()))
+        Arc::clone(&state.authorities)
+    }
+}
+
+impl State {
+    fn update(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
+        let path = file.path.display().to_string();
+        let parsed = content.as_deref().map_err(BadTls::clone).and_then(|pem| {
+            Authorities::parse(file, pem).inspect(|_| warn_of_skipped_block(file, pem))
         });
-        let some = (authorities.len() < self.0.len()).then(|| store(&authorities));
-        if by_rustls(&issuers, some) {
-            return Ok(());
+        match parsed {
+            Ok(authorities) => {
+                let count = authorities.certificates.len();
+                tracing::info!(path, certificates = count, "reloaded the trusted CA file");
+                self.authorities = Arc::new(authorities);
+            }
+            Err(error) => {
+                let text = "failed to reload the trusted CA file: the previous CAs stay in use";
+                tracing::warn!(path, %error, "{text}");
+            }
         }
-        // The chain may be shorter than the certificates that were sent, or one of its
-        // issuers may be for any purpose.
-        Ok(verify_here()?)
+        self.content = content;
     }
 }
 
-fn store(authorities: &[CertificateDer<'static>]) -> RootCertStore {
-    let mut store = RootCertStore::empty();
-    store.add_parsable_certificates(authorities.iter().cloned());
-    store
+impl Authorities {
+    /// Keeps the certificates that can be parsed.
+    pub(super) fn of(mut certificates: Vec<CertificateDer<'static>>) -> Authorities {
+        let mut subjects = Vec::new();
+        certificates.retain(|der| {
+            let subject = Certificate::parse(der).map(|it| it.x509.subject().as_raw().to_vec());
+            subject.map(|subject| subjects.push(subject.into())).is_ok()
+        });
+        Authorities { certificates, subjects }
+    }
+
+    /// Parses a CA file. As in etcd, every block must be a certificate, whatever its label is.
+    pub(super) fn parse(file: TlsFile<'_>, content: &[u8]) -> Result<Authorities, BadTls> {
+        let blocks = pem::blocks(content);
+        if blocks.is_empty() {
+            return Err(file.error("there is no certificate in it", &pem::describe(content)));
+        }
+        for (block, number) in blocks.iter().zip(1..) {
+            if let Err(why) = Certificate::parse(&block.der) {
+                let label = pem::quote(&block.label);
+                let content = format!("holds no usable certificate in block {number} ({label})");
+                return Err(file.error(&why, &content));
+            }
+        }
+        Ok(Authorities::of(blocks.into_iter().map(|block| block.der.into()).collect()))
+    }
+
+    /// The subjects, by which a client can choose its certificate.
+    pub(super) fn subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
+    }
+
+    /// Whether this very certificate is trusted.
+    pub(super) fn contains(&self, der: &[u8]) -> bool {
+        self.certificates.iter().any(|known| known.as_ref() == der)
+    }
+
+    /// Returns the CAs that have one of these subjects.
+    pub(super) fn with_subjects(&self, wanted: &[&[u8]]) -> Vec<Certificate<'_>> {
+        let all = self.certificates.iter().zip(&self.subjects);
+        all.filter(|(_, subject)| wanted.contains(&subject.as_ref()))
+            .filter_map(|(der, _)| Certificate::parse(der).ok())
+            .collect()
+    }
 }
 
-fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, BadTls> {
-    let mut found = Vec::new();
-    for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|why| BadTls(format!("bad PEM: {why}")))?;
-        X509Certificate::from_der(&certificate)
-            .map_err(|why| BadTls(format!("x509: malformed certificate: {why}")))?;
-        found.push(certificate);
+fn warn_of_skipped_block(file: TlsFile<'_>, content: &[u8]) {
+    if let Some(why) = pem::skipped(content) {
+        tracing::warn!("a block of the trusted CA file is ignored: {file} {why}");
     }
-    if found.is_empty() {
-        return Err(BadTls("there is no certificate in it".to_owned()));
-    }
-    Ok(found)
 }
 
-fn of_the_system() -> Vec<CertificateDer<'static>> {
+fn of_the_system() -> Authorities {
     let named = std::env::var_os("SSL_CERT_FILE");
     let named = named.as_deref().map(Path::new);
-    let places = named.into_iter().chain(SYSTEM_BUNDLES.iter().map(Path::new));
-    let pem = places.into_iter().find_map(|path| fs::read(path).ok()).unwrap_or_default();
-    CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok).collect()
+    let mut places = named.into_iter().chain(SYSTEM_BUNDLES.iter().map(Path::new));
+    let content = places.find_map(|path| TlsFile::at(path).read().ok()).unwrap_or_default();
+    Authorities::of(pem::certificates(&content).map(CertificateDer::from).collect())
 }

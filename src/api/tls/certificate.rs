@@ -8,22 +8,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
-use rustls::{Error, InconsistentKeys, SignatureScheme};
+use rustls::sign::{CertifiedKey, SigningKey};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::options::{BadTls, read};
+use super::file::TlsFile;
+use super::options::BadTls;
+use super::x509::Certificate;
+use super::{pem, private_key};
 
 /// A certificate and its key.
 #[derive(Debug)]
 pub(super) struct Pair {
     cert_file: PathBuf,
     key_file: PathBuf,
-    provider: Arc<CryptoProvider>,
     parsed: Mutex<Option<Parsed>>,
 }
 
@@ -42,13 +44,9 @@ impl std::fmt::Debug for Parsed {
 
 impl Pair {
     /// Reads a pair for the first time.
-    pub(super) fn open(
-        cert_file: &Path,
-        key_file: &Path,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Pair, BadTls> {
+    pub(super) fn open(cert_file: &Path, key_file: &Path) -> Result<Pair, BadTls> {
         let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
-        let pair = Pair { cert_file, key_file, provider, parsed: Mutex::new(None) };
+        let pair = Pair { cert_file, key_file, parsed: Mutex::new(None) };
         pair.now()?;
         Ok(pair)
     }
@@ -68,7 +66,8 @@ impl Pair {
     }
 
     fn now(&self) -> Result<Arc<CertifiedKey>, BadTls> {
-        let (cert, key) = (read(&self.cert_file)?, read(&self.key_file)?);
+        let (cert_file, key_file) = (TlsFile::at(&self.cert_file), TlsFile::at(&self.key_file));
+        let (cert, key) = (cert_file.read()?, key_file.read()?);
         let mut parsed = self.parsed.lock();
         if let Some(known) = &*parsed
             && known.cert == cert
@@ -76,7 +75,10 @@ impl Pair {
         {
             return Ok(Arc::clone(&known.pair));
         }
-        let pair = Arc::new(parse(&cert, &key, &self.provider)?);
+        let pair = Arc::new(combine(parse_chain(cert_file, &cert)?, parse_key(key_file, &key)?)?);
+        if let Some(why) = pem::skipped(&cert) {
+            tracing::warn!("a block of a certificate file is ignored: {cert_file} {why}");
+        }
         *parsed = Some(Parsed { cert, key, pair: Arc::clone(&pair) });
         Ok(pair)
     }
@@ -98,23 +100,61 @@ impl ResolvesClientCert for Pair {
     }
 }
 
-fn parse(cert: &[u8], key: &[u8], provider: &CryptoProvider) -> Result<CertifiedKey, BadTls> {
-    let bad = |what: &str, why: &str| BadTls(format!("tls: {what}: {why}"));
-    let chain = CertificateDer::pem_slice_iter(cert).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(|why| bad("failed to read the certificate", &why.to_string()))?;
-    if chain.is_empty() {
-        return Err(bad("failed to find any PEM data in certificate input", "no certificate"));
+/// Parses a certificate and its issuers. Blocks of other types are ignored.
+pub(super) fn parse_chain(
+    file: TlsFile<'_>,
+    content: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, BadTls> {
+    let chain: Vec<_> = pem::certificates(content).map(CertificateDer::from).collect();
+    let Some(first) = chain.first() else {
+        let summary = "tls: failed to find any PEM data in certificate input";
+        return Err(file.error(summary, &pem::describe(content)));
+    };
+    let why = match Certificate::parse(first) {
+        Ok(certificate) if certificate.key.is_some() => return Ok(chain),
+        Ok(_) => "tls: unknown public key algorithm".to_owned(),
+        Err(why) => why,
+    };
+    Err(file.error(&why, "holds a certificate that cannot be used"))
+}
+
+/// Parses the first private key of a file. Blocks of other types are ignored.
+pub(super) fn parse_key(file: TlsFile<'_>, content: &[u8]) -> Result<Arc<dyn SigningKey>, BadTls> {
+    let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
+    let Some(block) = pem::blocks(content).into_iter().find(|block| is_key(&block.label)) else {
+        let summary = "tls: failed to find any PEM data in key input";
+        return Err(file.error(summary, &pem::describe(content)));
+    };
+    private_key::load(&block.der).ok_or_else(|| {
+        let content = match block.is_encrypted {
+            true => "holds an encrypted key: decrypt it with `openssl pkey`".to_owned(),
+            false => format!(
+                "holds a block of type {} that is not a supported key: RSA (1024 to 8192 bits), \
+                 ECDSA with the named curve P-256, P-384 or P-521, or Ed25519",
+                pem::quote(&block.label)
+            ),
+        };
+        file.error("tls: failed to parse private key", &content)
+    })
+}
+
+/// Checks that a key belongs to the first certificate of a chain.
+pub(super) fn combine(
+    chain: Vec<CertificateDer<'static>>,
+    key: Arc<dyn SigningKey>,
+) -> Result<CertifiedKey, BadTls> {
+    let certificate = chain.first().and_then(|der| Certificate::parse(der).ok());
+    let own = key.public_key().map(|der| der.to_vec()).unwrap_or_default();
+    let (Some(certificate), Ok((_, own))) = (certificate, SubjectPublicKeyInfo::from_der(&own))
+    else {
+        return Err(BadTls("tls: failed to parse public key".to_owned()));
+    };
+    let certified = certificate.x509.public_key();
+    if certified.algorithm.algorithm != own.algorithm.algorithm {
+        return Err(BadTls("tls: private key type does not match public key type".to_owned()));
     }
-    let key = PrivateKeyDer::from_pem_slice(key)
-        .map_err(|why| bad("failed to find PEM block with key", &why.to_string()))?;
-    let key = provider.key_provider.load_private_key(key);
-    let key = key.map_err(|why| bad("failed to parse private key", &why.to_string()))?;
-    let pair = CertifiedKey::new(chain, key);
-    // If the two cannot be compared, the pair is accepted.
-    match pair.keys_match() {
-        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(BadTls("tls: private key does not match public key".to_owned()))
-        }
-        Ok(()) | Err(_) => Ok(pair),
+    if certified.subject_public_key.data != own.subject_public_key.data {
+        return Err(BadTls("tls: private key does not match public key".to_owned()));
     }
+    Ok(CertifiedKey::new(chain, key))
 }

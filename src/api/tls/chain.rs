@@ -1,31 +1,28 @@
-//! Verifies the chain from the certificate of a client or a member to a CA, by the rules of
-//! Go's `crypto/x509`, which etcd uses.
+//! Verifies the chain from a certificate to a trusted CA, by the rules of Go's `crypto/x509`,
+//! which etcd uses.
 //!
-//! rustls refuses three kinds of certificates that are in use with etcd: those of a CA,
-//! those of X.509 version 1, and those for any purpose. Their chains are verified here:
-//! names, dates, purposes, key usage, path lengths and signatures.
-//!
-//! For all other certificates, rustls ignores the key usage of issuers, and all constraints
-//! of a CA except its names. So [`may_issue`] decides which issuers rustls gets. A CA with
-//! name constraints is not supported here, and refused.
+//! rustls has a verifier, but its rules are those of the web. It refuses certificates that are
+//! common with etcd (version 1, a CA's own, any purpose), and it ignores the dates, key usage and
+//! path length of a CA, which etcd enforces. So every chain is verified here.
 
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::ParsedExtension;
-use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
-use x509_parser::prelude::FromDer as _;
-use x509_parser::x509::X509Version;
+use x509_parser::time::ASN1Time;
 
-/// The most intermediate certificates in a chain.
-const DEPTH_MAX: usize = 8;
+use super::authorities::Authorities;
+use super::signature::Scheme;
+use super::x509::Certificate;
+use super::{constraints, policies};
 
-/// The most signatures that are checked for one client.
-const SIGNATURES_MAX: usize = 64;
+/// The most issuers that are tried for one certificate; then it is refused.
+const CANDIDATES_MAX: usize = 100;
 
-type Verdict = Result<(), CertificateError>;
+/// An error for which rustls sends the alert `bad_certificate`.
+const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
-/// What the owner of a certificate does on a connection.
+const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
+
+/// The role of a certificate's owner in a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// Opens it.
@@ -34,201 +31,170 @@ pub(super) enum Purpose {
     Server,
 }
 
-/// Whether rustls refuses this kind of certificate, so that it is verified here.
-pub(super) fn is_refused_by_rustls(certificate: &CertificateDer<'_>) -> bool {
-    parse(certificate).is_ok_and(|certificate| {
-        let usage = certificate.extended_key_usage().ok().flatten();
-        let is_for_all = usage.is_some_and(|usage| usage.value.any);
-        certificate.version() != X509Version::V3 || certificate.is_ca() || is_for_all
-    })
+/// The reason why a certificate is refused.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    /// Selects the alert that the other side gets.
+    pub(super) alert: CertificateError,
+    /// The explanation for the log.
+    pub(super) text: String,
 }
 
-/// Checks a certificate by itself, without its issuers.
-pub(super) fn check_alone(certificate: &CertificateDer<'_>, purpose: Purpose, now: i64) -> Verdict {
-    let certificate = parse(certificate)?;
-    check_dates(&certificate, now)?;
-    check_extensions(&certificate)?;
-    if serves(&certificate, purpose) { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
+impl Refusal {
+    /// Refuses with the alert `bad_certificate`.
+    pub(super) fn bad(text: impl Into<String>) -> Refusal {
+        Refusal { alert: BAD_CERTIFICATE, text: text.into() }
+    }
+
+    fn unknown_authority(hint: &str) -> Refusal {
+        let text = format!("{UNKNOWN_AUTHORITY} ({hint})");
+        Refusal { alert: CertificateError::UnknownIssuer, text }
+    }
 }
 
-/// Checks that a certificate is valid at this time.
-pub(super) fn check_time(certificate: &CertificateDer<'_>, now: i64) -> Verdict {
-    check_dates(&parse(certificate)?, now)
-}
-
-/// Checks what rustls ignores in an issuer. For a CA, `path_len` is the number of
-/// intermediate certificates below it; it is `None` for an intermediate certificate.
-pub(super) fn may_issue(
-    certificate: &CertificateDer<'_>,
-    purpose: Purpose,
-    path_len: Option<usize>,
-) -> bool {
-    let Ok(issuer) = parse(certificate) else { return false };
-    let Some(path_len) = path_len else { return may_sign(&issuer, false) };
-    may_sign(&issuer, true) && allows_path_len(&issuer, path_len) && serves(&issuer, purpose)
-}
-
-/// Verifies the chain of a certificate.
+/// Verifies the chain of a certificate. `now` is in seconds since 1970.
 pub(super) fn verify(
-    certificate: &CertificateDer<'_>,
+    der: &[u8],
     purpose: Purpose,
     intermediates: &[CertificateDer<'_>],
-    authorities: &[CertificateDer<'_>],
+    authorities: &Authorities,
     now: i64,
-) -> Verdict {
-    check_alone(certificate, purpose, now)?;
-    if authorities.contains(certificate) {
+) -> Result<(), Refusal> {
+    let leaf = Certificate::parse(der).map_err(Refusal::bad)?;
+    let intermediates = intermediates.iter().map(|der| Certificate::parse(der));
+    let intermediates = intermediates.collect::<Result<Vec<_>, _>>().map_err(Refusal::bad)?;
+    check_validity(&leaf, now)?;
+    if authorities.contains(der) {
+        return check_chain(&[&leaf], purpose);
+    }
+    // Only CAs that can be part of the chain are parsed.
+    let issuers = intermediates.iter().chain([&leaf]).map(|it| it.x509.issuer().as_raw());
+    let roots = authorities.with_subjects(&issuers.collect::<Vec<_>>());
+    let mut search =
+        Search { purpose, roots: &roots, intermediates: &intermediates, now, tried: 0 };
+    search.extend(&mut vec![&leaf])
+}
+
+/// A depth-first search for a chain that passes all checks.
+struct Search<'a> {
+    purpose: Purpose,
+    roots: &'a [Certificate<'a>],
+    intermediates: &'a [Certificate<'a>],
+    now: i64,
+    tried: usize,
+}
+
+impl<'a> Search<'a> {
+    /// Tries every issuer of the last certificate of a chain, which begins with the leaf.
+    fn extend(&mut self, chain: &mut Vec<&'a Certificate<'a>>) -> Result<(), Refusal> {
+        let last = chain[chain.len() - 1];
+        let roots = self.roots.iter().map(|issuer| (issuer, true));
+        let candidates = roots.chain(self.intermediates.iter().map(|issuer| (issuer, false)));
+        let mut refusal: Option<Refusal> = None;
+        for (issuer, is_root) in candidates {
+            if issuer.x509.subject().as_raw() != last.x509.issuer().as_raw()
+                || chain.iter().any(|used| used.has_same_owner(issuer))
+            {
+                continue;
+            }
+            self.tried += 1;
+            if self.tried > CANDIDATES_MAX {
+                return Err(Refusal::bad("x509: the chain has too many possible issuers"));
+            }
+            let Err(why) = self.try_issuer(chain, issuer, is_root) else { return Ok(()) };
+            // An issuer that did sign the certificate explains more than one that did not.
+            if refusal.as_ref().is_none_or(|known| known.alert == CertificateError::UnknownIssuer) {
+                refusal = Some(why);
+            }
+        }
+        Err(refusal.unwrap_or_else(|| {
+            let issuer = last.x509.issuer().to_string();
+            Refusal::unknown_authority(&format!("the issuer {issuer:?} is not a trusted CA"))
+        }))
+    }
+
+    fn try_issuer(
+        &mut self,
+        chain: &mut Vec<&'a Certificate<'a>>,
+        issuer: &'a Certificate<'a>,
+        is_root: bool,
+    ) -> Result<(), Refusal> {
+        let name = || issuer.name();
+        check_signature(chain[chain.len() - 1], issuer)
+            .map_err(|why| Refusal::unknown_authority(&format!("issuer {}: {why}", name())))?;
+        check_validity(issuer, self.now)?;
+        if !is_root && !issuer.is_ca() {
+            let text = "x509: certificate is not authorized to sign other certificates";
+            return Err(Refusal::bad(format!("{text}: {}", name())));
+        }
+        if !issuer.allows_intermediates(chain.len() - 1) {
+            let text = "x509: too many intermediates for path length constraint";
+            return Err(Refusal::bad(format!("{text} of {}", name())));
+        }
+        chain.push(issuer);
+        let verdict = if is_root { check_chain(chain, self.purpose) } else { self.extend(chain) };
+        chain.pop();
+        verdict
+    }
+}
+
+/// Checks that an issuer may sign certificates, and has signed this one.
+fn check_signature(
+    subject: &Certificate<'_>,
+    issuer: &Certificate<'_>,
+) -> Result<(), &'static str> {
+    issuer.check_may_sign()?;
+    let scheme = Scheme::of_certificate(&subject.x509.signature_algorithm)?;
+    let key = issuer.key.as_ref().ok_or("its type of key is not supported")?;
+    let signed = subject.x509.tbs_certificate.as_ref();
+    if key.verifies(scheme, signed, &subject.x509.signature_value.data) {
         return Ok(());
     }
-    let parsed = |list| <[_]>::iter(list).filter_map(|der| parse(der).ok()).collect::<Vec<_>>();
-    let (intermediates, authorities) = (parsed(intermediates), parsed(authorities));
-    let mut search = Search { purpose, intermediates, authorities, now, signatures: 0 };
-    search.follow(&parse(certificate)?, &mut Vec::new())
+    Err("the signature is by another key, or by an RSA key of less than 1024 bits")
 }
 
-fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
-    match X509Certificate::from_der(der) {
-        Ok(([], certificate)) => Ok(certificate),
-        Ok(_) | Err(_) => Err(CertificateError::BadEncoding),
+/// Checks the dates and the critical extensions of one certificate.
+fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), Refusal> {
+    if let Some(oid) = certificate.unhandled_extension() {
+        let name = certificate.name();
+        return Err(Refusal::bad(format!("x509: unhandled critical extension {oid} in {name}")));
     }
-}
-
-fn check_dates(certificate: &X509Certificate<'_>, now: i64) -> Verdict {
-    let validity = certificate.validity();
+    let refuse = |alert, words: &str, time: ASN1Time| {
+        let time = jiff::Timestamp::from_second(time.timestamp()).unwrap_or_default();
+        let text = "x509: certificate has expired or is not yet valid";
+        Err(Refusal { alert, text: format!("{text}: {} {words} {time}", certificate.name()) })
+    };
+    let validity = certificate.x509.validity();
     if now < validity.not_before.timestamp() {
-        return Err(CertificateError::NotValidYet);
+        return refuse(CertificateError::NotValidYet, "is valid from", validity.not_before);
     }
     if now > validity.not_after.timestamp() {
-        return Err(CertificateError::Expired);
+        return refuse(CertificateError::Expired, "expired at", validity.not_after);
     }
     Ok(())
 }
 
-/// Refuses a certificate with an unknown critical extension, or with name constraints.
-fn check_extensions(certificate: &X509Certificate<'_>) -> Verdict {
-    let is_known = |extension: &ParsedExtension<'_>| {
-        matches!(
-            extension,
-            ParsedExtension::BasicConstraints(_)
-                | ParsedExtension::KeyUsage(_)
-                | ParsedExtension::ExtendedKeyUsage(_)
-                | ParsedExtension::SubjectAlternativeName(_)
-        )
+/// Checks the rules that apply to a whole chain, from the leaf to the CA.
+fn check_chain(chain: &[&Certificate<'_>], purpose: Purpose) -> Result<(), Refusal> {
+    let serves = |certificate: &Certificate<'_>| {
+        certificate.x509.extended_key_usage().ok().flatten().is_none_or(|usage| match purpose {
+            Purpose::Client => usage.value.any || usage.value.client_auth,
+            Purpose::Server => usage.value.any || usage.value.server_auth,
+        })
     };
-    let mut critical = certificate.extensions().iter().filter(|extension| extension.critical);
-    if critical.any(|extension| !is_known(extension.parsed_extension())) {
-        return Err(CertificateError::UnhandledCriticalExtension);
+    if let Some(unfit) = chain.iter().find(|certificate| !serves(certificate)) {
+        let needed = if purpose == Purpose::Client { "clientAuth" } else { "serverAuth" };
+        let text = "x509: certificate specifies an incompatible key usage";
+        return Err(Refusal::bad(format!("{text}: {} lacks {needed}", unfit.name())));
     }
-    let is_constrained = certificate.name_constraints().map_or(true, |found| found.is_some());
-    if is_constrained { Err(CertificateError::UnknownIssuer) } else { Ok(()) }
-}
-
-/// Whether the extended key usage of a certificate, if it has any, includes a purpose.
-fn serves(certificate: &X509Certificate<'_>, purpose: Purpose) -> bool {
-    match certificate.extended_key_usage() {
-        Ok(None) => true,
-        Ok(Some(usage)) if purpose == Purpose::Client => usage.value.any || usage.value.client_auth,
-        Ok(Some(usage)) => usage.value.any || usage.value.server_auth,
-        Err(_) => false,
+    if !policies::are_valid(chain) {
+        return Err(Refusal::bad("x509: the chain lacks a certificate policy that it requires"));
     }
-}
-
-/// Whether a certificate may sign others.
-fn may_sign(issuer: &X509Certificate<'_>, is_authority: bool) -> bool {
-    // Certificates of version 1 cannot say whether they are those of a CA.
-    let is_version_1 = is_authority && issuer.version() != X509Version::V3;
-    let signs = match issuer.key_usage() {
-        Ok(None) => true,
-        Ok(Some(usage)) => usage.value.key_cert_sign(),
-        Err(_) => false,
-    };
-    signs && (is_version_1 || issuer.is_ca())
-}
-
-/// Whether an issuer allows so many intermediate certificates below it.
-fn allows_path_len(issuer: &X509Certificate<'_>, path_len: usize) -> bool {
-    let constraints = issuer.basic_constraints().ok().flatten();
-    let longest = constraints.and_then(|found| found.value.path_len_constraint);
-    longest.is_none_or(|longest| usize::try_from(longest).is_ok_and(|max| path_len <= max))
-}
-
-/// Whether a certificate is signed by an issuer. SHA-1 is not accepted, because its
-/// signatures can be forged.
-fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
-    let algorithm = &certificate.signature_algorithm;
-    let is_weak = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&algorithm.algorithm);
-    !is_weak
-        && *algorithm == certificate.tbs_certificate.signature
-        && certificate.verify_signature(Some(issuer.public_key())).is_ok()
-}
-
-/// Searches for a chain to a CA.
-struct Search<'a> {
-    purpose: Purpose,
-    intermediates: Vec<X509Certificate<'a>>,
-    authorities: Vec<X509Certificate<'a>>,
-    now: i64,
-    signatures: usize,
-}
-
-impl Search<'_> {
-    /// Searches for the issuers of a certificate; `path` are the intermediate certificates
-    /// so far.
-    fn follow(&mut self, from: &X509Certificate<'_>, path: &mut Vec<usize>) -> Verdict {
-        let mut verdict = Err(CertificateError::UnknownIssuer);
-        for i in 0..self.authorities.len() {
-            match self.check_issuer(from, &self.authorities[i].clone(), path.len(), true) {
-                Ok(()) => return Ok(()),
-                Err(CertificateError::UnknownIssuer) => {}
-                Err(why) => verdict = Err(why),
-            }
-        }
-        for i in 0..self.intermediates.len() {
-            if path.len() >= DEPTH_MAX || path.contains(&i) {
-                continue;
-            }
-            let issuer = self.intermediates[i].clone();
-            if self.check_issuer(from, &issuer, path.len(), false).is_err() {
-                continue;
-            }
-            path.push(i);
-            let verdict_above = self.follow(&issuer, path);
-            path.pop();
-            match verdict_above {
-                Ok(()) => return Ok(()),
-                Err(CertificateError::UnknownIssuer) => {}
-                Err(why) => verdict = Err(why),
-            }
-        }
-        verdict
-    }
-
-    /// Checks that `issuer` issued `subject`, with `path_len` intermediate certificates
-    /// below it.
-    fn check_issuer(
-        &mut self,
-        subject: &X509Certificate<'_>,
-        issuer: &X509Certificate<'_>,
-        path_len: usize,
-        is_authority: bool,
-    ) -> Verdict {
-        if issuer.subject().as_raw() != subject.issuer().as_raw()
-            || self.signatures > SIGNATURES_MAX
-        {
-            return Err(CertificateError::UnknownIssuer);
-        }
-        if !may_sign(issuer, is_authority) || !allows_path_len(issuer, path_len) {
-            return Err(CertificateError::UnknownIssuer);
-        }
-        self.signatures += 1;
-        if !is_signed_by(subject, issuer) {
-            return Err(CertificateError::UnknownIssuer);
-        }
-        // If its issuer is not valid, the certificate has none.
-        let is_valid = check_dates(issuer, self.now).and_then(|()| check_extensions(issuer));
-        is_valid.map_err(|_why| CertificateError::UnknownIssuer)?;
-        if serves(issuer, self.purpose) { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
-    }
+    constraints::check(chain).map_err(|why| {
+        let text =
+            "x509: a root or intermediate certificate is not authorized to sign for this name";
+        Refusal::bad(format!("{text}: {why}"))
+    })
 }
 
 #[cfg(test)]
@@ -263,9 +229,15 @@ mod tests {
         CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap()
     }
 
-    fn ask(client: &Issuer, intermediates: &[&Issuer], authorities: &[&Issuer]) -> Verdict {
+    fn ask(
+        client: &Issuer,
+        intermediates: &[&Issuer],
+        authorities: &[&Issuer],
+    ) -> Result<(), CertificateError> {
         let der = |list: &[&Issuer]| list.iter().map(|one| one.der().clone()).collect::<Vec<_>>();
-        verify(client.der(), Purpose::Client, &der(intermediates), &der(authorities), NOW)
+        let authorities = Authorities::of(der(authorities));
+        verify(client.der(), Purpose::Client, &der(intermediates), &authorities, NOW)
+            .map_err(|refusal| refusal.alert)
     }
 
     #[test]
@@ -273,7 +245,6 @@ mod tests {
         let root = root(ca("root"));
         let middle = below(ca("middle"), &root);
         let client = below(ca("client"), &middle);
-        assert!(is_refused_by_rustls(root.der()) && is_refused_by_rustls(client.der()));
         assert_eq!(ask(&root, &[], &[&root]), Ok(()));
         assert_eq!(ask(&middle, &[], &[&root]), Ok(()));
         assert_eq!(ask(&client, &[&middle], &[&root]), Ok(()));
@@ -300,7 +271,7 @@ mod tests {
         let middle = below(ca("middle"), &short);
         let client = below(ca("client"), &middle);
         assert_eq!(ask(&middle, &[], &[&short]), Ok(()));
-        assert_eq!(ask(&client, &[&middle], &[&short]), Err(CertificateError::UnknownIssuer));
+        assert_eq!(ask(&client, &[&middle], &[&short]), Err(BAD_CERTIFICATE));
         let mut silent = ca("silent");
         silent.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let silent = root(silent);
@@ -314,7 +285,7 @@ mod tests {
         old.not_after = date_time_ymd(2020, 1, 1);
         let old = root(old);
         let client = below(ca("client"), &old);
-        assert_eq!(ask(&client, &[], &[&old]), Err(CertificateError::UnknownIssuer));
+        assert_eq!(ask(&client, &[], &[&old]), Err(CertificateError::Expired));
         assert_eq!(ask(&old, &[], &[&old]), Err(CertificateError::Expired));
         let mut early = ca("early");
         early.not_before = date_time_ymd(2040, 1, 1);
@@ -323,10 +294,10 @@ mod tests {
         server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let server = root(server);
         let client = below(ca("client"), &server);
-        assert_eq!(ask(&server, &[], &[&server]), Err(CertificateError::InvalidPurpose));
-        assert_eq!(ask(&client, &[], &[&server]), Err(CertificateError::InvalidPurpose));
-        let authorities = [server.der().clone()];
-        assert_eq!(verify(client.der(), Purpose::Server, &[], &authorities, NOW), Ok(()));
+        assert_eq!(ask(&server, &[], &[&server]), Err(BAD_CERTIFICATE));
+        assert_eq!(ask(&client, &[], &[&server]), Err(BAD_CERTIFICATE));
+        let authorities = Authorities::of(vec![server.der().clone()]);
+        assert!(verify(client.der(), Purpose::Server, &[], &authorities, NOW).is_ok());
     }
 
     #[test]
@@ -336,8 +307,20 @@ mod tests {
         any.is_ca = IsCa::NoCa;
         any.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
         let any = below(any, &root);
-        assert!(is_refused_by_rustls(any.der()));
         assert_eq!(ask(&any, &[], &[&root]), Ok(()));
+    }
+
+    #[test]
+    fn a_certificate_with_any_changed_byte_is_refused() {
+        let root = root(ca("root"));
+        let authorities = Authorities::of(vec![root.der().clone()]);
+        let good = below(ca("client"), &root).der().to_vec();
+        for (at, bit) in (0..good.len()).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
+            let mut bad = good.clone();
+            bad[at] ^= bit;
+            let verdict = verify(&bad, Purpose::Client, &[], &authorities, NOW);
+            assert!(verdict.is_err(), "byte {at}, bit {bit:#x}");
+        }
     }
 
     #[test]

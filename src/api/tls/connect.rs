@@ -7,28 +7,27 @@
 use std::io;
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-};
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::authorities::Authorities;
+use super::authorities::Trust;
 use super::certificate::Pair;
-use super::chain::Purpose;
-use super::names::{Allowed, Names};
+use super::names::Allowed;
 use super::options::{BadTls, TlsOptions};
+use super::verifier::Verifier;
 
 /// How connections to other members are secured; cheap to clone.
 #[derive(Clone)]
 pub struct ClientTls {
-    connector: TlsConnector,
+    /// The settings of all handshakes; each gets a verifier of its own.
+    config: Arc<ClientConfig>,
+    /// `None` trusts all servers.
+    trust: Option<Arc<Trust>>,
+    allowed: Allowed,
     /// A name that the certificate of every server must have, instead of that of its host.
     name: Option<&'static str>,
 }
@@ -39,11 +38,11 @@ impl ClientTls {
     /// # Errors
     /// A file is missing or makes no sense.
     pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
-        let authorities = match options.trusts_all {
+        let trust = match options.trusts_all {
             true => None,
-            false => Some(Authorities::read(options.ca_file.as_deref())?),
+            false => Some(Trust::open(options.ca_file.as_deref())?),
         };
-        ClientTls::with_authorities(options, authorities)
+        ClientTls::with_trust(options, trust)
     }
 
     /// Shows no certificate, and accepts the servers of a CA, which is read as PEM. Without a
@@ -52,21 +51,14 @@ impl ClientTls {
     /// # Errors
     /// There is no certificate in the text.
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
-        let authorities = authority.map(Authorities::of_pem).transpose()?;
-        ClientTls::with_authorities(&TlsOptions::default(), authorities)
+        let trust = authority.map(Trust::of_pem).transpose()?;
+        ClientTls::with_trust(&TlsOptions::default(), trust)
     }
 
-    fn with_authorities(
-        options: &TlsOptions,
-        authorities: Option<Authorities>,
-    ) -> Result<ClientTls, BadTls> {
-        let provider = Arc::new(options.provider());
-        let verifier = Verifier {
-            algorithms: provider.signature_verification_algorithms,
-            authorities,
-            allowed: Allowed::of(options),
-        };
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    fn with_trust(options: &TlsOptions, trust: Option<Trust>) -> Result<ClientTls, BadTls> {
+        let allowed = Allowed::of(options);
+        let verifier = Verifier::new(trust.as_ref().map(Trust::current), allowed.clone());
+        let builder = ClientConfig::builder_with_provider(Arc::new(options.provider()))
             .with_protocol_versions(&options.versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?
             .dangerous()
@@ -78,10 +70,11 @@ impl ClientTls {
         let mut config = if cert.as_os_str().is_empty() {
             builder.with_no_client_auth()
         } else {
-            builder.with_client_cert_resolver(Arc::new(Pair::open(cert, key, provider)?))
+            builder.with_client_cert_resolver(Arc::new(Pair::open(cert, key)?))
         };
+        // A resumed session would skip the check against the current CAs.
         config.resumption = Resumption::disabled();
-        Ok(ClientTls { connector: TlsConnector::from(Arc::new(config)), name: None })
+        Ok(ClientTls { config: Arc::new(config), trust: trust.map(Arc::new), allowed, name: None })
     }
 
     /// The same for servers whose certificates all have this name, whatever their hosts are
@@ -93,9 +86,9 @@ impl ClientTls {
 
     /// The same for gRPC: its servers may refuse a handshake that does not name HTTP/2.
     pub(crate) fn for_grpc(&self) -> ClientTls {
-        let mut config = ClientConfig::clone(self.connector.config());
+        let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![b"h2".to_vec()];
-        ClientTls { connector: TlsConnector::from(Arc::new(config)), name: self.name }
+        ClientTls { config: Arc::new(config), ..self.clone() }
     }
 
     /// Secures a connection to a host.
@@ -105,72 +98,18 @@ impl ClientTls {
     {
         let name = ServerName::try_from(self.name.unwrap_or(host).to_owned());
         let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-        self.connector.connect(name, io).await
+        let authorities = self.trust.as_deref().map(Trust::current);
+        let verifier = Arc::new(Verifier::new(authorities, self.allowed.clone()));
+        let mut config = ClientConfig::clone(&self.config);
+        config.dangerous().set_certificate_verifier(verifier.clone());
+        let connected = TlsConnector::from(Arc::new(config)).connect(name, io).await;
+        connected.map_err(|why| Verifier::explain(Some(&verifier), why))
     }
 }
 
 impl std::fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClientTls").finish_non_exhaustive()
-    }
-}
-
-/// Verifies the certificates of other members.
-#[derive(Debug)]
-struct Verifier {
-    /// `None` trusts all members.
-    authorities: Option<Authorities>,
-    algorithms: WebPkiSupportedAlgorithms,
-    allowed: Allowed,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        server: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let Some(authorities) = &self.authorities else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        let by_rustls = |issuers: &[CertificateDer<'_>], some: Option<RootCertStore>| {
-            let store = some.unwrap_or_else(|| authorities.store());
-            let algorithms = self.algorithms.all;
-            ParsedCertificate::try_from(server).is_ok_and(|server| {
-                verify_server_cert_signed_by_trust_anchor(&server, &store, issuers, now, algorithms)
-                    .is_ok()
-            })
-        };
-        authorities.verify(server, Purpose::Server, intermediates, now, by_rustls)?;
-        if Names::of(server).has(&name.to_str()) && self.allowed.covers(server) {
-            return Ok(ServerCertVerified::assertion());
-        }
-        Err(CertificateError::NotValidForName.into())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        server: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, server, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        server: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, server, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
     }
 }
 
@@ -240,6 +179,25 @@ mod tests {
             assert_eq!(connected.is_ok(), is_right, "{name}");
         }
         assert!(ClientTls::anonymous(Some(&b"nothing"[..])).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_changed_ca_file_applies_to_the_next_connection() {
+        let (ours, theirs) = (Authority::new(), Authority::new());
+        let (a, b) = (ours.member("a", "a.example"), theirs.member("b", "b.example"));
+        let (file, other) = (a.ca_file.clone().unwrap(), b.ca_file.clone().unwrap());
+        let (old, new) = (std::fs::read(&file).unwrap(), std::fs::read(other).unwrap());
+        let client = ClientTls::new(&a).unwrap().for_grpc();
+        let server = Tls::new(TlsOptions { ca_file: None, client_cert_auth: false, ..b }).unwrap();
+        let both = [&old[..], &new[..]].concat();
+        // An empty file leaves the CAs as they were.
+        for (content, connects) in [(&old[..], false), (&both, true), (&[], true), (&old, false)] {
+            std::fs::write(&file, content).unwrap();
+            let (near, far) = tokio::io::duplex(64 << 10);
+            let (connected, _) =
+                tokio::join!(client.connect(near, "b.example"), server.accept(far, "test", None));
+            assert_eq!(connected.is_ok(), connects);
+        }
     }
 
     #[tokio::test]

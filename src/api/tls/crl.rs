@@ -3,25 +3,35 @@
 //! As in etcd, the revocation list is read for each connection, its signature and dates are
 //! not checked, and if it cannot be read, no client is accepted.
 
-use std::path::Path;
-
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 use x509_parser::revocation_list::CertificateRevocationList;
+use x509_parser::x509::X509Version;
 
-use super::options::{BadTls, read};
+use super::file::TlsFile;
+use super::options::BadTls;
+use super::pem;
+
+/// The size limit of a list: about half a million entries.
+const BYTES_MAX: u64 = 32 << 20;
 
 /// Refuses a client if one of its certificates is in the list.
-pub(super) fn check(list: &Path, shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
-    check_in(&read(list)?, shown)
+pub(super) fn check(file: TlsFile<'_>, shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
+    check_in(file, &file.read_up_to(BYTES_MAX)?, shown)
 }
 
-fn check_in(list: &[u8], shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
-    let (rest, list) = CertificateRevocationList::from_der(list)
-        .map_err(|why| BadTls(format!("x509: malformed crl: {why}")))?;
-    if !rest.is_empty() {
-        return Err(BadTls("x509: malformed crl: trailing data".to_owned()));
+fn check_in(file: TlsFile<'_>, der: &[u8], shown: &[CertificateDer<'_>]) -> Result<(), BadTls> {
+    let Ok((_, list)) = CertificateRevocationList::from_der(der) else {
+        let content = match pem::blocks(der).iter().any(|block| block.label == "X509 CRL") {
+            true => "holds a PEM list: convert it with `openssl crl -outform DER`",
+            false => "holds no DER revocation list",
+        };
+        return Err(file.error("x509: malformed crl", content));
+    };
+    if list.version() != Some(X509Version::V2) {
+        let content = "holds a list of version 1: set `crlnumber` in the CA's OpenSSL settings";
+        return Err(file.error("x509: unsupported crl version", content));
     }
     for certificate in shown {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
@@ -45,15 +55,18 @@ fn without_zeros(number: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]
     fn a_list_that_cannot_be_read_refuses_all_clients() {
+        let file = TlsFile::at(Path::new("nowhere.crl"));
         for bad in [&b""[..], b"-----BEGIN X509 CRL-----", &[0x30, 0x00]] {
-            let why = check_in(bad, &[]).unwrap_err();
+            let why = check_in(file, bad, &[]).unwrap_err();
             assert!(why.0.starts_with("x509: malformed crl"), "{why}");
         }
-        let why = check(Path::new("nowhere.crl"), &[]).unwrap_err();
+        let why = check(file, &[]).unwrap_err();
         assert_eq!(why.0, "open nowhere.crl: no such file or directory");
     }
 

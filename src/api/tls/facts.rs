@@ -1,12 +1,11 @@
 //! [`CertificateFacts`]: what a certificate says, for programs that make and renew them.
 
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
 use super::names::Names;
 use super::options::BadTls;
+use super::pem::certificates;
 
 /// What a certificate says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +29,7 @@ impl CertificateFacts {
     /// There is none.
     pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
         let none = || BadTls("there is no certificate in it".to_owned());
-        let first = CertificateDer::pem_slice_iter(pem).next().and_then(Result::ok);
-        let der = first.ok_or_else(none)?.to_vec();
+        let der = certificates(pem).next().ok_or_else(none)?;
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
         let validity = certificate.validity();
         let (not_before, not_after) =

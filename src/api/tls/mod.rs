@@ -2,37 +2,48 @@
 //! other members are accepted.
 //!
 //! ```text
-//!   TlsOptions ─┬ Tls ── handshake ── stream, common name
-//!   options.rs  │  │ accept.rs
-//!               │  ├ certificate.rs   certificate and key, read for each handshake
-//!               │  ├ verifier.rs      client certificates: authorities.rs, chain.rs, names.rs
-//!               │  ├ crl.rs           revoked certificates
-//!               │  └ words.rs         why a handshake failed
-//!               └ ClientTls           connections to other members
-//!                  connect.rs
+//!   TlsOptions     options.rs; flags.rs checks their files at the start
+//!    ├ Tls         accept.rs: listeners; then crl.rs (revocation), caller.rs and reverse.rs
+//!    │             (the peer's address), words.rs (the log)
+//!    └ ClientTls   connect.rs: connections to other members
+//!
+//!   own certificate   certificate.rs, private_key.rs
+//!   the other side's  verifier.rs: authorities.rs, names.rs, chain.rs, constraints.rs, policies.rs
+//!   formats           file.rs, pem.rs, x509.rs, signature.rs
 //! ```
 //!
 //! `facts.rs` reads names and dates from a certificate, for the agent that renews it.
 //!
-//! rustls verifies most certificates. The rest is done here, because etcd's rules
-//! differ: the certificate of a CA may be a client's own, CA certificates expire,
-//! revocation is by serial number only, and certain names may be required.
+//! rustls runs the protocol. Certificates are verified here, by etcd's rules.
 //!
+//! - A certificate, key or file is accepted if and only if etcd accepts it. The exceptions are
+//!   in `tests/wire/differences.md`.
+//! - The certificate, the key, the CAs and the revocation list are read for each handshake.
 //! - Sessions are not resumed: each connection presents its certificate again.
 
 mod accept;
 mod authorities;
+mod caller;
 mod certificate;
 mod chain;
 mod connect;
+mod constraints;
 mod crl;
 mod facts;
+mod file;
+mod flags;
 mod names;
 mod options;
+mod pem;
+mod policies;
+mod private_key;
+mod reverse;
+mod signature;
 #[cfg(test)]
 mod testing;
 mod verifier;
 mod words;
+mod x509;
 
 pub use self::accept::Tls;
 pub(super) use self::accept::is_handshake;
@@ -40,5 +51,6 @@ pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
 pub use self::names::common_name;
 pub use self::options::{BadTls, TlsOptions, TlsVersion};
+pub(super) use self::pem::blocks as pem_blocks;
 #[cfg(test)]
 pub(crate) use self::testing::Authority;

@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use super::options::{BadTls, TlsOptions, read};
+use super::file::TlsFile;
+use super::options::{BadTls, TlsOptions};
+use super::pem;
 
 /// The names in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,9 +28,10 @@ pub(super) struct Names {
 /// # Errors
 /// The file cannot be read, or there is no certificate in it.
 pub fn common_name(cert_file: &Path) -> Result<String, BadTls> {
-    let pem = read(cert_file)?;
-    let first = CertificateDer::pem_slice_iter(&pem).next().and_then(Result::ok);
-    let none = || BadTls(format!("{}: there is no certificate in it", cert_file.display()));
+    let file = TlsFile::at(cert_file);
+    let content = file.read()?;
+    let first = pem::certificates(&content).next();
+    let none = || file.error("there is no certificate in it", &pem::describe(&content));
     Ok(Names::of(&first.ok_or_else(none)?).common)
 }
 
@@ -40,8 +42,8 @@ impl Names {
             return Names::default();
         };
         let common = certificate.subject().iter_common_name().last();
-        let common = common.and_then(|name| name.as_str().ok()).unwrap_or_default();
-        let mut names = Names { common: common.to_owned(), ..Names::default() };
+        let common = common.and_then(|name| text(name.attr_value())).unwrap_or_default();
+        let mut names = Names { common, ..Names::default() };
         let others = certificate.subject_alternative_name().ok().flatten();
         for name in others.iter().flat_map(|others| &others.value.general_names) {
             match name {
@@ -57,9 +59,19 @@ impl Names {
     pub(super) fn has(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
-            return self.addresses.contains(&address);
+            return self.addresses.contains(&address.to_canonical());
         }
         self.hosts.iter().any(|name| matches(name, host))
+    }
+
+    /// Explains that the certificate does not have this host name or address.
+    pub(super) fn mismatch(&self, host: &str) -> String {
+        let addresses = self.addresses.iter().map(IpAddr::to_string);
+        let hosts = self.hosts.iter().map(|host| host.escape_debug().to_string());
+        match addresses.chain(hosts).collect::<Vec<_>>().join(", ").as_str() {
+            "" => format!("x509: certificate has no subjectAltName, so it is not valid for {host}"),
+            valid => format!("x509: certificate is valid for {valid}, not {host}"),
+        }
     }
 }
 
@@ -87,25 +99,54 @@ impl Allowed {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-    v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
+/// Decodes an attribute of a subject or an issuer, if it has one of the string types that etcd
+/// reads.
+pub(super) fn text(value: &Any<'_>) -> Option<String> {
+    let bytes = value.data;
+    let only = |is_allowed: fn(&u8) -> bool| {
+        bytes.iter().all(is_allowed).then(|| String::from_utf8_lossy(bytes).into_owned())
+    };
+    match value.tag() {
+        Tag::Utf8String => str::from_utf8(bytes).ok().map(str::to_owned),
+        Tag::Ia5String => only(u8::is_ascii),
+        Tag::NumericString => only(|byte| byte.is_ascii_digit() || *byte == b' '),
+        Tag::PrintableString => {
+            only(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte))
+        }
+        Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else {
+                return None;
+            };
+            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
+        }
+        _ => None,
+    }
 }
 
-/// Whether a name matches a host; `*` matches the first label.
+fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
+    v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(|v6| IpAddr::from(v6).to_canonical()))
+}
+
+/// Whether a name matches a host; `*` matches the first label. A name that is not well-formed,
+/// such as one with a final dot, matches only itself.
 fn matches(name: &str, host: &str) -> bool {
-    let (name, host) = (name.to_ascii_lowercase(), host.to_ascii_lowercase());
-    let (name, host) = (name.trim_end_matches('.'), host.trim_end_matches('.'));
-    if name.is_empty() || host.is_empty() {
-        return false;
+    let bare = host.strip_suffix('.').unwrap_or(host);
+    let (pattern, compared) = match name.strip_prefix("*.") {
+        Some(rest) => (rest, bare.split_once('.').map_or("", |(_, rest)| rest)),
+        None => (name, bare),
+    };
+    if is_host_name(pattern) && is_host_name(bare) {
+        return pattern.eq_ignore_ascii_case(compared);
     }
-    match name.strip_prefix("*.") {
-        Some(rest) => {
-            let labels = host.split_once('.');
-            labels.is_some_and(|(first, others)| !first.is_empty() && others == rest)
-        }
-        None => name == host,
-    }
+    !bare.is_empty() && name.eq_ignore_ascii_case(host)
+}
+
+fn is_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    name.split('.')
+        .all(|label| !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed))
 }
 
 #[cfg(test)]
@@ -119,7 +160,7 @@ mod tests {
         for host in ["example.com", "a.b.example.com", ".example.com", ""] {
             assert!(!matches("*.example.com", host), "{host}");
         }
-        assert!(!matches("", "") && !matches("*", "a"));
+        assert!(!matches("", "") && !matches("*", "a") && !matches("a.b.", "a.b"));
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! [`TlsOptions`]: the TLS options of a listener, and their errors.
 
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
@@ -17,6 +15,7 @@ pub struct TlsOptions {
     /// The certificate and key for connections that this member opens: both, or neither.
     pub client_pair: (PathBuf, PathBuf),
     /// The CAs of client certificates, as PEM. With this, each client needs a certificate.
+    /// A change of the file applies from the next handshake on.
     pub ca_file: Option<PathBuf>,
     /// Whether clients need a certificate, whose common name is their user.
     pub client_cert_auth: bool,
@@ -166,19 +165,6 @@ fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
     own == name || own.strip_suffix("_SHA256").is_some_and(|short| short == name)
 }
 
-/// Reads a file; the error has Go's text.
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, BadTls> {
-    fs::read(path).map_err(|why| {
-        let words = match why.kind() {
-            io::ErrorKind::NotFound => "no such file or directory".to_owned(),
-            io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-            io::ErrorKind::IsADirectory => "is a directory".to_owned(),
-            _ => why.to_string(),
-        };
-        BadTls(format!("open {}: {words}", path.display()))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,11 +208,5 @@ mod tests {
         assert_eq!(count(TlsVersion::V13, TlsVersion::V13), 1);
         assert_eq!(TlsVersion::read(""), Ok(None));
         assert!(TlsVersion::read("TLS1.1").unwrap_err().0.contains("\"TLS1.1\" (must be one of"));
-    }
-
-    #[test]
-    fn a_file_that_is_not_there_is_named() {
-        let why = read(Path::new("nowhere/cert.pem")).unwrap_err();
-        assert_eq!(why.to_string(), "open nowhere/cert.pem: no such file or directory");
     }
 }

@@ -1,57 +1,101 @@
-//! [`Verifier`]: verifies the certificates of clients.
+//! [`Verifier`]: verifies the certificate and the signature of the other side of one handshake.
+//!
+//! Clients and servers are verified by the same rules, because members use one certificate as
+//! both.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, OnceLock};
 
-use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-};
-use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use super::authorities::Authorities;
-use super::chain::Purpose;
-use super::names::Allowed;
-use super::options::{BadTls, TlsOptions};
+use super::chain::{self, Purpose, Refusal};
+use super::names::{Allowed, Names};
+use super::signature::HANDSHAKE_SCHEMES;
+use super::x509::Certificate;
 
-/// Verifies client certificates; each client must have one.
+/// The checks of one handshake.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    authorities: Authorities,
-    subjects: Vec<DistinguishedName>,
-    provider: Arc<CryptoProvider>,
-    algorithms: WebPkiSupportedAlgorithms,
-    /// The verifier of rustls with all CAs.
-    rustls_verifier: Option<Arc<dyn ClientCertVerifier>>,
+    /// `None` accepts any certificate whose key the other side has.
+    authorities: Option<Arc<Authorities>>,
     allowed: Allowed,
+    /// The reason for a refusal. An error of rustls has no room for a text beside its alert.
+    refusal: OnceLock<String>,
 }
 
 impl Verifier {
-    /// Reads the CAs from the file in the options, or those of the system.
-    pub(super) fn new(
-        options: &TlsOptions,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Verifier, BadTls> {
-        let authorities = Authorities::read(options.ca_file.as_deref())?;
-        Ok(Verifier {
-            subjects: authorities.subjects(),
-            rustls_verifier: rustls_verifier(authorities.store(), &provider),
-            algorithms: provider.signature_verification_algorithms,
-            authorities,
-            provider,
-            allowed: Allowed::of(options),
-        })
+    /// Makes the verifier of one handshake.
+    pub(super) fn new(authorities: Option<Arc<Authorities>>, allowed: Allowed) -> Verifier {
+        Verifier { authorities, allowed, refusal: OnceLock::new() }
+    }
+
+    /// Replaces the error of a handshake by the verifier's reason, if it caused the error.
+    pub(super) fn explain(verifier: Option<&Verifier>, error: io::Error) -> io::Error {
+        match verifier.and_then(|verifier| verifier.refusal.get()) {
+            Some(text) => io::Error::new(error.kind(), text.as_str()),
+            None => error,
+        }
+    }
+
+    fn refuse(&self, Refusal { alert, text }: Refusal) -> Error {
+        self.refusal.get_or_init(|| text);
+        alert.into()
+    }
+
+    /// Verifies the certificate of a server with this host name, or else that of a client.
+    fn verify(
+        &self,
+        leaf: &[u8],
+        intermediates: &[CertificateDer<'_>],
+        host: Option<&str>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let Some(authorities) = &self.authorities else { return Ok(()) };
+        let purpose = if host.is_some() { Purpose::Server } else { Purpose::Client };
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let verdict =
+            chain::verify(leaf, purpose, intermediates, authorities, now).and_then(|()| {
+                let Some(host) = host else { return Ok(()) };
+                let names = Names::of(leaf);
+                if names.has(host) { Ok(()) } else { Err(Refusal::bad(names.mismatch(host))) }
+            });
+        if let Err(Refusal { alert, text }) = verdict {
+            let text = format!("tls: failed to verify certificate: {text}");
+            return Err(self.refuse(Refusal { alert, text }));
+        }
+        if self.allowed.covers(leaf) {
+            return Ok(());
+        }
+        Err(self.refuse(Refusal::bad("client certificate authentication failed")))
+    }
+
+    fn verify_signature(
+        &self,
+        message: &[u8],
+        leaf: &[u8],
+        signed: &DigitallySignedStruct,
+        is_tls13: bool,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let leaf = Certificate::parse(leaf).map_err(|why| self.refuse(Refusal::bad(why)))?;
+        let scheme = HANDSHAKE_SCHEMES.into_iter().find(|(name, _)| *name == signed.scheme);
+        if let (Some(key), Some((_, scheme))) = (&leaf.key, scheme)
+            && (!is_tls13 || key.fits_tls13(scheme))
+            && key.verifies(scheme, message, signed.signature())
+        {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        let text = format!("tls: invalid signature by the certificate {}", leaf.name());
+        Err(self.refuse(Refusal { alert: CertificateError::BadSignature, text }))
     }
 }
 
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.subjects
+        self.authorities.as_deref().map(Authorities::subjects).unwrap_or_default()
     }
 
     fn verify_client_cert(
@@ -60,48 +104,64 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let by_rustls = |issuers: &[CertificateDer<'_>], authorities| {
-            let verifier = match authorities {
-                None => self.rustls_verifier.clone(),
-                Some(authorities) => rustls_verifier(authorities, &self.provider),
-            };
-            verifier.is_some_and(|it| it.verify_client_cert(client, issuers, now).is_ok())
-        };
-        self.authorities.verify(client, Purpose::Client, intermediates, now, by_rustls)?;
-        if self.allowed.covers(client) {
-            return Ok(ClientCertVerified::assertion());
-        }
-        Err(CertificateError::NotValidForName.into())
+        self.verify(client, intermediates, None, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         client: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, client, signature, &self.algorithms)
+        self.verify_signature(message, client, signed, false)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         client: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, client, signature, &self.algorithms)
+        self.verify_signature(message, client, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        HANDSHAKE_SCHEMES.map(|(name, _)| name).to_vec()
     }
 }
 
-/// The verifier of rustls with some CAs, if it can use any.
-fn rustls_verifier(
-    authorities: RootCertStore,
-    provider: &Arc<CryptoProvider>,
-) -> Option<Arc<dyn ClientCertVerifier>> {
-    let authorities = Arc::new(authorities);
-    WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(provider)).build().ok()
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(server, intermediates, Some(&name.to_str()), now)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_signature(message, server, signed, false)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verify_signature(message, server, signed, true)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        HANDSHAKE_SCHEMES.map(|(name, _)| name).to_vec()
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, Error};
 
 /// The error of a handshake, for the log.
 pub(super) fn words(error: &io::Error) -> String {
@@ -15,9 +15,6 @@ pub(super) fn words(error: &io::Error) -> String {
             Some(words) => format!("remote error: tls: {words}"),
             None => format!("remote error: tls: alert({})", u8::from(*alert)),
         },
-        Some(Error::InvalidCertificate(CertificateError::NotValidForName)) => {
-            "client certificate authentication failed".to_owned()
-        }
         _ => error.to_string(),
     }
 }
@@ -51,8 +48,6 @@ mod tests {
         let alert = |alert| say(Error::AlertReceived(alert));
         assert_eq!(alert(AlertDescription::BadCertificate), "remote error: tls: bad certificate");
         assert_eq!(alert(AlertDescription::RecordOverflow), "remote error: tls: alert(22)");
-        let name = CertificateError::NotValidForName.into();
-        assert_eq!(say(name), "client certificate authentication failed");
         assert_eq!(say(Error::NoCertificatesPresented), "peer sent no certificates");
     }
 }

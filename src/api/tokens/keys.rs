@@ -15,8 +15,9 @@ use rsa::sha2::{Sha256, Sha384, Sha512};
 use rsa::signature::{RandomizedSigner, SignatureEncoding, Signer, Verifier};
 use rsa::{PrivateKey as RsaPrivateKey, PublicKey as RsaPublicKey, pkcs1v15, pss};
 use x509_cert::Certificate;
-use x509_cert::der::pem;
 use x509_cert::der::{Decode as _, Encode as _};
+
+use crate::api::tls::pem_blocks;
 
 /// Why keys cannot be used, with etcd's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,12 +87,7 @@ fn missing() -> BadKeys {
 /// The content of the first PEM block of a file.
 fn unwrap_pem(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
     let words = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
-    let width = pem::detect_base64_line_width(file).map_err(|_none| bad(words))?;
-    let decoder = pem::Decoder::new_wrapped(file, width);
-    let mut der = Vec::new();
-    let decoded = decoder.and_then(|mut pem| pem.decode_to_end(&mut der).map(drop));
-    decoded.map_err(|_broken| bad(words))?;
-    Ok(der)
+    pem_blocks(file).into_iter().next().map(|block| block.der).ok_or_else(|| bad(words))
 }
 
 /// Reads a pair of keys, of which one may be missing. The public key follows from the

@@ -25,6 +25,7 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
             return Err(FlagError::new(format!("cert has non empty Common Name ({name}): {cert}")));
         }
     }
+    members(flags).check_client_files("").map_err(|bad| FlagError::new(bad.to_string()))?;
     let every = flags.duration("endpoints-auto-sync-interval")?;
     let has_tls =
         flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
@@ -36,7 +37,11 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     if upstream.endpoints.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
-    let tls = clients(flags).map_err(refused)?.map(Tls::new).transpose().map_err(refused)?;
+    let options = clients(flags).map_err(refused)?;
+    if let Some(options) = &options {
+        options.check_server_files("").map_err(|bad| FlagError::new(bad.to_string()))?;
+    }
+    let tls = options.map(Tls::new).transpose().map_err(refused)?;
     let address = flags.text("listen-addr");
     let listener = listen_on_host(address).await?;
     let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };

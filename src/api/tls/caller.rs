@@ -1,0 +1,84 @@
+//! Checks that a peer's certificate is for the address that the peer connects from.
+//!
+//! As in etcd, one of these is enough: the certificate has no names; it has the address; one of
+//! its names resolves to the address; or a reverse lookup of the address gives one of its names.
+//! Only the reverse lookup can match a wildcard.
+
+use std::net::IpAddr;
+
+use futures::{FutureExt as _, StreamExt as _, stream};
+
+use super::names::Names;
+use super::options::BadTls;
+use super::reverse;
+
+/// The most lookups that run at once for one connection; the others wait. They run together so
+/// that one slow name does not use up the time of the handshake.
+const LOOKUPS_MAX: usize = 4;
+
+/// Checks the names of a certificate against the peer's address.
+pub(super) async fn check(names: &Names, address: IpAddr) -> Result<(), BadTls> {
+    let address = address.to_canonical();
+    let Names { hosts, addresses, .. } = names;
+    if addresses.contains(&address) || addresses.is_empty() && hosts.is_empty() {
+        return Ok(());
+    }
+    if hosts.is_empty() {
+        return Err(BadTls(names.mismatch(&address.to_string())));
+    }
+    let mut lookups = vec![reverse_matches(hosts, address).boxed()];
+    for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
+        lookups.push(resolves_to(host, address).boxed());
+    }
+    let mut results = stream::iter(lookups).buffer_unordered(LOOKUPS_MAX).boxed();
+    let mut reasons = Vec::new();
+    while let Some(result) = results.next().await {
+        match result {
+            Ok(()) => return Ok(()),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    let reasons = reasons.join("; ");
+    Err(BadTls(format!("tls: \"{address}\" does not match any of DNSNames {hosts:?} ({reasons})")))
+}
+
+async fn reverse_matches(hosts: &[String], address: IpAddr) -> Result<(), String> {
+    let found = reverse::lookup(address).await;
+    let found = found.map_err(|why| format!("reverse lookup of {address}: {why}"))?;
+    if found.iter().any(|name| hosts.iter().any(|host| covers(host, name))) {
+        return Ok(());
+    }
+    Err(format!("reverse lookup of {address} gives {found:?}"))
+}
+
+async fn resolves_to(host: &str, address: IpAddr) -> Result<(), String> {
+    let found = tokio::net::lookup_host((host, 0)).await;
+    let mut found = found.map_err(|why| format!("lookup of {host}: {why}"))?;
+    if found.any(|found| found.ip().to_canonical() == address) {
+        return Ok(());
+    }
+    Err(format!("{host} has another address"))
+}
+
+/// Whether a name of the certificate covers a name of the address. Here, as in etcd, a wildcard
+/// stands for any number of labels, and case matters.
+fn covers(host: &str, name: &str) -> bool {
+    match host.strip_prefix('*').filter(|suffix| suffix.starts_with('.')) {
+        Some(suffix) => name.ends_with(suffix),
+        None => name == host,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_covers_the_names_below_its_domain() {
+        assert!(covers("*.peers.test", "a.peers.test") && covers("*.test", "a.peers.test"));
+        for name in ["peers.test", "a.other-peers.test", "a.peers.test.example"] {
+            assert!(!covers("*.peers.test", name), "{name}");
+        }
+        assert!(covers("a.test", "a.test") && !covers("*a.test", "ba.test"));
+    }
+}

@@ -1,0 +1,192 @@
+//! Splits a PEM file into blocks, and describes a file that does not hold what it should.
+//!
+//! The reader accepts the files that etcd accepts: any text around the blocks, LF or CRLF line
+//! ends, lines of any length, and headers. A block that does not parse is skipped, as in etcd.
+//! [`describe`] and [`skipped`] name the cause, which etcd does not.
+
+use base64::Engine as _;
+use base64::alphabet::STANDARD;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer as _;
+use x509_parser::revocation_list::CertificateRevocationList;
+
+const BEGIN: &[u8] = b"-----BEGIN ";
+const END: &[u8] = b"-----END ";
+const DASHES: &[u8] = b"-----";
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The most labels that a description lists.
+const LABELS_MAX: usize = 4;
+
+/// Go ignores the unused bits of the last character.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
+
+/// One block of a PEM file.
+pub(crate) struct Block {
+    /// The words after `BEGIN`.
+    pub(super) label: String,
+    /// Whether the label or a header says that a password is needed.
+    pub(super) is_encrypted: bool,
+    /// The decoded content.
+    pub(crate) der: Vec<u8>,
+}
+
+/// A block whose last line has not been read yet.
+struct OpenBlock<'a> {
+    label: &'a [u8],
+    is_encrypted: bool,
+    body: Vec<u8>,
+}
+
+/// Returns the well-formed blocks of a file.
+pub(crate) fn blocks(file: &[u8]) -> Vec<Block> {
+    let mut found = Vec::new();
+    let mut open: Option<OpenBlock<'_>> = None;
+    for line in file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end) {
+        if let Some(rest) = line.strip_prefix(BEGIN) {
+            open = rest.strip_suffix(DASHES).map(|label| OpenBlock {
+                label,
+                is_encrypted: label.starts_with(b"ENCRYPTED"),
+                body: Vec::new(),
+            });
+        } else if let Some(rest) = line.strip_prefix(END) {
+            let whole = open.take().filter(|open| rest.strip_suffix(DASHES) == Some(open.label));
+            found.extend(whole.and_then(|OpenBlock { label, is_encrypted, body }| {
+                let label = String::from_utf8_lossy(label).into_owned();
+                Some(Block { label, is_encrypted, der: BASE64.decode(body).ok()? })
+            }));
+        } else if let Some(open) = &mut open {
+            if open.body.is_empty() && line.contains(&b':') {
+                open.is_encrypted |= contains(line, b"ENCRYPTED");
+            } else {
+                open.body.extend(line.iter().filter(|byte| !b" \t\r".contains(byte)));
+            }
+        }
+    }
+    found
+}
+
+/// Returns the content of the `CERTIFICATE` blocks of a file.
+pub(super) fn certificates(file: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
+    blocks(file).into_iter().filter(|block| block.label == "CERTIFICATE").map(|block| block.der)
+}
+
+/// Explains why a block of the file was skipped, if one was. The text follows "the file".
+pub(super) fn skipped(file: &[u8]) -> Option<&'static str> {
+    let begun = file.windows(BEGIN.len()).filter(|window| *window == BEGIN).count();
+    if begun <= blocks(file).len() {
+        return None;
+    }
+    let has = |text: &[u8]| contains(file, text);
+    Some(if has(&[BYTE_ORDER_MARK, BEGIN].concat()) {
+        "has a byte order mark (BOM) before -----BEGIN: save it as UTF-8 without BOM"
+    } else if has(b"-----\r") && !has(b"-----\r\n") {
+        "has CR line ends: save it with LF or CRLF line ends"
+    } else if has(b"-----\\n") || has(b"-----\\r") {
+        "has the two characters \\n in place of its line ends"
+    } else if has(b"----------BEGIN ") {
+        "lacks a line end between -----END and the next -----BEGIN"
+    } else if has(b"----- MI") || has(b"-----MI") {
+        "has a PEM block on a single line: its line ends were lost"
+    } else if has(b" -----BEGIN ") || has(b"\t-----BEGIN ") {
+        "has an indented PEM block: -----BEGIN and -----END must start their lines"
+    } else {
+        "has a PEM block that is truncated or is not valid base64"
+    })
+}
+
+/// Says what is in a file, without showing a secret. The text follows "the file".
+pub(super) fn describe(file: &[u8]) -> String {
+    if let Some(why) = skipped(file) {
+        return why.to_owned();
+    }
+    let mut labels: Vec<String> = blocks(file).iter().map(|block| quote(&block.label)).collect();
+    labels.dedup();
+    labels.truncate(LABELS_MAX);
+    match labels.is_empty() {
+        true => describe_other(file).to_owned(),
+        false => format!("holds only PEM blocks of type {}", labels.join(", ")),
+    }
+}
+
+/// Quotes a label for a message.
+pub(super) fn quote(label: &str) -> String {
+    format!("{:?}", label.chars().take(40).collect::<String>())
+}
+
+fn describe_other(file: &[u8]) -> &'static str {
+    match file {
+        _ if file.trim_ascii().is_empty() => "is empty",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'-', 0, ..] | [0, b'-', ..] => {
+            "is UTF-16 text: save it as UTF-8 without BOM"
+        }
+        [0xfe, 0xed, 0xfe, 0xed, ..] => "is a Java key store (JKS): export it as PEM",
+        _ if file.trim_ascii_start().starts_with(b"LS0tLS1CRUdJTi") => {
+            "holds PEM that is encoded in base64 once more: decode it with `base64 -d`"
+        }
+        _ if X509Certificate::from_der(file).is_ok() => {
+            "holds a DER certificate: convert it to PEM with `openssl x509 -inform DER`"
+        }
+        _ if CertificateRevocationList::from_der(file).is_ok() => "holds a DER revocation list",
+        // The first element of the outer SEQUENCE is the version of the format.
+        _ => match inside_sequence(file) {
+            Some([2, 1, 3, ..]) => "is a PKCS#12 archive: export it as PEM with `openssl pkcs12`",
+            Some([2, 1, 0 | 1, ..]) => {
+                "holds a DER private key: convert it to PEM with `openssl pkey -inform DER`"
+            }
+            Some([0x30 | 6, ..]) => "holds DER data, not PEM",
+            _ => "holds no PEM block: no line starts with -----BEGIN",
+        },
+    }
+}
+
+fn inside_sequence(der: &[u8]) -> Option<&[u8]> {
+    match der {
+        [0x30, 0..=0x80, rest @ ..] => Some(rest),
+        [0x30, length, rest @ ..] => rest.get(usize::from(length & 0x7f)..),
+        _ => None,
+    }
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::{Config, RngSeed};
+
+    use super::*;
+
+    const ONE: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
+
+    #[test]
+    fn a_damaged_block_hides_no_other_block() {
+        for damaged in ["-----BEGIN A-----\nAQID\n", "-----BEGIN A-----\n!\n-----END A-----\n"] {
+            let file = format!("{damaged}{ONE}{damaged}");
+            let found = blocks(file.as_bytes());
+            assert_eq!((found.len(), &*found[0].der), (1, &[1, 2, 3][..]));
+            assert!(skipped(file.as_bytes()).unwrap().contains("truncated"));
+        }
+        assert_eq!(skipped(ONE.as_bytes()), None);
+    }
+
+    proptest! {
+        #![proptest_config(Config {
+            rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default()
+        })]
+
+        #[test]
+        fn a_block_is_found_among_any_bytes(before: Vec<u8>, after: Vec<u8>, cut in 0..ONE.len()) {
+            let part = &ONE.as_bytes()[..cut];
+            let file = [&before[..], b"\n", part, b"\n", ONE.as_bytes(), &after[..]].concat();
+            prop_assert_eq!(&blocks(&file).pop().unwrap().der, &[1, 2, 3]);
+            prop_assert!(!describe(&[&[0x30][..], &before[..]].concat()).is_empty());
+        }
+    }
+}

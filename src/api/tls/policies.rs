@@ -1,0 +1,85 @@
+//! Checks the certificate policies of a chain (RFC 5280 §6.1).
+//!
+//! etcd asks for no particular policy. So a chain fails only if one of its certificates requires
+//! an explicit policy, and no policy holds from the CA down to the leaf. That needs only the
+//! lowest level of the RFC's policy tree.
+
+use std::collections::BTreeSet;
+
+use x509_parser::extensions::ParsedExtension;
+
+use super::x509::Certificate;
+
+/// The OID 2.5.29.32.0, which stands for every policy.
+const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
+
+type Policies<'a> = BTreeSet<&'a [u8]>;
+
+/// The policy extensions of one certificate.
+#[derive(Default)]
+struct Extensions<'a> {
+    policies: Policies<'a>,
+    /// Pairs of the issuer's policy and the subject's.
+    mappings: Vec<(&'a [u8], &'a [u8])>,
+    require_explicit: Option<u32>,
+    inhibit_mapping: Option<u32>,
+    inhibit_any: Option<u32>,
+}
+
+/// Checks a chain, which begins with the leaf and ends with the CA.
+pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
+    let mut expected = Policies::from([ANY]);
+    // The number of certificates until each restriction applies.
+    let (mut explicit, mut mapping, mut any) = (u32::MAX, u32::MAX, u32::MAX);
+    // The extensions of the trusted CA do not count.
+    for (depth, certificate) in chain.iter().enumerate().rev().skip(1) {
+        let own = extensions(certificate);
+        let x509 = &certificate.x509;
+        let is_self_issued = depth > 0 && x509.subject().as_raw() == x509.issuer().as_raw();
+        let mut valid = own.policies.clone();
+        valid.retain(|it| *it != ANY && (expected.contains(it) || expected.contains(ANY)));
+        if own.policies.contains(ANY) && (any > 0 || is_self_issued) {
+            valid.extend(&expected);
+        }
+        if depth == 0 {
+            return !valid.is_empty() || explicit > 1 && own.require_explicit != Some(0);
+        }
+        if mapping > 0 && own.mappings.iter().any(|(from, to)| *from == ANY || *to == ANY) {
+            return false;
+        }
+        expected = valid.clone();
+        expected.retain(|policy| own.mappings.iter().all(|(from, _)| from != policy));
+        let applies = |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY));
+        expected.extend(own.mappings.iter().filter(|(from, _)| applies(from)).map(|(_, to)| *to));
+        let count_down = |left: u32, limit: Option<u32>| {
+            left.saturating_sub(u32::from(!is_self_issued)).min(limit.unwrap_or(u32::MAX))
+        };
+        explicit = count_down(explicit, own.require_explicit);
+        mapping = count_down(mapping, own.inhibit_mapping);
+        any = count_down(any, own.inhibit_any);
+    }
+    true
+}
+
+fn extensions<'a>(certificate: &'a Certificate<'_>) -> Extensions<'a> {
+    let mut found = Extensions::default();
+    for extension in certificate.extensions() {
+        match extension {
+            ParsedExtension::CertificatePolicies(list) => {
+                found.policies.extend(list.iter().map(|policy| policy.policy_id.as_bytes()));
+            }
+            ParsedExtension::PolicyMappings(list) => {
+                found.mappings.extend(list.mappings.iter().map(|pair| {
+                    (pair.issuer_domain_policy.as_bytes(), pair.subject_domain_policy.as_bytes())
+                }));
+            }
+            ParsedExtension::PolicyConstraints(limits) => {
+                found.require_explicit = limits.require_explicit_policy;
+                found.inhibit_mapping = limits.inhibit_policy_mapping;
+            }
+            ParsedExtension::InhibitAnyPolicy(limit) => found.inhibit_any = Some(limit.skip_certs),
+            _ => {}
+        }
+    }
+    found
+}

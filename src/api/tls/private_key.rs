@@ -1,0 +1,145 @@
+//! Loads the private keys that etcd loads, for signing handshakes.
+//!
+//! ring signs with the usual keys. The RustCrypto crates sign with the others: P-521, and RSA
+//! keys with an unusual size or exponent.
+
+use std::fmt;
+use std::sync::Arc;
+
+use getrandom::SysRng;
+use p521::ecdsa::signature::Signer as _;
+use rsa::pkcs1::DecodeRsaPrivateKey as _;
+use rsa::pkcs8::{DecodePrivateKey as _, EncodePrivateKey as _, EncodePublicKey as _};
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
+use rustls::sign::{Signer, SigningKey};
+use rustls::{Error, SignatureAlgorithm, SignatureScheme};
+use sha2::{Sha256, Sha384, Sha512};
+
+use super::signature::{HANDSHAKE_SCHEMES, Hash, Scheme};
+
+/// Loads a key in PKCS#8, PKCS#1 or SEC 1 form. As in etcd, the PEM label does not matter.
+pub(super) fn load(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+    by_ring(der).or_else(|| by_ring(&with_public_point(der)?)).or_else(|| by_rust_crypto(der))
+}
+
+fn by_ring(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+    let forms = [
+        PrivateKeyDer::Pkcs8(der.into()),
+        PrivateKeyDer::Pkcs1(der.into()),
+        PrivateKeyDer::Sec1(der.into()),
+    ];
+    forms.iter().find_map(|key| any_supported_type(key).ok())
+}
+
+/// Parses an elliptic curve key in either form.
+macro_rules! secret {
+    ($curve:ident, $der:expr) => {
+        $curve::SecretKey::from_pkcs8_der($der)
+            .ok()
+            .or_else(|| $curve::SecretKey::from_sec1_der($der).ok())
+    };
+}
+
+/// Encodes a P-256 or P-384 key with its uncompressed public point, which ring requires. Java
+/// leaves it out.
+fn with_public_point(der: &[u8]) -> Option<Vec<u8>> {
+    let encoded = match secret!(p256, der) {
+        Some(key) => key.to_pkcs8_der(),
+        None => secret!(p384, der)?.to_pkcs8_der(),
+    };
+    Some(encoded.ok()?.as_bytes().to_vec())
+}
+
+fn by_rust_crypto(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+    let (public, secret) = if let Some(key) = secret!(p521, der) {
+        (key.public_key().to_public_key_der(), Secret::P521(Arc::new(key.into())))
+    } else {
+        let key = rsa::PrivateKey::from_pkcs8_der(der).ok();
+        let key = key.or_else(|| rsa::PrivateKey::from_pkcs1_der(der).ok())?;
+        (key.to_public_key().to_public_key_der(), Secret::Rsa(Arc::new(key)))
+    };
+    Some(Arc::new(Key { public: public.ok()?.into_vec(), secret }))
+}
+
+/// A key that ring cannot use.
+#[derive(Debug)]
+struct Key {
+    /// The `SubjectPublicKeyInfo`, as DER.
+    public: Vec<u8>,
+    secret: Secret,
+}
+
+#[derive(Clone)]
+enum Secret {
+    P521(Arc<p521::ecdsa::SigningKey>),
+    Rsa(Arc<rsa::PrivateKey>),
+}
+
+/// A key with the scheme of one handshake.
+#[derive(Debug)]
+struct KeySigner {
+    secret: Secret,
+    name: SignatureScheme,
+    scheme: Scheme,
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<redacted>")
+    }
+}
+
+impl SigningKey for Key {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        let fits = |scheme: Scheme| match self.secret {
+            Secret::P521(_) => scheme == Scheme::Ecdsa(Hash::Sha512),
+            Secret::Rsa(_) => matches!(scheme, Scheme::Pss(_) | Scheme::Pkcs1(_)),
+        };
+        let mut schemes = HANDSHAKE_SCHEMES.into_iter();
+        let (name, scheme) = schemes.find(|(name, it)| offered.contains(name) && fits(*it))?;
+        Some(Box::new(KeySigner { secret: self.secret.clone(), name, scheme }))
+    }
+
+    fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
+        Some(self.public.as_slice().into())
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        match self.secret {
+            Secret::P521(_) => SignatureAlgorithm::ECDSA,
+            Secret::Rsa(_) => SignatureAlgorithm::RSA,
+        }
+    }
+}
+
+impl Signer for KeySigner {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        let signature = match &self.secret {
+            Secret::P521(key) => {
+                let signature: Option<p521::ecdsa::Signature> = key.try_sign(message).ok();
+                signature.map(|signature| signature.to_der().as_bytes().to_vec())
+            }
+            Secret::Rsa(key) => sign_rsa(key, self.scheme, message),
+        };
+        signature.ok_or_else(|| Error::General("signing failed".to_owned()))
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        self.name
+    }
+}
+
+/// Signs with blinding, so that the time taken does not reveal the key.
+fn sign_rsa(key: &rsa::PrivateKey, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
+    let rng = &mut SysRng;
+    match scheme {
+        Scheme::Pkcs1(Hash::Sha256) => key.pkcs1v15_sign_with_rng::<Sha256, _>(rng, message).ok(),
+        Scheme::Pkcs1(Hash::Sha384) => key.pkcs1v15_sign_with_rng::<Sha384, _>(rng, message).ok(),
+        Scheme::Pkcs1(Hash::Sha512) => key.pkcs1v15_sign_with_rng::<Sha512, _>(rng, message).ok(),
+        Scheme::Pss(Hash::Sha256) => key.pss_sign_with_rng::<Sha256, _>(rng, message).ok(),
+        Scheme::Pss(Hash::Sha384) => key.pss_sign_with_rng::<Sha384, _>(rng, message).ok(),
+        Scheme::Pss(Hash::Sha512) => key.pss_sign_with_rng::<Sha512, _>(rng, message).ok(),
+        Scheme::Ecdsa(_) | Scheme::Ed25519 => None,
+    }
+}

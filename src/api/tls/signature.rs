@@ -1,0 +1,228 @@
+//! [`PublicKey`]: verifies the signatures of certificates and handshakes.
+//!
+//! ring, through rustls, verifies what it can, because it is fastest. The RustCrypto crates verify
+//! the rest of what etcd accepts: P-521, ECDSA with SHA-512, and RSA keys outside 2048 to 8192
+//! bits.
+
+use std::ops::RangeInclusive;
+use std::sync::LazyLock;
+
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use rsa::BoxedUint;
+use rustls::SignatureScheme;
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::{AlgorithmIdentifier as Id, alg_id};
+use sha2::{Digest as _, Sha256, Sha384, Sha512};
+use x509_parser::oid_registry as oid;
+use x509_parser::prelude::FromDer as _;
+use x509_parser::public_key::RSAPublicKey;
+use x509_parser::signature_algorithm::RsaSsaPssParams;
+use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
+
+/// The sizes of RSA keys whose signatures count.
+const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
+
+/// The sizes of RSA keys that ring verifies, in bytes.
+const RING_RSA_BYTES: RangeInclusive<usize> = 256..=1024;
+
+/// The schemes of handshakes, in the order of preference.
+pub(super) const HANDSHAKE_SCHEMES: [(SignatureScheme, Scheme); 10] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, Scheme::Ecdsa(Hash::Sha256)),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, Scheme::Ecdsa(Hash::Sha384)),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, Scheme::Ecdsa(Hash::Sha512)),
+    (SignatureScheme::ED25519, Scheme::Ed25519),
+    (SignatureScheme::RSA_PSS_SHA256, Scheme::Pss(Hash::Sha256)),
+    (SignatureScheme::RSA_PSS_SHA384, Scheme::Pss(Hash::Sha384)),
+    (SignatureScheme::RSA_PSS_SHA512, Scheme::Pss(Hash::Sha512)),
+    (SignatureScheme::RSA_PKCS1_SHA256, Scheme::Pkcs1(Hash::Sha256)),
+    (SignatureScheme::RSA_PKCS1_SHA384, Scheme::Pkcs1(Hash::Sha384)),
+    (SignatureScheme::RSA_PKCS1_SHA512, Scheme::Pkcs1(Hash::Sha512)),
+];
+
+static RING: LazyLock<WebPkiSupportedAlgorithms> =
+    LazyLock::new(|| ring::default_provider().signature_verification_algorithms);
+
+/// The hash function of a signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+/// A signature algorithm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scheme {
+    Ecdsa(Hash),
+    Pkcs1(Hash),
+    /// With a salt of the hash's length.
+    Pss(Hash),
+    Ed25519,
+}
+
+/// The public key of a certificate.
+pub(super) struct PublicKey {
+    /// One of the constants in `alg_id`.
+    algorithm: Id,
+    bytes: Vec<u8>,
+}
+
+impl Hash {
+    fn digest(self, message: &[u8]) -> Vec<u8> {
+        match self {
+            Hash::Sha256 => Sha256::digest(message).to_vec(),
+            Hash::Sha384 => Sha384::digest(message).to_vec(),
+            Hash::Sha512 => Sha512::digest(message).to_vec(),
+        }
+    }
+}
+
+impl Scheme {
+    /// Reads the signature algorithm of a certificate.
+    pub(super) fn of_certificate(found: &AlgorithmIdentifier<'_>) -> Result<Scheme, &'static str> {
+        let known = [
+            (oid::OID_SIG_ECDSA_WITH_SHA256, Some(Scheme::Ecdsa(Hash::Sha256))),
+            (oid::OID_SIG_ECDSA_WITH_SHA384, Some(Scheme::Ecdsa(Hash::Sha384))),
+            (oid::OID_SIG_ECDSA_WITH_SHA512, Some(Scheme::Ecdsa(Hash::Sha512))),
+            (oid::OID_PKCS1_SHA256WITHRSA, Some(Scheme::Pkcs1(Hash::Sha256))),
+            (oid::OID_PKCS1_SHA384WITHRSA, Some(Scheme::Pkcs1(Hash::Sha384))),
+            (oid::OID_PKCS1_SHA512WITHRSA, Some(Scheme::Pkcs1(Hash::Sha512))),
+            (oid::OID_SIG_ED25519, found.parameters.is_none().then_some(Scheme::Ed25519)),
+        ];
+        if found.algorithm == oid::OID_PKCS1_RSASSAPSS {
+            let unfit = "RSA-PSS needs SHA-256, SHA-384 or SHA-512, and a salt of the same length";
+            return pss_hash(found).map(Scheme::Pss).ok_or(unfit);
+        }
+        let scheme = known.into_iter().find(|(oid, _)| *oid == found.algorithm).and_then(|it| it.1);
+        scheme
+            .ok_or("the signature algorithm is not supported, or is insecure as SHA-1 and MD5 are")
+    }
+
+    fn id(self) -> Id {
+        match self {
+            Scheme::Ecdsa(Hash::Sha256) => alg_id::ECDSA_SHA256,
+            Scheme::Ecdsa(Hash::Sha384) => alg_id::ECDSA_SHA384,
+            Scheme::Ecdsa(Hash::Sha512) => alg_id::ECDSA_SHA512,
+            Scheme::Pkcs1(Hash::Sha256) => alg_id::RSA_PKCS1_SHA256,
+            Scheme::Pkcs1(Hash::Sha384) => alg_id::RSA_PKCS1_SHA384,
+            Scheme::Pkcs1(Hash::Sha512) => alg_id::RSA_PKCS1_SHA512,
+            Scheme::Pss(Hash::Sha256) => alg_id::RSA_PSS_SHA256,
+            Scheme::Pss(Hash::Sha384) => alg_id::RSA_PSS_SHA384,
+            Scheme::Pss(Hash::Sha512) => alg_id::RSA_PSS_SHA512,
+            Scheme::Ed25519 => alg_id::ED25519,
+        }
+    }
+}
+
+/// The hash of RSA-PSS parameters. The verification itself fails for another mask function.
+fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
+    let parameters = RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?;
+    let (oid, hash) = match parameters.salt_length() {
+        32 => (oid::OID_NIST_HASH_SHA256, Hash::Sha256),
+        48 => (oid::OID_NIST_HASH_SHA384, Hash::Sha384),
+        64 => (oid::OID_NIST_HASH_SHA512, Hash::Sha512),
+        _ => return None,
+    };
+    (*parameters.hash_algorithm_oid() == oid && parameters.trailer_field() == 1).then_some(hash)
+}
+
+/// Verifies an ECDSA signature. This is a macro because the curves are types of three crates.
+macro_rules! ecdsa {
+    ($curve:ident, $key:expr, $digest:expr, $signature:expr) => {{
+        let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes($key);
+        match (key, $curve::ecdsa::Signature::from_der($signature)) {
+            (Ok(key), Ok(signature)) => key.verify_prehash($digest, &signature).is_ok(),
+            _ => false,
+        }
+    }};
+}
+
+impl PublicKey {
+    /// Reads a key; `None` if it is of a type that may stand in a CA file but verifies nothing.
+    pub(super) fn parse(info: &SubjectPublicKeyInfo<'_>) -> Result<Option<Self>, &'static str> {
+        let bytes = info.subject_public_key.data.to_vec();
+        let AlgorithmIdentifier { algorithm, parameters } = &info.algorithm;
+        let algorithm = if *algorithm == oid::OID_PKCS1_RSAENCRYPTION {
+            alg_id::RSA_ENCRYPTION
+        } else if *algorithm == oid::OID_SIG_ED25519 {
+            alg_id::ED25519
+        } else if *algorithm == oid::OID_KEY_TYPE_EC_PUBLIC_KEY {
+            let curve = parameters.as_ref().and_then(|curve| curve.as_oid().ok());
+            let curve = curve.ok_or("invalid ECDSA parameters (the curve must be named)")?;
+            if bytes.first() != Some(&4) {
+                return Err("invalid ECDSA public key (the point must not be compressed)");
+            }
+            match curve.to_id_string().as_str() {
+                "1.2.840.10045.3.1.7" => alg_id::ECDSA_P256,
+                "1.3.132.0.34" => alg_id::ECDSA_P384,
+                "1.3.132.0.35" => alg_id::ECDSA_P521,
+                // P-224.
+                "1.3.132.0.33" => return Ok(None),
+                _ => return Err("unsupported elliptic curve"),
+            }
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(PublicKey { algorithm, bytes }))
+    }
+
+    /// Whether TLS 1.3 allows a scheme for this key: it ties each curve to one hash, and has no
+    /// PKCS#1 signatures.
+    pub(super) fn fits_tls13(&self, scheme: Scheme) -> bool {
+        match scheme {
+            Scheme::Ecdsa(Hash::Sha256) => self.algorithm == alg_id::ECDSA_P256,
+            Scheme::Ecdsa(Hash::Sha384) => self.algorithm == alg_id::ECDSA_P384,
+            Scheme::Ecdsa(Hash::Sha512) => self.algorithm == alg_id::ECDSA_P521,
+            Scheme::Pkcs1(_) => false,
+            Scheme::Pss(_) | Scheme::Ed25519 => true,
+        }
+    }
+
+    /// Whether this key made a signature of a message.
+    pub(super) fn verifies(&self, scheme: Scheme, message: &[u8], signature: &[u8]) -> bool {
+        let PublicKey { algorithm, bytes } = self;
+        // An RSA signature is as long as the key.
+        if *algorithm == alg_id::RSA_ENCRYPTION && !RING_RSA_BYTES.contains(&signature.len()) {
+            return verify_rsa(bytes, scheme, message, signature).is_some();
+        }
+        let by_ring = RING.all.iter().find(|known| {
+            known.public_key_alg_id() == *algorithm && known.signature_alg_id() == scheme.id()
+        });
+        match (by_ring, scheme) {
+            (Some(ring), _) => ring.verify_signature(bytes, message, signature).is_ok(),
+            (None, Scheme::Ecdsa(hash)) => match *algorithm {
+                id if id == alg_id::ECDSA_P256 => {
+                    ecdsa!(p256, bytes, &hash.digest(message), signature)
+                }
+                id if id == alg_id::ECDSA_P384 => {
+                    ecdsa!(p384, bytes, &hash.digest(message), signature)
+                }
+                id if id == alg_id::ECDSA_P521 => {
+                    ecdsa!(p521, bytes, &hash.digest(message), signature)
+                }
+                _ => false,
+            },
+            (None, _) => false,
+        }
+    }
+}
+
+fn verify_rsa(key: &[u8], scheme: Scheme, message: &[u8], signature: &[u8]) -> Option<()> {
+    let (_, key) = RSAPublicKey::from_der(key).ok()?;
+    let number = |bytes: &[u8]| {
+        let bytes = bytes.strip_prefix(&[0]).unwrap_or(bytes);
+        let fits = (1..=RSA_BITS.end() / 8).contains(&bytes.len());
+        fits.then(|| BoxedUint::from_be_slice_vartime(bytes))
+    };
+    let (modulus, exponent) = (number(key.modulus)?, number(key.exponent)?);
+    let key = rsa::PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS).ok()?;
+    match scheme {
+        Scheme::Pkcs1(Hash::Sha256) => key.pkcs1v15_verify::<Sha256>(message, signature).ok(),
+        Scheme::Pkcs1(Hash::Sha384) => key.pkcs1v15_verify::<Sha384>(message, signature).ok(),
+        Scheme::Pkcs1(Hash::Sha512) => key.pkcs1v15_verify::<Sha512>(message, signature).ok(),
+        Scheme::Pss(Hash::Sha256) => key.pss_verify::<Sha256>(message, signature).ok(),
+        Scheme::Pss(Hash::Sha384) => key.pss_verify::<Sha384>(message, signature).ok(),
+        Scheme::Pss(Hash::Sha512) => key.pss_verify::<Sha512>(message, signature).ok(),
+        Scheme::Ecdsa(_) | Scheme::Ed25519 => None,
+    }
+}

@@ -1,0 +1,180 @@
+//! [`Certificate`]: an X.509 certificate that etcd would parse.
+//!
+//! `x509-parser` reads more than Go's `crypto/x509` does, so [`Certificate::parse`] adds Go's
+//! checks: of the serial number, the names, the public key and the extensions.
+
+use std::collections::BTreeSet;
+
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::x509::X509Version;
+
+use super::names::text;
+use super::signature::PublicKey;
+
+/// The last arc of the OIDs below 2.5.29 of the extensions that decide whether a chain is valid:
+/// key usage, alternative names, basic constraints, name constraints, policies, policy mappings,
+/// policy constraints, extended key usage, inhibit anyPolicy.
+const ENFORCED: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
+
+/// A parsed certificate.
+pub(super) struct Certificate<'a> {
+    pub(super) x509: X509Certificate<'a>,
+    /// `None` for a type of key that TLS does not use here.
+    pub(super) key: Option<PublicKey>,
+}
+
+impl<'a> Certificate<'a> {
+    /// Parses DER. The error has etcd's text.
+    pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
+        let x509 = match X509Certificate::from_der(der) {
+            Ok(([], x509)) => x509,
+            Ok(_) => return Err("x509: trailing data".to_owned()),
+            Err(_) => return Err("x509: malformed certificate".to_owned()),
+        };
+        check_fields(&x509).map_err(|why| format!("x509: {why}"))?;
+        let mut seen = BTreeSet::new();
+        for extension in x509.extensions() {
+            let is_repeated = !seen.insert(extension.oid.as_bytes());
+            let checked = if is_repeated { Err("is repeated") } else { check_extension(extension) };
+            checked.map_err(|why| format!("x509: extension {} {why}", extension.oid))?;
+        }
+        let key = PublicKey::parse(x509.public_key()).map_err(|why| format!("x509: {why}"))?;
+        Ok(Certificate { x509, key })
+    }
+
+    /// The subject, quoted for a message.
+    pub(super) fn name(&self) -> String {
+        format!("{:?}", self.x509.subject().to_string())
+    }
+
+    /// The parsed extensions.
+    pub(super) fn extensions(&self) -> impl Iterator<Item = &ParsedExtension<'a>> {
+        self.x509.extensions().iter().map(X509Extension::parsed_extension)
+    }
+
+    /// The subject's alternative names.
+    pub(super) fn alternative_names(&self) -> &[GeneralName<'a>] {
+        let names = self.extensions().find_map(|extension| match extension {
+            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names[..]),
+            _ => None,
+        });
+        names.unwrap_or_default()
+    }
+
+    /// Whether another certificate has the same names and key, as a cross-signed one has.
+    pub(super) fn has_same_owner(&self, other: &Certificate<'a>) -> bool {
+        self.x509.subject().as_raw() == other.x509.subject().as_raw()
+            && self.x509.public_key().raw == other.x509.public_key().raw
+            && self.alternative_names() == other.alternative_names()
+    }
+
+    /// Whether the basic constraints say that this is a CA.
+    pub(super) fn is_ca(&self) -> bool {
+        self.x509.is_ca()
+    }
+
+    /// Checks that the certificate may sign others. One of version 1 cannot say so, and may.
+    pub(super) fn check_may_sign(&self) -> Result<(), &'static str> {
+        if self.x509.version() == X509Version::V3 && !self.is_ca() {
+            return Err("it lacks basicConstraints=CA:TRUE");
+        }
+        match self.x509.key_usage().ok().flatten().map(|usage| usage.value) {
+            Some(usage) if usage.flags != 0 && !usage.key_cert_sign() => {
+                Err("its key usage lacks keyCertSign")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the path length allows so many intermediate certificates below this one.
+    pub(super) fn allows_intermediates(&self, count: usize) -> bool {
+        let constraints = self.x509.basic_constraints().ok().flatten();
+        let max = constraints.and_then(|found| found.value.path_len_constraint);
+        max.is_none_or(|max| usize::try_from(max).is_ok_and(|max| count <= max))
+    }
+
+    /// The OID of a critical extension that is not understood.
+    pub(super) fn unhandled_extension(&self) -> Option<String> {
+        let mut extensions = self.x509.extensions().iter();
+        extensions.find(|it| it.critical && !is_handled(it)).map(|it| it.oid.to_string())
+    }
+}
+
+fn check_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
+    let version = x509.version();
+    if version.0 > X509Version::V3.0 || version != X509Version::V3 && !x509.extensions().is_empty()
+    {
+        return Err("invalid version");
+    }
+    if x509.raw_serial().first().is_some_and(|first| first & 0x80 != 0) {
+        return Err("negative serial number");
+    }
+    if x509.signature_algorithm != x509.tbs_certificate.signature {
+        return Err("inner and outer signature algorithm identifiers don't match");
+    }
+    if x509.signature_value.unused_bits != 0 {
+        return Err("malformed signature");
+    }
+    let mut attributes = x509.subject().iter_attributes().chain(x509.issuer().iter_attributes());
+    if attributes.any(|attribute| text(attribute.attr_value()).is_none()) {
+        return Err("invalid RDNSequence: invalid attribute value");
+    }
+    Ok(())
+}
+
+fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
+    let is_malformed = match extension.parsed_extension() {
+        ParsedExtension::ParseError { .. } => is_enforced(extension),
+        ParsedExtension::AuthorityKeyIdentifier(_)
+        | ParsedExtension::SubjectKeyIdentifier(_)
+        | ParsedExtension::AuthorityInfoAccess(_)
+            if extension.critical =>
+        {
+            return Err("is incorrectly marked critical");
+        }
+        ParsedExtension::SubjectAlternativeName(names) => {
+            !names.general_names.iter().all(is_well_formed)
+        }
+        _ => false,
+    };
+    if is_malformed { Err("is malformed") } else { Ok(()) }
+}
+
+fn is_enforced(extension: &X509Extension<'_>) -> bool {
+    matches!(extension.oid.as_bytes(), [0x55, 0x1d, arc] if ENFORCED.contains(arc))
+}
+
+fn is_well_formed(name: &GeneralName<'_>) -> bool {
+    match name {
+        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
+            text.is_ascii()
+        }
+        GeneralName::IPAddress(bytes) => [4, 16].contains(&bytes.len()),
+        // The tags of the four kinds above.
+        GeneralName::Invalid(tag, _) => ![1, 2, 6, 7].contains(&tag.0),
+        _ => true,
+    }
+}
+
+fn is_handled(extension: &X509Extension<'_>) -> bool {
+    let is_known = |name: &GeneralName<'_>| {
+        matches!(
+            name,
+            GeneralName::DNSName(_)
+                | GeneralName::RFC822Name(_)
+                | GeneralName::URI(_)
+                | GeneralName::IPAddress(_)
+        )
+    };
+    match extension.parsed_extension() {
+        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),
+        ParsedExtension::NameConstraints(names) => {
+            let lists = names.permitted_subtrees.iter().chain(&names.excluded_subtrees);
+            lists.flatten().all(|subtree| is_known(&subtree.base))
+        }
+        ParsedExtension::CRLDistributionPoints(_) => true,
+        _ => is_enforced(extension),
+    }
+}
