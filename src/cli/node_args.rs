@@ -32,6 +32,15 @@ pub(super) struct NodeArgs {
     /// Use the store at these URLs instead of one in this process
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "KAT_ENDPOINTS")]
     endpoints: Vec<String>,
+    /// The CA certificates that verify that store; by default those of the system
+    #[arg(long, value_name = "FILE", requires = "endpoints")]
+    cacert: Option<PathBuf>,
+    /// The client certificate for that store
+    #[arg(long, value_name = "FILE", requires = "key", requires = "endpoints")]
+    cert: Option<PathBuf>,
+    /// The private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
     /// The user, if that store has authentication enabled
     #[arg(long, value_name = "NAME", requires = "password_file", requires = "endpoints")]
     user: Option<String>,
@@ -84,6 +93,8 @@ impl NodeArgs {
             endpoints: self.endpoints.clone(),
             user,
             allow_plaintext: self.insecure_plaintext,
+            ca_file: self.cacert.clone(),
+            certificate: self.cert.clone().zip(self.key.clone()),
         }))
     }
 }

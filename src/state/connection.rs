@@ -370,7 +370,7 @@ fn share(deadline: Instant, untried: usize) -> Instant {
 
 fn transport_endpoint(url: &str, connect_timeout: Duration) -> Result<transport::Endpoint> {
     if url.starts_with("https://") || url.starts_with("unixs:") {
-        return Err(Error::misuse(format!("{url}: TLS is not supported yet")));
+        return Err(Error::misuse(format!("{url}: for TLS, pass a channel to `over_each`")));
     }
     let has_scheme = url.contains("://") || url.starts_with("unix:");
     let full = if has_scheme { url.to_owned() } else { format!("http://{url}") };

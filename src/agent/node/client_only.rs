@@ -4,6 +4,7 @@
 //! the store, and retries while the store is unavailable. The store may be that of another
 //! node or stock etcd.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,14 +19,21 @@ use crate::agent::config::{Config, Inputs, Purpose, Stored, load};
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
 use crate::agent::process::{SecondSignal, Stop, notify};
+use crate::api::{ClientTls, TlsOptions};
 use crate::endpoint::Endpoint;
 use crate::state::{Credentials, Error, EtcdStore, Options};
 
 /// The pause before a request to an unavailable store is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The most causes that are logged while the store is unavailable; further ones are not.
+const CAUSES_MAX: usize = 16;
+
 /// The port of an `http` URL that names none.
 const HTTP_PORT: u16 = 80;
+
+/// The port of an `https` URL that names none.
+const HTTPS_PORT: u16 = 443;
 
 /// What to do about an endpoint that is no URL.
 const FIX: &str = "correct --endpoints";
@@ -39,6 +47,10 @@ pub struct RemoteStore {
     pub user: Option<(String, String)>,
     /// Whether plaintext connections over a network are allowed.
     pub allow_plaintext: bool,
+    /// The PEM file with the CAs of the store; without it, those of the system are trusted.
+    pub ca_file: Option<PathBuf>,
+    /// The PEM files with the client certificate and with its key.
+    pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
 /// Takes part in the cluster of a store elsewhere, until it is asked to stop.
@@ -94,32 +106,74 @@ pub async fn init_client_only(
 
 fn connect(config: &Config, remote: RemoteStore) -> Result<(Arc<EtcdStore>, Stop), Failure> {
     log::start(config.spec.log_format, &config.spec.log_level);
+    let has_files = remote.ca_file.is_some() || remote.certificate.is_some();
+    let mut urls = Vec::new();
     for endpoint in &remote.endpoints {
-        check_plaintext(endpoint, remote.allow_plaintext)?;
+        let url = parse_endpoint(endpoint, has_files)?;
+        check_plaintext(&url, remote.allow_plaintext)?;
+        urls.push(url);
     }
+    let uses_tls = urls.iter().any(|url| url.is_secure);
+    if has_files && !uses_tls {
+        let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
+        return Err(Report::usage(what, "begin the endpoints with https://").into());
+    }
+    let tls = uses_tls.then(|| load_tls(&remote)).transpose()?;
     let credentials = remote.user.map(|(user, password)| Credentials { user, password });
     let options = Options { credentials, ..Options::default() };
-    let state = EtcdStore::connect(&remote.endpoints, options)
-        .map_err(|why| Report::usage(why.to_string(), FIX))?;
+    let state = match tls {
+        None => EtcdStore::connect(&remote.endpoints, options).map_err(|why| why.to_string()),
+        Some(tls) => {
+            let channel = |url: String| match tls.channel_with_pings(&url) {
+                Ok(channel) => Ok((url, channel)),
+                Err(why) => Err(format!("{url}: {why}")),
+            };
+            let channels: Result<Vec<_>, _> =
+                urls.iter().map(Endpoint::to_string).map(channel).collect();
+            channels.map(|channels| EtcdStore::over_each(&channels, options))
+        }
+    };
+    let state = state.map_err(|why| Report::usage(why, FIX))?;
     Ok((Arc::new(state), Stop::listen(SecondSignal::Exits)?))
 }
 
+/// Parses an endpoint. As with etcdctl, one without a scheme uses TLS if there are files for TLS.
+fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
+    let url = match (endpoint.contains("://"), has_files) {
+        (true, _) => endpoint.to_owned(),
+        (false, true) => format!("https://{endpoint}"),
+        (false, false) => format!("http://{endpoint}"),
+    };
+    let port = if url.to_ascii_lowercase().starts_with("https:") { HTTPS_PORT } else { HTTP_PORT };
+    Endpoint::parse_or_port(url.trim_end_matches('/'), port)
+        .map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))
+}
+
+/// Reads the files for TLS. They are read again for each connection, so they can be renewed.
+fn load_tls(remote: &RemoteStore) -> Result<ClientTls, Report> {
+    let (cert_file, key_file) = remote.certificate.clone().unwrap_or_default();
+    let ca_file = remote.ca_file.clone();
+    let options = TlsOptions { cert_file, key_file, ca_file, ..TlsOptions::default() };
+    let report = |files: &str| {
+        Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")
+    };
+    options.check_client_files("").map_err(|bad| report(&bad.files).because(bad.why))?;
+    ClientTls::new(&options).map_err(|why| report("--cacert, --cert or --key").because(why))
+}
+
 /// Refuses a plaintext connection over a network, unless the operator allows it.
-fn check_plaintext(endpoint: &str, is_allowed: bool) -> Result<(), Report> {
-    let has_scheme = endpoint.contains("://");
-    let url = if has_scheme { endpoint } else { &format!("http://{endpoint}") };
-    let url = Endpoint::parse_or_port(url.trim_end_matches('/'), HTTP_PORT);
-    let url = url.map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))?;
+fn check_plaintext(url: &Endpoint, is_allowed: bool) -> Result<(), Report> {
     if url.is_secure || url.is_local() {
         return Ok(());
     }
+    let endpoint = url.to_string();
     if is_allowed {
         let event = "plaintext_network";
         tracing::warn!(event, endpoint, "the store is reached in plaintext over a network");
         return Ok(());
     }
     let what = format!("{endpoint} would be reached in plaintext over a network");
-    let fix = "use an endpoint on loopback, or accept the risk: --insecure-plaintext";
+    let fix = "use https:// or an endpoint on loopback, or accept the risk: --insecure-plaintext";
     Err(Kind::PLAINTEXT.report(what, fix))
 }
 
@@ -130,14 +184,37 @@ where
     Fut: Future<Output = Result<T, Error>>,
 {
     let retrying = async {
+        let mut logged = Vec::new();
         loop {
-            match request().await {
-                Err(error) if error.is_unavailable() => tokio::time::sleep(RETRY_AFTER).await,
+            let error = match request().await {
+                Err(error) if error.is_unavailable() => error.to_string(),
                 result => return result,
+            };
+            // The connection logs the first cause. A later one may be what the operator must fix,
+            // such as a wrong CA after the store has started.
+            if logged.len() < CAUSES_MAX && !logged.contains(&error) {
+                let hint = hint(&error);
+                if !logged.is_empty() || hint.is_some() {
+                    tracing::warn!(event = "store_waiting", error, hint, "waiting for the store");
+                }
+                logged.push(error);
             }
+            tokio::time::sleep(RETRY_AFTER).await;
         }
     };
     stop.token.run_until_cancelled(retrying).await
+}
+
+/// Suggests a fix for an error of a TLS endpoint. In TLS 1.3 a server rejects a client after the
+/// handshake, so the client may see only a broken connection.
+fn hint(error: &str) -> Option<&'static str> {
+    let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
+    if has(&["failed to verify certificate"]) {
+        return Some("check --cacert, and that the store's certificate names the endpoint's host");
+    }
+    let is_broken = has(&["fatal alert", "reset", "broken pipe", "closed", "canceled"]);
+    (is_broken && has(&["https://", "unixs://"]))
+        .then_some("the store may have rejected the client certificate: check --cert and --key")
 }
 
 /// Takes part in the election until the node is asked to stop.
@@ -200,6 +277,8 @@ mod tests {
 
     #[test]
     fn plaintext_stays_on_the_machine_unless_told_otherwise() {
+        let check_plaintext =
+            |url, is_allowed| check_plaintext(&parse_endpoint(url, false)?, is_allowed);
         for local in ["http://127.0.0.1:2379", "localhost:2379", "http://[::1]:2379"] {
             check_plaintext(local, false).unwrap();
         }
@@ -208,5 +287,14 @@ mod tests {
             assert_eq!(check_plaintext(far, false).unwrap_err().exit, 9, "{far}");
             check_plaintext(far, true).unwrap();
         }
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_uses_tls_if_there_are_files() {
+        let url = |endpoint, has_files| parse_endpoint(endpoint, has_files).unwrap().to_string();
+        assert_eq!(url("a:1", false), "http://a:1");
+        assert_eq!(url("a:1", true), "https://a:1");
+        assert_eq!(url("http://a", true), "http://a:80");
+        assert_eq!(url("https://a/", false), "https://a:443");
     }
 }
