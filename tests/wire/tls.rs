@@ -8,7 +8,13 @@ mod authentication;
 pub(crate) mod certificates;
 mod chains;
 mod client;
+mod endpoints;
+mod files;
 mod listeners;
+mod matrix;
+mod openssl;
+mod peers;
+mod reload;
 mod startup;
 mod versions;
 
