@@ -10,13 +10,14 @@ use getrandom::SysRng;
 use p521::ecdsa::signature::Signer as _;
 use rsa::pkcs1::DecodeRsaPrivateKey as _;
 use rsa::pkcs8::{DecodePrivateKey as _, EncodePrivateKey as _, EncodePublicKey as _};
+use rsa::traits::PublicKeyParts as _;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 use sha2::{Sha256, Sha384, Sha512};
 
-use super::signature::{HANDSHAKE_SCHEMES, Hash, Scheme};
+use super::signature::{HANDSHAKE_SCHEMES, Hash, RSA_BITS, Scheme};
 
 /// Loads a key in PKCS#8, PKCS#1 or SEC 1 form. As in etcd, the PEM label does not matter.
 pub(super) fn load(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
@@ -56,7 +57,8 @@ fn by_rust_crypto(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
         (key.public_key().to_public_key_der(), Secret::P521(Arc::new(key.into())))
     } else {
         let key = rsa::PrivateKey::from_pkcs8_der(der).ok();
-        let key = key.or_else(|| rsa::PrivateKey::from_pkcs1_der(der).ok())?;
+        let key = key.or_else(|| rsa::PrivateKey::from_pkcs1_der(der).ok());
+        let key = key.filter(|key| RSA_BITS.contains(&(8 * key.size())))?;
         (key.to_public_key().to_public_key_der(), Secret::Rsa(Arc::new(key)))
     };
     Some(Arc::new(Key { public: public.ok()?.into_vec(), secret }))

@@ -20,7 +20,7 @@ use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
 /// The sizes of RSA keys whose signatures count.
-const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
+pub(super) const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
 /// The sizes of RSA keys that ring verifies, in bytes.
 const RING_RSA_BYTES: RangeInclusive<usize> = 256..=1024;
