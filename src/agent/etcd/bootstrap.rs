@@ -18,6 +18,7 @@ use crate::agent::errors::{Kind, Report};
 use crate::agent::member::{NamedMembers, Origin, TAKE_OVER};
 use crate::api::{MemberList, Transport};
 use crate::ids::MemberId;
+use crate::proto::etcdserverpb::Member;
 
 /// The flags for a member without data.
 #[derive(Clone, Debug)]
@@ -133,8 +134,13 @@ impl Bootstrap {
             return Err(refused(why.to_owned()));
         };
         match self.find_own(&newest) {
-            Ok(own) if has_served(&newest, own) => Err(already_bootstrapped(own)),
-            Ok(own) => Ok(Origin::joined(own, newest.cluster)),
+            Ok(own) if own.client_ur_ls.is_empty() => {
+                Ok(Origin::joined(MemberId(own.id), newest.cluster))
+            }
+            Ok(own) if is_equal(&self.members[&self.name], &own.peer_ur_ls) => {
+                Err(already_bootstrapped(MemberId(own.id)))
+            }
+            Ok(other) => Err(same_address(&self.members[&self.name], other)),
             Err(why) => {
                 let urls = list(&self.members);
                 Err(refused(format!("error validating peerURLs {urls}: {why}")))
@@ -142,25 +148,40 @@ impl Bootstrap {
         }
     }
 
-    /// The id of this member in a cluster, whose members must be those of the flags.
-    fn find_own(&self, cluster: &MemberList) -> Result<MemberId, String> {
+    /// Finds this member in a cluster, whose members must be those of the flags, one to one.
+    ///
+    /// Equal URLs are paired first. Only the rest is compared by address: a stale DNS record can
+    /// give a new member the address of a running one.
+    fn find_own<'a>(&self, cluster: &'a MemberList) -> Result<&'a Member, String> {
         if cluster.members.len() != self.members.len() {
             return Err("member count is unequal".to_owned());
         }
+        let mut unpaired: Vec<_> = cluster.members.iter().collect();
+        let mut names: Vec<_> = self.members.iter().collect();
         let mut own = None;
-        for member in &cluster.members {
-            let mut named = self.members.iter();
-            let found = named.find(|(_, urls)| are_same(urls, &member.peer_ur_ls));
-            let Some((name, _)) = found else {
-                let (id, urls) = (MemberId(member.id), member.peer_ur_ls.join(","));
-                return Err(format!("no match found for existing member ({id}, [{urls}])"));
-            };
-            if *name == self.name {
-                own = Some(MemberId(member.id));
-            }
+        for matches in [is_equal, are_same] {
+            names.retain(|(name, urls)| {
+                let found =
+                    (0..unpaired.len()).filter(|at| matches(urls, &unpaired[*at].peer_ur_ls));
+                let [at] = found.collect::<Vec<_>>()[..] else { return true };
+                let member = unpaired.remove(at);
+                if **name == self.name {
+                    own = Some(member);
+                }
+                false
+            });
+        }
+        if let Some(member) = unpaired.first() {
+            let (id, urls) = (MemberId(member.id), member.peer_ur_ls.join(","));
+            return Err(format!("no match found for existing member ({id}, [{urls}])"));
         }
         own.ok_or_else(|| format!("no member has the URLs of {:?}", self.name))
     }
+}
+
+/// Whether two lists have the same URLs, in any order.
+fn is_equal(some: &[String], others: &[String]) -> bool {
+    some.len() == others.len() && some.iter().all(|url| others.contains(url))
 }
 
 /// The peer URLs of all members that `--initial-cluster` names. A member with data, which ignores
@@ -220,18 +241,34 @@ fn removed(id: MemberId) -> Report {
     Kind::STORE.report("the member cannot begin anew", fix).because(why)
 }
 
+/// The cluster knows this member, and the data directory does not. That does not show that its
+/// data is lost.
 fn already_bootstrapped(id: MemberId) -> Report {
-    let fix = "this member has lost its data: remove it with `etcdctl member remove`, add it again \
-               with `etcdctl member add`, and start it with --initial-cluster-state=existing";
-    let what = "the member cannot begin anew";
+    let fix = "check --data-dir, that its volume is mounted, and that --name and the peer URLs are \
+               not those of another member. Only if `etcdctl endpoint status --cluster` shows \
+               that this member is down, and its data is lost for good: remove it with `etcdctl \
+               member remove`, add it again with `etcdctl member add`, and start it with \
+               --initial-cluster-state=existing";
+    let what = "the data directory is empty, but the cluster knows this member";
     Kind::STORE.report(what, fix).because(format!("member {id} has already been bootstrapped"))
+}
+
+/// The URLs of this member resolve to the address of a member that has served under other URLs.
+fn same_address(urls: &[String], other: &Member) -> Report {
+    let (urls, theirs) = (urls.join(","), other.peer_ur_ls.join(","));
+    let why = format!(
+        "{urls} resolves to the address of member {} ({theirs}), which has served clients",
+        MemberId(other.id)
+    );
+    let fix = "check the DNS records of both names, and --data-dir; a new member needs the URLs \
+               that were given to `etcdctl member add`";
+    Kind::STORE.report("cannot join the cluster", fix).because(why)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::ids::{ClusterId, LogIndex};
-    use crate::proto::etcdserverpb::Member;
 
     /// A list that includes the log up to this entry. Its second member has this id.
     fn listed(applied: u64, replaced: u64, has_served: bool) -> MemberList {
@@ -246,6 +283,33 @@ mod tests {
             members: vec![member(1, "a", true), member(replaced, "b", has_served)],
             applied: LogIndex(applied),
         }
+    }
+
+    #[test]
+    fn a_name_with_the_address_of_another_member_does_not_take_its_id() {
+        let (new, healthy) = ("http://localhost:1", "http://127.0.0.1:1");
+        let joined = |flag: &str, rows: &[(u64, &str, bool)]| {
+            let member = |&(id, url, has_served): &(u64, &str, bool)| Member {
+                id,
+                peer_ur_ls: vec![url.to_owned()],
+                client_ur_ls: has_served.then(|| url.to_owned()).into_iter().collect(),
+                ..Member::default()
+            };
+            let list =
+                MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
+            let (name, members, token) = ("a".to_owned(), named(flag).unwrap(), String::new());
+            let joining = Bootstrap { name, members, token, is_joining: true, discovery: None };
+            joining.joined(vec![list]).map(|origin| origin.identity.member)
+        };
+        let flag = format!("a={new},b={healthy}");
+        let mut rows = [(1, new, false), (2, healthy, true)];
+        assert_eq!(joined(&flag, &rows), Ok(MemberId(1)));
+        rows.reverse();
+        assert_eq!(joined(&flag, &rows), Ok(MemberId(1)));
+        let flag = format!("a={new}");
+        assert_eq!(joined(&flag, &[(1, healthy, false)]), Ok(MemberId(1)));
+        let refused = joined(&flag, &[(2, healthy, true)]).unwrap_err();
+        assert!(refused.fix.contains("DNS") && !refused.fix.contains("remove"), "{refused}");
     }
 
     #[test]
