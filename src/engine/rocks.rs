@@ -219,8 +219,9 @@ impl Engine for Rocks {
     }
 
     fn free_bytes(&self) -> u64 {
-        // A file system that does not say it counts as empty.
-        statvfs(&*self.path).map_or(u64::MAX, |found| found.f_bavail * found.f_frsize)
+        // Some file systems, such as ramfs and many of FUSE, report a size of 0: no known limit.
+        let found = statvfs(&*self.path).ok().filter(|found| found.f_blocks > 0);
+        found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
     }
 }
 
