@@ -20,6 +20,7 @@ use super::change::Change;
 use super::codec;
 use super::committed::Committed;
 use super::departure::Departure;
+use super::durable_commit::DurableCommit;
 use super::fetch::Fetched;
 use super::followers::{Followers, receives_store, stranded};
 use super::log::Log;
@@ -58,6 +59,7 @@ pub struct Core {
     /// A commit index that is not on disk yet: it is written with the next
     /// entries.
     unwritten: Option<HardState>,
+    durable_commit: DurableCommit,
     /// The last ready that was handed to the writer, and the last it reported.
     handed: u64,
     reported: u64,
@@ -98,6 +100,7 @@ impl Core {
             is_restoring: false,
             restored: LogIndex::default(),
             unwritten: None,
+            durable_commit: DurableCommit::default(),
             handed: 0,
             reported: 0,
             term_written: (0, 0),
@@ -146,6 +149,7 @@ impl Core {
 
     /// One tick of the member's clock.
     pub fn tick(&mut self) {
+        self.durable_commit.tick();
         if self.is_restoring {
             // A campaign would look at the entries that the snapshot replaces.
             return;
@@ -447,14 +451,14 @@ impl Core {
         while self.node.has_ready() {
             self.take_ready(&mut turn);
         }
-        // Other voters may go on without this member. The commit index on its
-        // disk then tells committed entries from those that only it has, in case
-        // it is restarted as a cluster of its own.
+        // After a restart without a quorum, the member applies entries up to this index.
         if !self.is_sole_voter()
             && let Some(hard_state) = self.unwritten.take()
         {
             turn.writes.push(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() });
         }
+        let sync = self.durable_commit.after(&turn.writes, &self.node.raft);
+        turn.writes.extend(sync);
         if let Some(cut) = self.cut.take() {
             turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
         }
@@ -550,6 +554,7 @@ impl Core {
             entries,
             hard_state: hard_state.or(self.unwritten.take()),
             cut: None,
+            abandoned: None,
             restore,
             sync: ready.must_sync(),
             messages,

@@ -191,12 +191,37 @@ impl Log {
         self.hard_state.commit = self.last.0;
     }
 
-    /// Puts changes of members behind what is committed, and in place of what is
-    /// not, as if all had agreed on them: for a member whose operator wants it to
-    /// be a cluster of its own. Waits for the disk.
+    /// Marks every entry as committed that a client may have been told is done, for a member that
+    /// will not hear from a leader again.
+    ///
+    /// The commit index on disk is only a lower bound: a power cut loses its last updates, and a
+    /// follower learns of a commit after the client does. The one known upper bound is that of a
+    /// leader which has stepped down (`durable_commit.rs`).
+    pub(crate) fn commit_tail(&mut self) {
+        let last = match read_pair(&*self.engine, b"abandoned") {
+            Ok((commit, term)) if term == self.last.1 => commit.min(self.last.0),
+            _ => self.last.0,
+        };
+        self.hard_state.commit = self.hard_state.commit.max(last);
+    }
+
+    /// The term that the member is in.
+    pub(crate) fn current_term(&self) -> Term {
+        Term(self.hard_state.term)
+    }
+
+    /// Replaces the uncommitted entries with membership changes, and commits those without a
+    /// quorum. Waits for the disk.
     pub fn force(&mut self, changes: Vec<(Change, Vec<u8>)>) {
-        // A term of its own: what other members go on to write is never taken for this.
+        self.force_as(self.identity.member, changes);
+    }
+
+    /// Does the same as [`Log::force`], and sets the id of this member in the same write.
+    pub(crate) fn force_as(&mut self, member: MemberId, changes: Vec<(Change, Vec<u8>)>) {
+        self.identity.member = member;
+        // A new term keeps these entries apart from those that other members still write.
         self.hard_state.term += 1;
+        self.hard_state.vote = 0;
         let (begin, term) = (self.hard_state.commit + 1, self.hard_state.term);
         let entry = |(index, (change, data)): (u64, (Change, Vec<u8>))| Entry {
             entry_type: EntryType::EntryConfChangeV2,
@@ -220,6 +245,7 @@ impl Log {
             codec::encode_entry(entry, &mut value);
             batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
         }
+        batch.put(META, b"identity", &pair(self.identity.cluster.0, member.0));
         let row = codec::hard_state_from_raft(&self.hard_state);
         batch.put(META, b"hard_state", &row.encode_to_vec());
         self.engine.write_synced(batch);
@@ -246,7 +272,7 @@ impl Log {
         self.identity
     }
 
-    /// How often this log was opened, this time included.
+    /// A number that rises each time this log is opened.
     pub fn boot(&self) -> u64 {
         self.boot
     }

@@ -5,15 +5,18 @@
 //! | `entries` | index, 8 bytes big-endian | `kat.peer.Entry` |
 //! | `meta` | `hard_state` | `kat.peer.HardState` |
 //! | `meta` | `cut` | index and term before the first entry, 8 bytes big-endian each |
-//! | `meta` | `boot` | how often this log was opened, 8 bytes big-endian |
+//! | `meta` | `boot` | a number that rises with each opening, 8 bytes big-endian |
 //! | `meta` | `identity` | cluster id and member id, 8 bytes big-endian each |
 //! | `meta` | `former` | ids that the cluster had before, 8 bytes big-endian each; none if absent |
 //! | `meta` | `state` | the generation of the state engine, 8 bytes big-endian; 0 if absent |
+//! | `meta` | `history` | revision and checksum of the initial store (`history.rs`); optional |
+//! | `meta` | `run` | index before the first entry, checksum of the first command; optional |
+//! | `meta` | `abandoned` | last commit and term as a leader (`durable_commit.rs`); optional |
 //!
 //! Rows of `entries` up to the cut may be left, with holes. They are not part of the log.
 
 use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::Entry;
 
 use super::codec;
 use crate::engine::{Batch, Engine, Family};
@@ -79,9 +82,6 @@ pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
 
 /// Gives the cluster of a log that is not open another id, and waits for the disk.
 ///
-/// All commands in the log count as committed then. A quorum may have acknowledged them, and the
-/// commit index does not say so: it is not synced.
-///
 /// # Errors
 /// A row that is missing or cannot be read.
 pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Damaged> {
@@ -89,21 +89,9 @@ pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Dam
         identity(engine).ok_or_else(|| missing(b"identity"))?;
     let mut ids = engine.get(META, b"former").unwrap_or_default().to_vec();
     ids.extend_from_slice(&former.0.to_be_bytes());
-    let mut hard_state = read_hard_state(engine)?;
-    hard_state.commit = hard_state.commit.max(read_pair(engine, b"cut")?.0);
-    loop {
-        let key = (hard_state.commit + 1).to_be_bytes();
-        let Some(row) = engine.get(ENTRIES, &key) else { break };
-        // The commit index of a change of members is synced.
-        if decode_entry(&key, &row).map_err(Damaged)?.entry_type != EntryType::EntryNormal {
-            break;
-        }
-        hard_state.commit += 1;
-    }
     let mut batch = Batch::default();
     batch.put(META, b"former", &ids);
     batch.put(META, b"identity", &pair(cluster.0, member.0));
-    batch.put(META, b"hard_state", &hard_state.encode_to_vec());
     engine.write_synced(batch);
     Ok(())
 }

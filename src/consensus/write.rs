@@ -21,6 +21,8 @@ pub struct LogWrite {
     pub(super) replaces: bool,
     pub(super) hard_state: Option<HardState>,
     pub(super) cut: Option<(u64, u64)>,
+    /// The final commit index of a term that this member has led, and that term.
+    pub(super) abandoned: Option<(u64, u64)>,
     /// The whole log is replaced by a snapshot.
     pub(super) restore: Option<Restore>,
     pub(super) sync: bool,
@@ -93,6 +95,9 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             codec::encode_entry(entry, &mut value);
             batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
             persisted.last = Some((entry.index, entry.term));
+        }
+        if let Some((commit, term)) = write.abandoned {
+            batch.put(META, b"abandoned", &pair(commit, term));
         }
         if let Some((index, term)) = write.cut {
             batch.put(META, b"cut", &pair(index, term));

@@ -41,7 +41,9 @@ mod counters;
 mod driver;
 mod failure;
 mod flusher;
+mod force;
 mod forwarded;
+mod history;
 #[cfg(test)]
 mod in_memory;
 mod inbox;
@@ -80,6 +82,7 @@ pub use self::lessor::{Lessor, Remaining};
 pub use self::open::{
     Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
 };
+pub(crate) use self::open::{Stopped, read_stopped};
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
 pub use self::received::{Received, Restored};
@@ -90,3 +93,4 @@ pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
 pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
 };
+pub(crate) use crate::consensus::{History, set_first_boot};

@@ -4,12 +4,15 @@ use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::applier::Applier;
 use super::clock::Clock;
 use super::counters::Counters;
 use super::driver::Driver;
+use super::force::{force_new_cluster, replay};
+use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::lessor::Lessor;
 use super::options::Options;
@@ -22,11 +25,10 @@ use super::shared::{OnlyMember, Shared};
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
-use crate::consensus::{self, Change, Committed, Core, Identity, Log, Role};
+use crate::consensus::{self, Committed, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations};
-use crate::ids::{ClusterId, LogIndex, ProposalId, Term};
-use crate::proto::kat::log::{MemberPromote, MemberRemove};
-use crate::store::{self, Caller, Genesis, ImportAs, Imported, Membership, Request, Store};
+use crate::ids::{ClusterId, LogIndex, Term};
+use crate::store::{self, Genesis, ImportAs, Imported, Reader, Store};
 
 /// Where the log of every cluster begins: behind the founding.
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
@@ -84,6 +86,9 @@ pub struct Parts {
 /// The state engine cannot be made.
 pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result<(), Damage> {
     Store::found(&*engines.states.open(0)?, genesis);
+    if !genesis.members.is_empty() {
+        History::EMPTY.write(&*engines.log, Some(genesis.index));
+    }
     Log::create(&*engines.log, identity, genesis.index, genesis.term);
     Ok(())
 }
@@ -100,6 +105,13 @@ pub fn found_from(
 ) -> Result<Imported, FoundError> {
     let engine = engines.states.open(0).map_err(FoundError::Engine)?;
     let imported = Store::import(&*engine, file, import_as).map_err(FoundError::Snapshot)?;
+    // A new cluster of one member has ids that no other restore gets.
+    if matches!(import_as, ImportAs::Member(_)) {
+        let store = Store::open(engine, &store::Options::default());
+        let reader = store.map_err(|why| FoundError::Snapshot(why.into()))?.reader();
+        let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
+        History { revision, checksum, run: 0 }.write(&*engines.log, Some(imported.index));
+    }
     Log::create(&*engines.log, identity, imported.index, imported.term);
     Ok(imported)
 }
@@ -111,55 +123,11 @@ pub fn found_from(
 /// A damaged log or store.
 pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusable> {
     let Engines { log, states } = engines;
-    let damaged = |why: consensus::Damaged| Unusable::Damaged(why.to_string());
     let generation = consensus::generation(&**log).map_err(damaged)?;
     let state = states.open(generation).map_err(|why| Unusable::Damaged(why.to_string()))?;
     store::rename_cluster(&*state, cluster);
     // The log is written last: its id is the one that the member uses.
     consensus::rename_cluster(&**log, cluster).map_err(damaged)
-}
-
-/// Applies the committed entries behind a place; returns the last applied entry.
-fn replay(
-    log: &Log,
-    store: &mut Store,
-    mut place: (LogIndex, Term),
-) -> Result<(LogIndex, Term), consensus::Damaged> {
-    log.replay(place.0, &mut |Committed { index, term, data, .. }| {
-        store.apply(index, term, &data);
-        place = (index, term);
-    })?;
-    Ok(place)
-}
-
-/// Removes all other members without their consent; returns the last applied
-/// entry. The removals are commands of the log like any other: the store stays a
-/// function of it.
-fn secede(
-    log: &mut Log,
-    store: &mut Store,
-    place: (LogIndex, Term),
-) -> Result<(LogIndex, Term), consensus::Damaged> {
-    let (reader, me) = (store.reader(), log.identity().member);
-    // A count of 0 means that no caller waits.
-    let id = ProposalId { member: me, boot: log.boot(), count: 0 };
-    let entry = |request| {
-        let mut entry = store::begin_entry();
-        store::append_command(&mut entry, id, &Caller::default(), request);
-        entry
-    };
-    let Membership { voters, learners } = reader.membership();
-    let promotion = learners.contains(&me).then(|| {
-        let promote = Request::MemberPromote(MemberPromote { member: me.0 });
-        (Change::Vote(me), entry(promote))
-    });
-    let others = voters.iter().chain(&learners).filter(|other| **other != me);
-    let removals = others.map(|other| {
-        let remove = Request::MemberRemove(MemberRemove { member: other.0 });
-        (Change::Leave(*other), entry(remove))
-    });
-    log.force(promotion.into_iter().chain(removals).collect());
-    replay(log, store, place)
 }
 
 /// Opens the store that the log names, and removes the others.
@@ -198,31 +166,79 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
     core
 }
 
-/// Opens a member. What its log knows to be committed and its store lacks is
-/// applied first, entry by entry, so that no queue ever holds it.
+/// Opens the log and the store, and applies the entries that are known to be committed, one at a
+/// time, so that no queue ever holds them.
+fn load(engines: &Engines, options: &store::Options) -> Result<Loaded, Unusable> {
+    let generation = consensus::generation(&*engines.log).map_err(damaged)?;
+    let mut store = open_store(&*engines.states, generation, options)?;
+    let reader = store.reader();
+    let durable = reader.applied();
+    let mut log =
+        Log::open(Arc::clone(&engines.log), &reader.voters(), durable).map_err(damaged)?;
+    let applied = (durable, log.term_at(durable).map_err(damaged)?);
+    let mut applied = replay(&log, &mut store, applied).map_err(damaged)?;
+    // A sole voter writes its commit index lazily.
+    if reader.voters() == [log.identity().member] {
+        log.commit_all();
+        applied = replay(&log, &mut store, applied).map_err(damaged)?;
+    }
+    Ok(Loaded { log, store, generation, durable, applied })
+}
+
+/// A log, and a store with the committed entries of that log.
+struct Loaded {
+    log: Log,
+    store: Store,
+    generation: u64,
+    /// The last entry that the store held on disk.
+    durable: LogIndex,
+    /// The last entry that it holds now.
+    applied: (LogIndex, Term),
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn damaged(why: consensus::Damaged) -> Unusable {
+    Unusable::Damaged(why.to_string())
+}
+
+/// The data of a member that does not run.
+pub(crate) struct Stopped {
+    /// Every write that may have been acknowledged, and the committed membership.
+    pub(crate) reader: Reader,
+    pub(crate) identity: Identity,
+    /// The term that the member is in.
+    pub(crate) term: Term,
+}
+
+/// Reads a copy of a member's engines. The copy must not be started afterwards: its store holds
+/// entries that may not be committed.
+pub(crate) fn read_stopped(
+    engines: &Engines,
+    options: &store::Options,
+) -> Result<Stopped, Unusable> {
+    let Loaded { mut log, mut store, applied, .. } = load(engines, options)?;
+    log.commit_tail();
+    let replayed = log.replay(applied.0, &mut |Committed { index, term, data, change }| {
+        // The committed membership decides whether the cluster has a quorum.
+        let data = if change.is_some() { Bytes::new() } else { data };
+        store.apply(index, term, &data);
+    });
+    replayed.map_err(damaged)?;
+    store.catch_up();
+    Ok(Stopped { reader: store.reader(), identity: log.identity(), term: log.current_term() })
+}
+
+/// Opens a member, with every entry applied that its log knows to be committed.
 ///
 /// # Errors
 /// A damaged log or store.
 pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Result<Parts, Unusable> {
-    let Engines { log, states } = engines;
-    let damaged = |why: consensus::Damaged| Unusable::Damaged(why.to_string());
-    let generation = consensus::generation(&*log).map_err(damaged)?;
-    let former_clusters = consensus::former_clusters(&*log);
-    let mut store = open_store(&*states, generation, &options.store)?;
-    let reader = store.reader();
-    let durable = reader.applied();
-    let mut log = Log::open(log, &reader.voters(), durable).map_err(damaged)?;
-    let (identity, boot) = (log.identity(), log.boot());
-    let place = (durable, log.term_at(durable).map_err(damaged)?);
-    let mut place = replay(&log, &mut store, place).map_err(damaged)?;
-    // A sole voter writes its commit index lazily.
-    if reader.voters() == [identity.member] {
-        log.commit_all();
-        place = replay(&log, &mut store, place).map_err(damaged)?;
-    }
+    let Loaded { mut log, mut store, generation, durable, applied: mut place } =
+        load(&engines, &options.store)?;
     if options.force_new_cluster {
-        place = secede(&mut log, &mut store, place).map_err(damaged)?;
+        place = force_new_cluster(&mut log, &mut store, place).map_err(damaged)?;
     }
+    let (reader, identity, boot) = (store.reader(), log.identity(), log.boot());
     store.catch_up();
     let members = reader.membership();
     log.set_members(&members.voters, &members.learners);
@@ -232,13 +248,14 @@ pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Resul
     let Role { term, last, .. } = core.role();
     let shared = Arc::new(Shared {
         identity,
-        former_clusters,
+        former_clusters: consensus::former_clusters(&*engines.log),
+        history: OwnHistory::read(&engines.log),
         boot,
         timings: options.timings,
         request_bytes_max: options.request_bytes_max,
         clock,
         store_options: options.store.clone(),
-        generations: states,
+        generations: engines.states,
         generation: AtomicU64::new(generation),
         last_generation: AtomicU64::new(generation),
         inbox: inbox.clone(),

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use super::failure::Unavailable;
 use crate::ids::{LogIndex, Term};
 
 /// The applied index, the bytes on their way to it, and the reads that wait for
@@ -29,6 +30,8 @@ pub(super) struct Progress {
 struct Waiters {
     waiting: BTreeMap<(LogIndex, u64), oneshot::Sender<()>>,
     last_number: u64,
+    /// Set when the member has stopped: no more entries are applied.
+    is_abandoned: bool,
 }
 
 /// A call that waits for an entry.
@@ -94,31 +97,35 @@ impl Progress {
         is_first
     }
 
-    /// Returns when the applied index has reached `index`.
-    pub(super) async fn reach(&self, index: LogIndex) {
-        if self.applied() >= index {
-            return;
+    /// Returns when the applied index has reached `index`, or the member has stopped before.
+    pub(super) async fn reach(&self, index: LogIndex) -> Result<(), Unavailable> {
+        if self.applied() < index
+            && let Some(mut waiter) = self.wait_for(index)
+            // It may have been applied before the applier could see the waiter.
+            && self.applied() < index
+        {
+            (&mut waiter.reached).await.ok();
         }
-        let mut waiter = self.wait_for(index);
-        // It may have been applied before the applier could see the waiter.
-        if self.applied() < index && (&mut waiter.reached).await.is_err() {
-            tracing::debug!(%index, "the member ended before it was applied");
-        }
+        if self.applied() < index { Err(Unavailable::Stopped) } else { Ok(()) }
     }
 
-    fn wait_for(&self, index: LogIndex) -> Waiter<'_> {
+    /// Registers a waiter, unless the member has stopped.
+    fn wait_for(&self, index: LogIndex) -> Option<Waiter<'_>> {
         let (sender, reached) = oneshot::channel();
         let mut waiters = self.waiters.lock();
+        if waiters.is_abandoned {
+            return None;
+        }
         waiters.last_number += 1;
         let key = (index, waiters.last_number);
         waiters.waiting.insert(key, sender);
         self.waiting.fetch_add(1, Ordering::SeqCst);
-        Waiter { progress: self, key, reached }
+        Some(Waiter { progress: self, key, reached })
     }
 
-    /// The member has stopped: ends all waits.
+    /// Fails all waits, now and later: the member has stopped.
     pub(super) fn abandon(&self) {
-        self.waiters.lock().waiting.clear();
+        *self.waiters.lock() = Waiters { is_abandoned: true, ..Waiters::default() };
         self.notify_all();
     }
 
@@ -167,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn a_wait_ends_when_its_entry_is_applied() {
         let progress = Arc::new(Progress::new(LogIndex(1), Term(1)));
-        progress.reach(LogIndex(1)).await;
+        progress.reach(LogIndex(1)).await.unwrap();
         let waits = |index| {
             let progress = progress.clone();
             tokio::spawn(async move { progress.reach(LogIndex(index)).await })
@@ -177,10 +184,21 @@ mod tests {
             tokio::task::yield_now().await;
         }
         progress.on_applied(LogIndex(4), Term(1));
-        near.await.unwrap();
+        near.await.unwrap().unwrap();
         assert!(!far.is_finished());
         progress.on_applied(LogIndex(5), Term(1));
-        far.await.unwrap();
+        far.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_wait_fails_if_the_member_stops_before_its_entry_is_applied() {
+        let progress = Progress::new(LogIndex(1), Term(1));
+        let mut waits = Box::pin(progress.reach(LogIndex(2)));
+        assert!((&mut waits).now_or_never().is_none());
+        progress.abandon();
+        assert_eq!(waits.await, Err(Unavailable::Stopped));
+        assert_eq!(progress.reach(LogIndex(2)).await, Err(Unavailable::Stopped));
+        assert_eq!(progress.reach(LogIndex(1)).await, Ok(()));
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use super::lessor::Remaining;
 use super::shared::Shared;
 use super::status::Status;
 use super::watchers::{WatchOptions, WatchStream};
-use crate::consensus::{Change, Identity};
+use crate::consensus::{Change, History, Identity};
 use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId, ProposalId, Term};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::peer;
@@ -50,6 +50,21 @@ impl Replica {
     /// Whether the cluster had this id before it was recovered.
     pub fn was_cluster(&self, id: ClusterId) -> bool {
         self.shared.former_clusters.contains(&id)
+    }
+
+    /// How the cluster began, if this member knows it.
+    pub(crate) fn history(&self) -> Option<History> {
+        self.shared.history.get()
+    }
+
+    /// Stores the history of the leader where this member does not know its own. This blocks.
+    pub(crate) fn adopt_history(&self, history: History) {
+        self.shared.history.adopt(history);
+    }
+
+    /// Adds the first applied command to the history. This blocks.
+    pub(crate) fn complete_history(&self) {
+        self.shared.history.complete(self.shared.progress.applied());
     }
 
     /// The store, to read.
@@ -209,8 +224,13 @@ impl Replica {
         }
         let before = shared.status();
         let Ok(index) = self.read_index().await else { return Err(self.why_not(before)) };
-        let reached = timeout(shared.timings.request_timeout, self.applied(index)).await;
-        reached.map_err(|_elapsed| Unavailable::TimedOut)
+        self.applied_within(index, shared.timings.request_timeout).await
+    }
+
+    /// Waits until an entry is applied, for a limited time.
+    async fn applied_within(&self, index: LogIndex, limit: Duration) -> Result<(), Unavailable> {
+        let reached = timeout(limit, self.shared.progress.reach(index)).await;
+        reached.unwrap_or(Err(Unavailable::TimedOut))
     }
 
     /// Why a call failed; `before` is the status when it began.
@@ -225,9 +245,9 @@ impl Replica {
         }
     }
 
-    /// Returns when the applied index has reached `index`.
+    /// Returns when the applied index has reached `index`, or the member has stopped.
     pub async fn applied(&self, index: LogIndex) {
-        self.shared.progress.reach(index).await;
+        self.shared.progress.reach(index).await.ok();
     }
 
     /// Returns once the member leads or knows a leader, and its store has
@@ -368,9 +388,7 @@ impl Replica {
 
     /// Returns once everything is applied that is committed now.
     async fn catch_up(&self) -> Result<(), Unavailable> {
-        let commit = self.status().commit;
-        let reached = timeout(LEASE_PATIENCE, self.applied(commit)).await;
-        reached.map_err(|_elapsed| Unavailable::TimedOut)
+        self.applied_within(self.status().commit, LEASE_PATIENCE).await
     }
 
     /// How many leases there are.
@@ -390,7 +408,7 @@ impl Replica {
         let index = LogIndex(index.parse().ok()?);
         let shared = &self.shared;
         if shared.progress.applied() < index {
-            timeout(shared.timings.request_timeout, self.applied(index)).await.ok()?;
+            self.applied_within(index, shared.timings.request_timeout).await.ok()?;
         }
         let (user, password) = shared.tokens.login(token, shared.now(), ttl)?;
         // The applier changes a password first and drops the tokens of its user a little later.

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::clock::{Clock, Timings};
 use super::counters::Counters;
+use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::lessor::Lessor;
 use super::pending::Pending;
@@ -29,6 +30,7 @@ pub(super) struct Shared {
     pub(super) identity: Identity,
     /// Ids that the cluster had before it was recovered.
     pub(super) former_clusters: Vec<ClusterId>,
+    pub(super) history: OwnHistory,
     pub(super) boot: u64,
     pub(super) timings: Timings,
     pub(super) request_bytes_max: usize,

@@ -551,7 +551,8 @@ async fn a_forced_new_cluster_keeps_what_was_acknowledged_before_members_joined(
     assert!(matches!(added.unwrap(), Reply::Members(members) if members.len() == 2));
     // It is in the log, but no other member acknowledges it.
     let lost = submit(&replica, put("lost", 1));
-    until(|| replica.status().leader.is_none()).await;
+    // The leader records that when it steps down.
+    until(|| disk.log.get(Family(1), b"abandoned").is_some()).await;
     let again = disk.crash_under(&running);
     let second = secede(&again).await;
     let replica = second.replica();

@@ -16,6 +16,7 @@ mod founding;
 mod joining;
 mod leading;
 mod operating;
+mod recovery;
 mod upgrading;
 
 use std::ops::{Deref, DerefMut};

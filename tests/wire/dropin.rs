@@ -1,6 +1,7 @@
 //! `kat-agent etcd` in the place of an `etcd` binary: flags, logs, signals and data, as the
 //! programs that start etcd expect them.
 
+mod directories;
 mod exit_codes;
 mod logs;
 mod refusals;

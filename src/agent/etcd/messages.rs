@@ -10,6 +10,7 @@ use super::settings::Settings;
 use crate::agent::errors::Report;
 use crate::agent::log::{self, FATAL, Form, Output};
 use crate::api::ETCD_VERSION;
+use crate::api::Exclusion;
 
 /// Flags with a warning of etcd itself.
 const DEPRECATED: &[(&str, &str)] = &[
@@ -127,7 +128,7 @@ fn value(flag: &Flag, flags: &Flags) -> Value {
 pub(super) fn log_removal() {
     let error = "the member has been permanently removed from the cluster";
     tracing::warn!(error, "server error");
-    tracing::warn!("data-dir used by this member must be removed");
+    tracing::warn!(fix = Exclusion::Removed.fix(), "this data-dir cannot rejoin the cluster");
 }
 
 /// Logs that the server stops, or has stopped.

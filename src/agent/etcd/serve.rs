@@ -17,7 +17,7 @@ use super::settings::Settings;
 use crate::agent::errors::{Kind, Report, disk};
 use crate::agent::member::{
     Lock, Member, Pages, Services, check_at_start, create, import_restored, member_exists,
-    refuse_node, transport, watch_health,
+    refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
 use crate::agent::process::{SecondSignal, Stop, notify};
 use crate::api::Listener;
@@ -90,6 +90,7 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
                 Err(report.because(why.reason()))
             }
         },
+        report = member.diverged() => Err(report),
         () = stop.token.cancelled() => Ok(last_signal(&stop)),
     };
     notify(&[NotifyState::Stopping]);
@@ -117,13 +118,16 @@ async fn serve_clients(
 ) -> Result<Infallible, Report> {
     if checks_store {
         check_at_start(member.replica(), member.peers()).await.map_err(|why| {
-            let fix = "remove this member from the cluster, and add it again without its data";
+            let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
+                       quorum of the others agrees, remove this member, and add it again with a \
+                       new data directory; keep the old one";
             Kind::STORE.report("the store differs from that of other members", fix).because(why)
         })?;
         // Not before: a member with a damaged store must neither vote nor lead.
         member.connect();
     }
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
+    member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
     maybe_defragment(settings, member).await;
     log_published(settings, member);
     log_ready(&listeners);
@@ -199,13 +203,18 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
     // otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
     let open = move || {
+        let wal_dir =
+            Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new);
         match origin {
-            Some(origin) if !was_initialized => create(&settings.data_dir, &origin)?,
+            Some(origin) if !was_initialized => {
+                wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(&settings.data_dir, it))?;
+                create(&settings.data_dir, &origin)?;
+            }
             None if !was_initialized => {
                 let what = format!("{} was emptied meanwhile", settings.data_dir.display());
                 return Err(Kind::STORE.report(what, "start again"));
             }
-            _ => import_restored(&settings.data_dir)?,
+            _ => import_restored(&settings.data_dir, wal_dir)?,
         }
         Member::open(&settings.data_dir, &settings.replica, settings.api, transport)
     };

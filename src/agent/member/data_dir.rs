@@ -7,12 +7,22 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
+use super::etcd_wal;
+use super::marker::{SNAP, WAL};
 use crate::agent::errors::{Kind, Report, disk, quoted};
 
 /// The directory of the member: its raft log and its store.
 pub(crate) const MEMBER: &str = "member";
 /// The same directory while the member is created.
 pub(crate) const NEW_MEMBER: &str = "member.new";
+/// The directory of the raft log, below [`MEMBER`].
+pub(super) const LOG: &str = "log";
+/// The directory of the store, below [`MEMBER`]. Later generations add a number to the name.
+pub(super) const STATE: &str = "state";
+/// The directory below an existing [`MEMBER`] in which a new member is written.
+pub(super) const STAGING: &str = "new";
+/// The same for a member that is made of the files of stock etcd.
+pub(super) const IMPORT: &str = "import";
 /// The lock file.
 pub(crate) const LOCK: &str = "lock";
 /// The directory of certificates that a member makes for itself; etcd's name for it.
@@ -30,14 +40,47 @@ pub(crate) const RESERVE: &str = "reserve";
 /// A directory that `mkfs` creates in a new file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// Tells whether a data directory holds a member.
+/// Tells whether a data directory holds a member of kat or of stock etcd, or a part of one.
+///
+/// What a volume or a deployment puts into [`MEMBER`] before the first start does not count:
+/// `lost+found`, placeholder files, empty `snap` and `wal` directories.
 pub(crate) fn member_exists(data_dir: &Path) -> Result<bool, Report> {
-    let place = data_dir.join(MEMBER);
-    match fs::read_dir(&place) {
-        Ok(mut entries) => Ok(entries.next().is_some()),
-        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(why) => Err(disk("read", &place, &why)),
+    let member_dir = data_dir.join(MEMBER);
+    let cannot_read = |why: io::Error| disk("read", &member_dir, &why);
+    let entries = match fs::read_dir(&member_dir) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => {
+            let target = fs::read_link(&member_dir);
+            return target.map_or(Ok(false), |target| Err(dangling(&member_dir, &target)));
+        }
+        entries => entries.map_err(cannot_read)?,
+    };
+    let is_staged = is_staged(&member_dir, &member_dir.join(STAGING));
+    for entry in entries {
+        let entry = entry.map_err(cannot_read)?;
+        let (name, path) = (entry.file_name(), entry.path());
+        let is_data = match &*name.to_string_lossy() {
+            LOG | IMPORT => true,
+            STATE => !is_staged,
+            // As a file it is the marker, which shows that there was a member.
+            SNAP => !path.is_dir() || path.join("db").try_exists().map_err(cannot_read)?,
+            WAL => etcd_wal::exists(&path),
+            name => name.starts_with("state.") || name.ends_with(".imported"),
+        };
+        if is_data {
+            return Ok(true);
+        }
     }
+    Ok(false)
+}
+
+/// Tells whether the log of a new member is still in its staging directory (`staging.rs`).
+pub(super) fn is_staged(member_dir: &Path, staging: &Path) -> bool {
+    staging.join(LOG).exists() && !member_dir.join(LOG).exists()
+}
+
+fn dangling(link: &Path, target: &Path) -> Report {
+    let what = format!("{} links to {}, which does not exist", link.display(), target.display());
+    Kind::IO.report(what, "mount its volume; for a new member, create the directory")
 }
 
 /// Tells whether a file system is mounted on a directory: it cannot be renamed then.

@@ -11,7 +11,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use prost::Message;
 
@@ -64,14 +64,25 @@ struct Entry {
     index: u64,
 }
 
+/// Lists the files of the log in a directory, which may not exist.
+pub(super) fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|path| path.extension().is_some_and(|it| it == "wal"));
+    Ok(files)
+}
+
+/// Whether a directory holds a log. One that cannot be read may hold one.
+pub(super) fn exists(directory: &Path) -> bool {
+    directory.is_dir() && !files(directory).is_ok_and(|files| files.is_empty())
+}
+
 /// Reads the log in a directory; `None` if the member has served since it was restored.
 pub(super) fn read(directory: &Path) -> io::Result<Option<RestoredLog>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        files.extend(Some(path).filter(|path| path.extension().is_some_and(|it| it == "wal")));
-    }
-    match &files[..] {
+    match &files(directory)?[..] {
         [file] => read_records(BufReader::new(File::open(file)?)),
         // A restore writes one file.
         _ => Ok(None),

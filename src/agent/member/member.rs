@@ -1,35 +1,28 @@
 //! [`Member`]: one member of an etcd cluster, created once and opened at every start.
 //!
-//! A new member is written into another directory and renamed when it is complete, so
-//! that a crash leaves either no member or a whole one. Its name and client URLs are
-//! proposed to the cluster when it starts; until then the member list has no name for
-//! it, as in etcd.
+//! Its name and client URLs are proposed to the cluster when it starts; until then the member
+//! list has no name for it, as in etcd.
 
-use std::fs::{self, File};
 use std::io::{Read, Seek};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::data_dir::{MEMBER, NEW_MEMBER, make_private};
+use super::data_dir::{LOG, MEMBER, STATE};
 use super::origin::Origin;
-use super::{stock, versions};
+use super::{marker, staging, stock, versions};
 use crate::agent::errors::{Kind, Report, damage, damaged, disk, newer};
 use crate::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
 use crate::engine::{self, Damage, Rocks, RocksGenerations};
 use crate::ids::{ClusterId, MemberId};
-use crate::proto::kat::log::MemberAttributes;
+use crate::proto::kat::log::{MemberAttributes, MemberUpdate};
 use crate::replica::{
     Engines, Failure, FoundError, Identity, LOG_FAMILIES, Options, Replica, Running, SystemClock,
-    Unavailable, Unusable, found, found_from, rename_cluster, start,
+    Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot, start,
 };
 use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
 
-/// The directory of the raft log, below [`MEMBER`].
-pub(super) const LOG: &str = "log";
-/// The directory of the store, below [`MEMBER`].
-pub(super) const STATE: &str = "state";
 /// A file that every RocksDB database has.
 const ENGINE_FILE: &str = "CURRENT";
 
@@ -51,9 +44,19 @@ pub(crate) struct Member {
 
 /// Creates a member without keys.
 pub(crate) fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
-    write_new(data_dir, |engines| {
-        found(engines, origin.identity, &origin.genesis).map_err(|why| damage(&why))
+    staging::create(data_dir, |directory| {
+        let engines = engines(directory)?;
+        found(&engines, origin.identity, &origin.genesis).map_err(|why| damage(&why))?;
+        randomize_boot(&engines);
+        Ok(())
     })
+}
+
+/// Makes the commands of a new member differ from those of an earlier one with the same ids, so
+/// that their clusters can be told apart. The number is small, because every command holds it.
+pub(super) fn randomize_boot(engines: &Engines) {
+    let random = getrandom::u64().expect("the system has random numbers");
+    set_first_boot(&*engines.log, random % (1 << 20));
 }
 
 /// Creates a member of a new cluster, whose store is made of a snapshot.
@@ -63,8 +66,8 @@ pub(crate) fn create_from(
     file: impl Read + Seek,
     import_as: &ImportAs,
 ) -> Result<Imported, Report> {
-    write_new(data_dir, |engines| {
-        found_from(engines, identity, file, import_as).map_err(Report::from)
+    staging::create(data_dir, |directory| {
+        found_from(&engines(directory)?, identity, file, import_as).map_err(Report::from)
     })
 }
 
@@ -79,38 +82,6 @@ impl From<FoundError> for Report {
             }
         }
     }
-}
-
-/// Writes a member into a new directory, and moves it into place.
-///
-/// What an interrupted attempt has left is removed: it has never served a client.
-fn write_new<T>(
-    data_dir: &Path,
-    write: impl FnOnce(&Engines) -> Result<T, Report>,
-) -> Result<T, Report> {
-    let place = data_dir.join(NEW_MEMBER);
-    if place.exists() {
-        fs::remove_dir_all(&place).map_err(|why| disk("remove", &place, &why))?;
-    }
-    let written = write_member(&place, write)?;
-    let move_into_place = || {
-        fs::rename(&place, data_dir.join(MEMBER))?;
-        File::open(data_dir)?.sync_all()
-    };
-    move_into_place().map_err(|why| disk("move into place", &place, &why))?;
-    Ok(written)
-}
-
-/// Writes the log and the store of a member into a new directory.
-pub(super) fn write_member<T>(
-    place: &Path,
-    write: impl FnOnce(&Engines) -> Result<T, Report>,
-) -> Result<T, Report> {
-    make_private(place)?;
-    let written = write(&engines(place)?)?;
-    let synced = File::open(place).and_then(|directory| directory.sync_all());
-    synced.map_err(|why| disk("write", place, &why))?;
-    Ok(written)
 }
 
 /// Prepares the connections of a member to others. Before the member is opened, other
@@ -146,6 +117,7 @@ impl Member {
         let place = data_dir.join(MEMBER);
         check_files(&place)?;
         let engines = engines(&place)?;
+        marker::ensure(&place);
         let running = start(engines, Arc::new(SystemClock), Arc::new(peers.clone()), options)
             .map_err(|why| unusable(&place, &why))?;
         let replica = running.replica();
@@ -186,7 +158,11 @@ impl Member {
     pub(crate) async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Report> {
         loop {
             match self.try_publish(name, client_urls).await {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    let replica = self.replica.clone();
+                    tokio::task::spawn_blocking(move || replica.complete_history()).await.ok();
+                    return Ok(());
+                }
                 Err(Failure::Unavailable(Unavailable::Stopped)) => {
                     return Err(Kind::STORE.report("the store stopped", "read its log"));
                 }
@@ -201,6 +177,32 @@ impl Member {
             }
             tokio::time::sleep(RETRY_AFTER).await;
         }
+    }
+
+    /// Publishes these peer URLs if the member has none, which is so after it was removed and
+    /// then forced a new cluster.
+    pub(crate) async fn ensure_peer_urls(&self, peer_urls: &[String]) -> Result<(), Report> {
+        let (member, members) = (self.id().0, self.replica.reader().members());
+        if !members.iter().any(|row| row.id == member && row.peer_ur_ls.is_empty()) {
+            return Ok(());
+        }
+        let update = Request::MemberUpdate(MemberUpdate { member, peer_urls: peer_urls.to_vec() });
+        let updated = self.replica.change_members(&Caller::default(), update).await;
+        updated.map(drop).map_err(|why| {
+            Kind::STORE.report("cannot publish the peer URLs", "start again").because(why)
+        })
+    }
+
+    /// Returns a failure once this member cannot have a quorum, because the others have its
+    /// cluster id but another history.
+    pub(crate) async fn diverged(&self) -> Report {
+        let what = "this member and the others were not bootstrapped or restored together";
+        let fix = "nothing was changed; decide which data the cluster is to have.\n\
+                   that of a snapshot: stop all members, and restore each from the same file\n\
+                   that of this member: stop the others, and start it with --force-new-cluster\n\
+                   that of the others: start this member with the directory that it had with \
+                   them; without one, remove it and add it again, with a new directory";
+        Kind::EXCLUDED.report(what, fix).because(self.peers.diverged().await)
     }
 
     /// Returns when the member was removed from its cluster, after a pause in which the
@@ -284,8 +286,30 @@ fn require_file(path: &Path) -> Result<(), Report> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use super::super::data_dir::member_exists;
     use super::super::stopped::tests::options;
     use super::*;
+
+    #[test]
+    fn a_first_start_that_crashed_in_a_prepared_directory_is_repeated() {
+        let folder = tempfile::tempdir().unwrap();
+        let (data_dir, place) = (folder.path(), folder.path().join(MEMBER));
+        // The store has moved up, and the log has not.
+        for left in ["state/stale", "new/log", "lost+found"] {
+            fs::create_dir_all(place.join(left)).unwrap();
+        }
+        assert_eq!(member_exists(data_dir), Ok(false));
+        create(data_dir, &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+        assert!(!place.join("state/stale").exists() && !place.join("new").exists());
+        check_files(&place).unwrap();
+        // What remains of a member that has served is never overwritten.
+        for part in [LOG, STATE] {
+            fs::remove_dir_all(place.join(part)).unwrap();
+            assert_eq!(member_exists(data_dir), Ok(true), "without {part}");
+        }
+    }
 
     #[test]
     fn what_an_unfinished_snapshot_has_left_is_removed_before_the_store_is_opened() {

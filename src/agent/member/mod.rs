@@ -12,6 +12,8 @@
 //! - `lock.rs`: one process for each data directory.
 //! - `origin.rs`: the ids and first members with which a member begins.
 //! - `member.rs`: creates a member, opens it, publishes its name and URLs.
+//! - `staging.rs`: writes a new member so that a crash leaves none or a whole one.
+//! - `marker.rs`: the file that keeps stock etcd out.
 //! - `stock.rs`: takes over what `etcdutl snapshot restore` has made; `etcd_wal.rs` reads its log.
 //! - `services.rs`: serves the listeners, and runs the periodic tasks.
 //! - `compaction.rs`: compacts the history automatically.
@@ -27,11 +29,13 @@ mod corruption;
 mod data_dir;
 mod etcd_wal;
 mod lock;
+mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod member;
 mod monitor;
 mod origin;
 mod services;
+mod staging;
 mod stock;
 mod stopped;
 mod versions;
@@ -47,5 +51,5 @@ pub(super) use member::{Member, create, create_from, transport};
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
 pub(super) use services::{Listeners, Pages, Services, Upkeep, lease_ttl_min};
-pub(super) use stock::{TAKE_OVER, import_restored};
+pub(super) use stock::{TAKE_OVER, import_restored, refuse_orphaned_wal};
 pub(super) use stopped::StoppedMember;

@@ -1,28 +1,25 @@
-//! Takes over the data directory that `etcdutl snapshot restore` has made, and refuses other data
-//! of stock etcd.
+//! Imports the data directory that `etcdutl snapshot restore` has made, and refuses other data of
+//! stock etcd.
 //!
-//! The new member is written into `member/import`, then its parts move up, the log last: where
-//! there is a log there is a whole member. Then the files of etcd get other names, so that neither
-//! program ever reads what the other one has left. A start after a crash goes on from there.
+//! The member is written into `member/import` and moved up (`staging.rs`). The import is committed
+//! when etcd's `snap` directory is exchanged for the marker (`marker.rs`). A start after a crash
+//! repeats an import that was not committed, since stock etcd may have run in between, and
+//! completes one that was. etcd's files are kept, with names that end in `.imported`.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::data_dir::MEMBER;
-use super::etcd_wal;
-use super::member::{LOG, STATE, write_member};
-use crate::agent::errors::{Kind, Report, disk};
+use super::data_dir::{IMPORT, LOG, MEMBER};
+use super::marker::{self, SNAP, WAL};
+use super::member::{engines, randomize_boot};
+use super::{etcd_wal, staging};
+use crate::agent::errors::{Kind, Report, disk, quoted};
 use crate::replica::found_from;
 use crate::store::ImportAs;
 
-/// The database and the log of stock etcd, below [`MEMBER`].
+/// The database of stock etcd, below [`MEMBER`].
 const DATABASE: &str = "snap/db";
-const WAL: &str = "wal";
-/// The directory in which the new member is written.
-const IMPORT: &str = "import";
-/// The directories of stock etcd, and their names after the import.
-const RENAMED: [(&str, &str); 2] = [("snap", "snap.imported"), ("wal", "wal.imported")];
 
 /// How the keys of a stock etcd get into a new cluster of kat.
 pub(crate) const TAKE_OVER: &str = "\
@@ -30,16 +27,30 @@ pub(crate) const TAKE_OVER: &str = "\
     etcdutl snapshot restore etcd.db --data-dir NEW   with the flags of this member\n\
     kat-agent etcd --data-dir NEW";
 
-/// Refuses the data directory of stock etcd, and changes nothing in it.
-pub(super) fn refuse(place: &Path) -> Result<(), Report> {
-    if [DATABASE, WAL].iter().any(|file| place.join(file).exists()) {
-        return Err(refusal(place));
+/// Refuses a member directory with data of stock etcd, and changes nothing in it.
+pub(super) fn refuse(member_dir: &Path) -> Result<(), Report> {
+    if !member_dir.join(DATABASE).exists() && !etcd_wal::exists(&member_dir.join(WAL)) {
+        return Ok(());
     }
-    Ok(())
+    let has_served = member_dir.join(LOG).exists() && !member_dir.join(IMPORT).exists();
+    Err(if has_served { both_stores(member_dir) } else { refusal(member_dir) })
 }
 
-fn refusal(place: &Path) -> Report {
-    let what = format!("{} holds data of stock etcd, which has served clients", place.display());
+/// Refuses to create a member while `--wal-dir` holds the log of a stock etcd.
+pub(crate) fn refuse_orphaned_wal(data_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+    if !etcd_wal::exists(wal_dir) {
+        return Ok(());
+    }
+    let what = format!("--wal-dir {} holds the log of a stock etcd", wal_dir.display());
+    let fix = "nothing was changed: check --data-dir, and that its volume is mounted. To start a \
+               new member on purpose, name an empty --wal-dir";
+    let why = format!("{what}, but {} has no member", data_dir.display());
+    Err(Kind::STORE.report(what, fix).because(why))
+}
+
+fn refusal(member_dir: &Path) -> Report {
+    let shown = member_dir.display();
+    let what = format!("{shown} holds data of stock etcd, which has served clients");
     let fix = format!(
         "nothing was changed: start stock etcd on it as before, and take its snapshot over:\n\
          {TAKE_OVER}"
@@ -47,69 +58,92 @@ fn refusal(place: &Path) -> Report {
     Kind::STORE.report(what, fix)
 }
 
-/// Makes a member of a directory that was restored by `etcdutl`. Does nothing if there is no data
-/// of stock etcd.
-pub(crate) fn import_restored(data_dir: &Path) -> Result<(), Report> {
-    let place = data_dir.join(MEMBER);
-    let import = place.join(IMPORT);
-    if !place.join(LOG).exists() {
-        if !place.join(DATABASE).exists() {
-            return Ok(());
-        }
-        if let Err(report) = write(&place, &import) {
-            // What is left there is removed by the next attempt, too.
-            fs::remove_dir_all(&import).ok();
-            return Err(report);
-        }
-    } else if !import.exists() {
+/// Reports that stock etcd has run in a directory of kat that had no marker.
+fn both_stores(member_dir: &Path) -> Report {
+    let aside = member_dir.with_file_name("stock-etcd");
+    let parts = [SNAP, WAL].map(|name| member_dir.join(name));
+    let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
+    let (parts, target, aside) = (parts.join(" "), quoted(&aside.join(MEMBER)), quoted(&aside));
+    let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
+    let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
+               files were copied here. The keys from before are intact in kat's store";
+    let fix = format!(
+        "nothing was changed. To get the keys back, stop stock etcd, move its files aside, and \
+         start kat again:\n\
+         mkdir -p {target} && mv {parts} {target}\n\
+         keys that only stock etcd has stay in those files: it serves them with --data-dir {aside}"
+    );
+    Kind::STORE.report(what, fix).because(why)
+}
+
+/// Makes a member of a directory that `etcdutl` has restored, with its log in `wal_dir` if the
+/// operator has named one. Does nothing if there is no data of stock etcd.
+pub(crate) fn import_restored(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
+    let member_dir = data_dir.join(MEMBER);
+    let (import, default_wal) = (member_dir.join(IMPORT), member_dir.join(WAL));
+    // `etcdutl` may have run without the flag.
+    let wal_dir = wal_dir.filter(|_| !etcd_wal::exists(&default_wal)).unwrap_or(&default_wal);
+    let has_log = member_dir.join(LOG).exists();
+    let cannot_rename = |why: io::Error| disk("rename the files of etcd in", &member_dir, &why);
+    if member_dir.join(DATABASE).exists() && (!has_log || import.exists()) {
+        write(&member_dir, wal_dir)?;
+        marker::replace_directory(&member_dir, "snap.imported").map_err(cannot_rename)?;
+    } else if !has_log || !import.exists() {
         return Ok(());
     }
-    let finish = || {
-        for (name, later) in RENAMED {
-            if place.join(name).exists() {
-                fs::rename(place.join(name), place.join(later))?;
-            }
-        }
-        fs::remove_dir_all(&import)?;
-        File::open(&place)?.sync_all()
-    };
-    finish().map_err(|why| disk("rename the files of etcd in", &place, &why))?;
-    let directory = place.display().to_string();
+    // A directory that the operator has named, or has mounted, stays where it is.
+    let is_renamed =
+        wal_dir == default_wal && fs::rename(wal_dir, member_dir.join("wal.imported")).is_ok();
+    if !is_renamed {
+        rename_wal_files(wal_dir).map_err(|why| disk("rename the files in", wal_dir, &why))?;
+    }
+    staging::remove(&import)?;
+    File::open(&member_dir).and_then(|it| it.sync_all()).map_err(cannot_rename)?;
+    let directory = member_dir.display().to_string();
     tracing::info!(directory, "took over a store that etcdutl has restored");
     Ok(())
 }
 
-/// Writes the new member, and moves it into place.
-fn write(place: &Path, import: &Path) -> Result<(), Report> {
-    let path = place.join(DATABASE);
-    let log = match etcd_wal::read(&place.join(WAL)) {
-        Ok(Some(log)) => log,
-        Ok(None) => return Err(refusal(place)),
-        Err(why) => return Err(refusal(place).because(format!("the log of etcd: {why}"))),
-    };
-    // What an interrupted import has left.
-    for left in [import, &place.join(STATE)] {
-        match fs::remove_dir_all(left) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => {
-                return Err(disk("remove", left, &why));
-            }
-            _ => {}
-        }
+fn rename_wal_files(wal_dir: &Path) -> io::Result<()> {
+    for file in etcd_wal::files(wal_dir)? {
+        fs::rename(&file, file.with_extension("wal.imported"))?;
+        File::open(wal_dir)?.sync_all()?;
     }
+    Ok(())
+}
+
+/// Writes the new member beside etcd's files.
+fn write(member_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+    let log = match etcd_wal::files(wal_dir).map(|files| files.is_empty()) {
+        Ok(true) => return Err(no_wal(member_dir, wal_dir)),
+        Ok(false) => etcd_wal::read(wal_dir),
+        Err(why) => return Err(disk("read", wal_dir, &why)),
+    };
+    let log = log.map_err(|why| refusal(member_dir).because(format!("the log of etcd: {why}")))?;
+    let log = log.ok_or_else(|| refusal(member_dir))?;
+    let (path, import) = (member_dir.join(DATABASE), member_dir.join(IMPORT));
     let file = File::open(&path).map_err(|why| disk("read", &path, &why))?;
-    let import_as = ImportAs::Member(log.identity.cluster);
-    let imported = write_member(import, |engines| {
-        found_from(engines, log.identity, file, &import_as).map_err(Into::into)
-    })?;
-    if imported.index != log.last || !imported.membership.voters.contains(&log.identity.member) {
-        return Err(refusal(place).because("its database and its log do not belong together"));
+    if member_dir.join(LOG).exists() {
+        // An import that was not committed: it becomes a staged one again.
+        let moved = fs::rename(member_dir.join(LOG), import.join(LOG));
+        moved.map_err(|why| disk("repeat the import in", member_dir, &why))?;
     }
-    let move_up = || {
-        for part in [STATE, LOG] {
-            fs::rename(import.join(part), place.join(part))?;
-            File::open(place)?.sync_all()?;
+    staging::write_in_place(member_dir, &import, |directory| {
+        let import_as = ImportAs::Member(log.identity.cluster);
+        let engines = engines(directory)?;
+        let imported = found_from(&engines, log.identity, file, &import_as)?;
+        randomize_boot(&engines);
+        let is_voter = imported.membership.voters.contains(&log.identity.member);
+        if imported.index == log.last && is_voter {
+            return Ok(());
         }
-        Ok(())
-    };
-    move_up().map_err(|why| disk("move into place", import, &why))
+        Err(refusal(member_dir).because("its database and its log do not belong together"))
+    })
+}
+
+fn no_wal(member_dir: &Path, wal_dir: &Path) -> Report {
+    let what = format!("{} holds data of stock etcd without its log", member_dir.display());
+    let fix = "nothing was changed: give the same --wal-dir as to etcdutl snapshot restore, and \
+               check that its volume is mounted";
+    Kind::STORE.report(what, fix).because(format!("{} has no .wal file", wal_dir.display()))
 }

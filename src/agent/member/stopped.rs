@@ -20,13 +20,13 @@ use std::thread;
 
 use tempfile::TempDir;
 
-use super::data_dir::MEMBER;
+use super::data_dir::{LOG, MEMBER, STATE};
 use super::lock::Lock;
-use super::member::{LOG, STATE, check_files, engines, unusable};
+use super::member::{check_files, engines, unusable};
 use crate::agent::errors::{Kind, Report, damage, damaged, disk};
 use crate::engine::Damage;
 use crate::ids::{LogIndex, Term};
-use crate::replica::{Identity, Options, SystemClock, last_log_entry, open};
+use crate::replica::{Identity, Options, Stopped, last_log_entry, read_stopped};
 use crate::store::Reader;
 
 /// The end of the names of files that are never changed after they were written.
@@ -38,7 +38,7 @@ const IN_MEMORY: &str = "/dev/shm";
 
 /// The store of a member that no process runs.
 pub(crate) struct StoppedMember {
-    /// The store, with everything committed that only the raft log had.
+    /// The store, with every write in the raft log that may have been acknowledged.
     pub(crate) reader: Reader,
     /// The ids of the cluster and the member.
     pub(crate) identity: Identity,
@@ -91,10 +91,9 @@ fn no_room(temporary: &Path) -> Report {
 fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
     let engines = engines(copy.path())?;
     let last = last_log_entry(&*engines.log).map_err(damaged)?;
-    let parts = open(engines, Arc::new(SystemClock), options);
-    let parts = parts.map_err(|why| unusable(copy.path(), &why))?;
-    let (identity, reader) = (parts.replica.identity(), parts.replica.reader().clone());
-    let term = parts.replica.status().term;
+    let Stopped { reader, identity, term } =
+        read_stopped(&engines, &options.store).map_err(|why| unusable(copy.path(), &why))?;
+    drop(engines);
     Ok(StoppedMember { reader, identity, last, term, _copy: copy })
 }
 
@@ -133,7 +132,7 @@ fn copy_to(parent: &Path, place: &Path) -> io::Result<TempDir> {
     for engine in fs::read_dir(place)? {
         let engine = engine?;
         let name = engine.file_name().to_string_lossy().into_owned();
-        if name != LOG && !name.starts_with(STATE) {
+        if name != LOG && !name.starts_with(STATE) || !engine.path().is_dir() {
             continue;
         }
         let target = copy.path().join(engine.file_name());

@@ -4,6 +4,9 @@
 //! member can be reached. What only members of kat say to one another has headers that
 //! begin with `X-Kat-`, which others ignore.
 
+#[path = "history.rs"]
+pub(super) mod history;
+
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::api::options::ETCD_VERSION;

@@ -92,6 +92,8 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
     if !runs_kat(&local.client, response.headers(), url).await {
         return Err(io::Error::other(format!("{url} does not run kat")));
     }
+    let compared = local.differing.check_response(&local.replica, from.id, response.headers());
+    compared.map_err(|why| io::Error::other(format!("{url}: {why}")))?;
     let process = identity::process_of(response.headers(), from.id);
     let accepted = from.known.accept(process, has_served);
     accepted.map_err(|why| io::Error::other(format!("{url}: {}", why.reason())))?;

@@ -73,14 +73,19 @@ impl Exclusion {
     /// What the operator of a drop-in etcd has to do.
     pub fn fix(self) -> &'static str {
         match self {
-            Exclusion::Removed => "add the member again, and start it with an empty data directory",
+            Exclusion::Removed => {
+                "keep the data directory. If the cluster runs, add the member again, and start it \
+                 with a new directory; if this is the last copy of the data, start it with \
+                 --force-new-cluster"
+            }
             Exclusion::Copied => {
                 "do not start the copy again; for one more member, add it to the cluster, and \
                  start it with an empty data directory"
             }
             Exclusion::Outdated => {
-                "start the member with its last data directory; if that is lost, remove the member \
-                 from the cluster, add it again, and start it with an empty data directory"
+                "start the member with its last data directory; if that is lost and the others \
+                 have a quorum, remove the member from the cluster, add it again, and start it \
+                 with a new directory. To go back to a snapshot, stop and restore all members"
             }
         }
     }
@@ -110,6 +115,11 @@ impl Known {
     /// kat.
     pub(super) fn is_kat(&self) -> bool {
         self.0.lock().is_kat
+    }
+
+    /// Remembers that the member runs kat, which its requests showed before it was in the list.
+    pub(super) fn set_kat(&self) {
+        self.0.lock().is_kat = true;
     }
 
     /// Remembers what the member promises with a message on a stream.
@@ -153,7 +163,8 @@ impl Known {
         has_served: bool,
     ) -> Result<(), Exclusion> {
         if let Some(process) = process.filter(|process| !self.is(*process)) {
-            let is_empty = process.last <= GENESIS.0;
+            // A restored log has one entry for each member, but no election has raised its term.
+            let is_empty = process.last <= GENESIS.0 || process.term <= GENESIS.1;
             let is_behind = (process.term, process.last) < self.promised();
             if is_behind || is_empty && has_served {
                 return Err(Exclusion::Outdated);
@@ -263,6 +274,8 @@ mod tests {
         assert_eq!(accept(0, false), Ok(()));
         assert_eq!(accept(1, true), Err(Exclusion::Outdated));
         assert_eq!(accept(2, true), Ok(()));
+        let restored = Known::default().accept(process(1, 1, 3), true);
+        assert_eq!(restored, Err(Exclusion::Outdated));
     }
 
     #[test]

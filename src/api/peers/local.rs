@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::arrivals::Arrivals;
 use super::client::{Client, request};
+use super::identity::history::{self, Differing};
 use super::identity::{self, Process};
 use super::known::Exclusion;
 use super::metrics::Metrics;
@@ -32,6 +33,8 @@ pub(super) struct Local {
     pub(super) refusals: RefusalLog,
     /// The same for processes that must end. They ask only once or twice.
     pub(super) exclusions: RefusalLog,
+    /// Members that began with other data than this one.
+    pub(super) differing: Differing,
     /// Snapshots that arrive.
     pub(super) arrivals: Arrivals,
     /// Places for messages that come one by one.
@@ -83,6 +86,7 @@ impl Local {
         let urls = own.map(|own| own.peer_ur_ls).unwrap_or_default();
         let mut headers = identity::headers(identity.cluster, identity.member, &urls);
         headers.insert(identity::PROCESS, self.process().header());
+        history::announce(&self.replica, &mut headers);
         headers
     }
 

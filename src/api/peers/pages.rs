@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::calls::{Hash, HashHeader, HashRequest};
 use super::download::snapshot;
+use super::identity::history;
 use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
 use super::lease_pages::{renew, time_to_live};
 use super::members::encode;
@@ -59,6 +60,7 @@ async fn introduce(State(transport): State<Transport>, request: Request, next: N
         response.headers_mut().insert(CLUSTER, identity::hex(cluster.0));
         response.headers_mut().insert(FROM, identity::hex(member.0));
         response.headers_mut().insert(PROCESS, local.process().header());
+        history::announce(&local.replica, response.headers_mut());
     }
     response.headers_mut().insert(VERSION, HeaderValue::from_static(ETCD_VERSION));
     response.headers_mut().insert(identity::KAT, identity::KAT_VERSION);

@@ -95,14 +95,21 @@ impl Queue {
 
     /// Ends the connection, if there is one.
     pub(super) fn close(&self) {
+        self.drain();
+    }
+
+    /// Ends the connection, and returns the messages that it has not taken.
+    pub(super) fn drain(&self) -> Vec<Message> {
         let mut state = self.state.lock();
         let State { connections, .. } = *state;
+        let waiting = state.messages.drain(..).map(|(message, _)| message).collect();
         let waker = state.waker.take();
         *state = State { connections, ..State::default() };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
+        waiting
     }
 }
 

@@ -14,6 +14,7 @@ use prost::Message as _;
 
 use super::codec::{Channel, ENTRY_BYTES};
 use super::identity;
+use super::identity::history;
 use super::local::{Local, REMOVED};
 use super::posts::POST_BYTES_MAX;
 use super::refused::Refused;
@@ -43,7 +44,8 @@ pub(super) async fn admit(
     let headers = request.headers().clone();
     let checked = match identity::check(&headers, local.replica.identity().cluster) {
         Ok(()) if !transport.runs_kat(&local, &headers).await => Err(identity::OTHER_VERSION),
-        checked => checked,
+        Ok(()) => history::check_request(&local.replica, &headers).await,
+        refused => refused,
     };
     if let Err(why) = checked {
         let refused = Refused::new(StatusCode::PRECONDITION_FAILED, why);

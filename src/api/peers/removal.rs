@@ -1,5 +1,5 @@
-//! Tells a member that joins that it was removed before it had the store. The store says who the
-//! members are; until then, this one knows only those that its operator has named.
+//! Finds out that a member cannot take part in its cluster, where its own store cannot show it: it
+//! was removed before it had a snapshot, or the others began with other data.
 
 use std::time::Duration;
 
@@ -13,7 +13,24 @@ use crate::proto::kat::peer::Message;
 /// How often the members are asked.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
+/// How often a member checks whether its history can still have a quorum.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+
 impl Transport {
+    /// Returns the difference once this member cannot have a quorum, because too many voters began
+    /// with other data.
+    pub(crate) async fn diverged(&self) -> String {
+        loop {
+            let local = self.attached().ok();
+            let difference = local.and_then(|local| local.differing.outvote(&local.replica));
+            // Also before it returns: the others need time to see the difference for themselves.
+            tokio::time::sleep(COMPARE_EVERY).await;
+            if let Some(difference) = difference {
+                return difference;
+            }
+        }
+    }
+
     /// Asks the members at these URLs whether they have removed this one, until it has the store.
     /// If they have, [`Transport::excluded`] returns.
     pub async fn await_store(&self, urls: &[String]) {

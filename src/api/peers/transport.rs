@@ -21,6 +21,7 @@ use super::arrivals::Arrivals;
 use super::client::Client;
 use super::codec::Channel;
 use super::identity;
+use super::identity::history::Differing;
 use super::known::{self, Exclusion, Known};
 use super::local::Local;
 use super::metrics::Metrics;
@@ -148,6 +149,7 @@ impl Transport {
             is_recovery_logged: AtomicBool::new(false),
             refusals: RefusalLog::default(),
             exclusions: RefusalLog::default(),
+            differing: Differing::default(),
             arrivals: Arrivals::new(),
             bodies: Semaphore::new(BODIES_MAX),
             hashes: Semaphore::new(1),
@@ -184,12 +186,6 @@ impl Transport {
             }
             is_listed(*id)
         });
-        correspondents.retain(|(id, queue)| {
-            if is_listed(*id) {
-                queue.close();
-            }
-            !is_listed(*id)
-        });
         for member in list.iter().filter(|member| member.id != local.id().0) {
             let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
             match peers.get(&id) {
@@ -201,6 +197,16 @@ impl Transport {
                 }
             }
         }
+        // A member that was a correspondent until now stays reachable, and keeps its messages: a
+        // new member proposes to the leader as soon as its snapshot has brought the list.
+        correspondents.retain(|(id, queue)| {
+            let Some(peer) = peers.get(id) else { return true };
+            peer.known().set_kat();
+            for message in queue.drain() {
+                peer.send(message);
+            }
+            false
+        });
     }
 
     /// The sender of a request, what is known of it, and its URLs, if it is in the list of members.

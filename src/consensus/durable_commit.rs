@@ -1,0 +1,64 @@
+//! [`DurableCommit`]: decides when the commit index is worth a sync of its own.
+//!
+//! Raft does not need a durable commit index, so no client waits for one. It matters to a member
+//! that restarts without a quorum:
+//!
+//! - It serves serializable reads and snapshots up to that index. An idle member therefore syncs
+//!   the index; a busy one does so with its next entries.
+//! - `--force-new-cluster` keeps every entry that may have been acknowledged. A leader of two
+//!   voters that steps down knows that the rest of its log was not, and records that.
+
+use raft::{Raft, StateRole};
+
+use super::log::Log;
+use super::write::LogWrite;
+
+/// Ticks without a sync after which the commit index is synced: at least one whole tick.
+const IDLE_TICKS: u8 = 2;
+
+/// Tracks whether the commit index on disk is durable.
+#[derive(Default)]
+pub(super) struct DurableCommit {
+    /// Ticks since a commit index was written, unless a sync has followed.
+    unsynced_ticks: Option<u8>,
+    /// The term in which this member was the leader at the end of the last turn.
+    led: Option<u64>,
+}
+
+impl DurableCommit {
+    /// Counts a tick.
+    pub(super) fn tick(&mut self) {
+        self.unsynced_ticks = self.unsynced_ticks.map(|ticks| ticks.saturating_add(1));
+    }
+
+    /// Returns the synced write that must follow the writes of a turn, if any.
+    pub(super) fn after(&mut self, writes: &[LogWrite], raft: &Raft<Log>) -> Option<LogWrite> {
+        for write in writes {
+            if write.sync {
+                self.unsynced_ticks = None;
+            } else if write.hard_state.is_some() {
+                self.unsynced_ticks = Some(0);
+            }
+        }
+        let leads = (raft.state == StateRole::Leader).then_some(raft.term);
+        let led = std::mem::replace(&mut self.led, leads);
+        let abandoned = led.filter(|_| led != leads).and_then(|term| abandoned(raft, term));
+        if abandoned.is_none() && self.unsynced_ticks.is_none_or(|ticks| ticks < IDLE_TICKS) {
+            return None;
+        }
+        self.unsynced_ticks = None;
+        let hard_state = Some(raft.hard_state());
+        Some(LogWrite { hard_state, abandoned, sync: true, ..LogWrite::default() })
+    }
+}
+
+/// Returns the final commit index of a term that this member has led, and that term, if no other
+/// leader can commit the later entries without appending to this log.
+fn abandoned(raft: &Raft<Log>, term: u64) -> Option<(u64, u64)> {
+    let (log, voters) = (&raft.raft_log, raft.prs().conf().voters().ids());
+    // A committed entry that is not applied yet may change the voters.
+    let is_in_every_quorum =
+        voters.contains(raft.id) && voters.iter().count() <= 2 && log.applied() == log.committed;
+    let has_tail = log.last_term() == term && log.committed < log.last_index();
+    (is_in_every_quorum && has_tail).then_some((log.committed, term))
+}

@@ -1,0 +1,145 @@
+//! Members that continue alone, and members that were restored from different snapshots.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::{Cluster, READY, founders};
+use crate::process::peer;
+use crate::server::{Builder, PEER, Program, Server, connect, value};
+use crate::wait::{block_on, until, until_async};
+
+const FORCE: &str = "--force-new-cluster";
+const DIVERGED: &str = "were not bootstrapped or restored together";
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+fn put(member: &Server, key: &str, text: &str) {
+    block_on(async {
+        let client = connect(&member.endpoint()).await;
+        until_async("a write succeeds", async || client.clone().put(key, text, None).await.ok())
+            .await;
+    });
+}
+
+fn get(member: &Server, key: &str) -> String {
+    block_on(async { value(&mut connect(&member.endpoint()).await, key).await })
+}
+
+/// Starts a server that has one key, and saves its snapshot as `file` in its folder.
+fn snapshot_with(text: &str) -> Server {
+    let server = Server::kat();
+    put(&server, "k", text);
+    let arguments = ["--endpoints", &server.endpoint(), "snapshot", "save"];
+    run(Command::new(peer("etcdctl")).args(arguments).arg(server.path("file")));
+    server
+}
+
+/// Replaces the data directory of one of these members with a restored snapshot.
+fn restore(members: &[Builder], at: usize, file: &Path) {
+    let urls = members.iter().enumerate().map(|(at, it)| format!("m{at}={}", it.url(PEER)));
+    let data = members[at].path("data");
+    fs::remove_dir_all(&data).ok();
+    let mut command = Command::new(peer("etcdutl"));
+    command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(data);
+    command.args(["--name", &format!("m{at}")]);
+    command.args(["--initial-cluster", &urls.collect::<Vec<_>>().join(",")]);
+    run(command.args(["--initial-advertise-peer-urls", &members[at].url(PEER)]));
+}
+
+#[test]
+fn a_member_restored_from_another_snapshot_exits_and_the_others_continue() {
+    // Both have the same revision.
+    let (ours, other) = (snapshot_with("ours"), snapshot_with("other"));
+    let members = founders(Program::Kat, 3, &[]);
+    for (at, source) in [&ours, &ours, &other].into_iter().enumerate() {
+        restore(&members, at, &source.path("file"));
+    }
+    let cluster = Cluster::found(Program::Kat, &members[..2]);
+    for _start in ["restored", "without data"] {
+        let (exit, said) = members[2].refused();
+        assert!(exit == 8 && said.contains(DIVERGED) && !said.contains(READY), "{said}");
+        assert!(said.contains("a snapshot at revision 2"), "{said}");
+        put(&cluster[0], "new", "1");
+        fs::remove_dir_all(members[2].path("data")).unwrap();
+    }
+    restore(&members, 2, &ours.path("file"));
+    let third = members[2].start();
+    assert_eq!((get(&third, "k"), get(&third, "new")), ("ours".into(), "1".into()));
+}
+
+#[test]
+fn a_restored_member_does_not_rejoin_a_cluster_that_kept_its_data() {
+    let source = snapshot_with("old");
+    let members = founders(Program::Kat, 3, &[]);
+    let mut cluster = Cluster::found(Program::Kat, &members);
+    put(&cluster[0], "k", "new");
+    cluster[2].kill();
+    restore(&members, 2, &source.path("file"));
+    let (exit, said) = members[2].refused();
+    assert!(exit == 8 && said.contains(DIVERGED), "{said}");
+    put(&cluster[1], "other", "1");
+    assert_eq!(get(&cluster[0], "k"), "new");
+}
+
+#[test]
+fn a_member_that_missed_a_second_beginning_of_its_cluster_exits() {
+    let source = snapshot_with("restored");
+    for is_restored in [true, false] {
+        let members = founders(Program::Kat, 3, &[]);
+        let begin = |count: usize, text: &str| {
+            for at in 0..count {
+                fs::remove_dir_all(members[at].path("data")).ok();
+                if is_restored {
+                    restore(&members, at, &source.path("file"));
+                }
+            }
+            let cluster = Cluster::found(Program::Kat, &members[..count]);
+            put(&cluster[0], "k", text);
+            cluster
+        };
+        drop(begin(3, "first"));
+        let cluster = begin(2, "second");
+        let (exit, said) = members[2].refused();
+        assert!(exit == 8 && said.contains(DIVERGED), "{said}");
+        assert_eq!(get(&cluster[1], "k"), "second");
+    }
+}
+
+#[test]
+fn a_removed_member_with_the_last_copy_begins_a_new_cluster() {
+    let mut cluster = Cluster::start(Program::Kat, 3, &["--strict-reconfig-check=false"]);
+    put(&cluster[0], "k", "v");
+    // The leader is sure to have applied its own removal.
+    let leader = cluster.leader();
+    let id = cluster.ids()[leader];
+    block_on(async { connect(&cluster[leader].endpoint()).await.member_remove(id).await.ok() });
+    until("the removed member exits", || cluster[leader].has_ended().then_some(()));
+    assert!(cluster[leader].log().contains(FORCE), "{}", cluster[leader].log());
+    let mut last = cluster.remove(leader);
+    cluster.clear();
+    for flags in [&[FORCE][..], &[], &[FORCE]] {
+        last.start_again_with(flags);
+        assert_eq!(get(&last, "k"), "v");
+        put(&last, "other", "1");
+        let list = block_on(async { connect(&last.endpoint()).await.member_list().await.unwrap() });
+        let [only] = list.members() else { panic!("{list:?}") };
+        assert_ne!(only.id(), id);
+        assert_eq!(only.peer_urls(), [last.url(PEER)]);
+    }
+}
+
+#[test]
+fn the_first_proposal_of_a_new_member_reaches_the_leader() {
+    let mut cluster = Cluster::start(Program::Kat, 1, &["--max-learners=4"]);
+    for _ in 0..4 {
+        let mut member = cluster.add(true).1.flags(&["--max-learners=4"]).spawn();
+        member.wait_for(READY);
+        let metrics = member.http_get("/metrics").unwrap();
+        assert!(metrics.contains("\netcd_server_proposals_failed_total 0\n"), "{}", member.log());
+        cluster.push(member);
+    }
+}
