@@ -1,5 +1,5 @@
 # Prometheus rules for kat. Most use metrics that it shares with etcd, and so also work for
-# `kat-agent etcd`. The kat_cluster_* metrics of a node have the verdict of `kat-agent status`.
+# `kat-agent etcd`. A node also exports the verdict of `kat-agent status`.
 #
 # kat serves them on http://127.0.0.1:2381/metrics, but only to its own machine. A Prometheus
 # elsewhere reads https://NODE:2379/metrics, with the files of `kat-agent cert prometheus`. The
