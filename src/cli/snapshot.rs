@@ -35,6 +35,10 @@ const LIST: &str = "Example:
 const RESTORE: &str = "Examples:
   kat-agent snapshot restore home.db --dry-run         show what would be done
   kat-agent snapshot restore home.db --confirm home    do it; home is the cluster's name
+  zstd -dc home.db.zst | kat-agent snapshot restore - --confirm home
+
+On a new machine, give the last revision that clients have seen, if the cluster was restored before:
+  kat-agent snapshot restore home.db.gz --above-revision 1000000042 --confirm home
 ";
 
 /// `kat-agent snapshot ...`
@@ -63,7 +67,7 @@ enum SnapshotCommand {
 
 #[derive(Args, Debug)]
 struct RestoreArgs {
-    /// A snapshot of kat, or of etcd 3.5 to 3.7
+    /// A snapshot of kat or of etcd 3.5 to 3.7, also in gzip, tar or zip; `-` for standard input
     file: PathBuf,
     /// Show what the file holds and what would be done, and change nothing
     #[arg(long, short = 'n')]
@@ -74,6 +78,12 @@ struct RestoreArgs {
     /// Accept a file without a hash, such as a copy of a member's database
     #[arg(long)]
     skip_hash_check: bool,
+    /// The highest revision that clients have seen, if this machine has lost its store
+    #[arg(long, value_name = "REVISION")]
+    above_revision: Option<i64>,
+    /// How far the revision is raised above the highest known one [default: 1000000000]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<i64>,
     /// The name of this node, if the data directory has none yet
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
@@ -113,11 +123,16 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         return Ok(());
     };
     match global.format() {
-        Format::Json => print(json!({ "file": file, "bytes": bytes, "revision": revision })),
+        Format::Json => {
+            print(json!({ "file": file.to_string_lossy(), "bytes": bytes, "revision": revision }));
+        }
         Format::Text => {
-            print(format!("Saved     {}", file.display()));
+            print(format!("Saved     {}", shown(&file)));
             print(format!("Revision  {revision}, {}", size(bytes)));
-            print(format!("Restore   kat-agent snapshot restore {}", quoted(&file)));
+            print(format!(
+                "Restore   kat-agent snapshot restore {}",
+                Report::printable(&quoted(&file))
+            ));
         }
     }
     Ok(())
@@ -146,7 +161,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     match format {
         Format::Json => print(json!({ "directory": directory, "snapshots": found })),
         Format::Text if found.is_empty() => {
-            print_error(format!("there are no backups in {}", directory.display()));
+            print_error(format!("there are no backups in {}", shown(&directory)));
         }
         Format::Text => {}
     }
@@ -154,15 +169,28 @@ async fn list(global: &Global) -> Result<(), Failure> {
 }
 
 fn row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
-    let ListedSnapshot { file, node, time, bytes, revision } = snapshot;
-    let (age, node) = (age(now.duration_since(*time)), node.as_deref().unwrap_or("-"));
-    let (revision, damage) = match revision {
+    let ListedSnapshot { file, node, bytes, revision, .. } = snapshot;
+    let age = snapshot.saved().map_or("-".to_owned(), |time| age(now.duration_since(time)));
+    let (revision, note) = match revision {
         Ok(revision) => (revision.to_string(), String::new()),
         Err(report) if report.is_newer() => ("NEWER".to_owned(), format!("  {}", report.fix)),
-        Err(report) => ("DAMAGED".to_owned(), format!("  {}", damage(report))),
+        Err(report) if report.is_bad_snapshot() => {
+            ("DAMAGED".to_owned(), format!("  {}", damage(report)))
+        }
+        Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unchecked(report))),
     };
-    let (size, file) = (size(*bytes), file.display());
-    format!("{age:<7}{revision:<12}{size:<11}{node:<12}{file}{damage}")
+    let (size, node, file) = (size(*bytes), node.as_deref().unwrap_or("-"), file.display());
+    Report::printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}"))
+        .into_owned()
+}
+
+/// Describes why a file was not verified, which says nothing about its content.
+fn unchecked(report: &Report) -> String {
+    report.why.as_ref().map_or(report.what.clone(), |why| format!("{}: {why}", report.what))
+}
+
+fn shown(path: &Path) -> String {
+    Report::printable(&path.to_string_lossy()).into_owned()
 }
 
 fn damage(report: &Report) -> &str {
@@ -171,16 +199,20 @@ fn damage(report: &Report) -> &str {
 
 fn to_json(snapshot: &ListedSnapshot) -> Value {
     let ListedSnapshot { file, node, time, bytes, revision } = snapshot;
-    let (newer, damaged) = match revision {
-        Ok(_) => (None, None),
-        Err(report) if report.is_newer() => (Some(&report.fix), None),
-        Err(report) => (None, Some(damage(report))),
+    let (newer, damaged, unchecked) = match revision {
+        Ok(_) => (None, None, None),
+        Err(report) if report.is_newer() => (Some(&report.fix), None, None),
+        Err(report) if report.is_bad_snapshot() => (None, Some(damage(report)), None),
+        Err(report) => (None, None, Some(unchecked(report))),
     };
+    let saved = snapshot.saved();
     json!({
-        "file": file,
+        "file": file.to_string_lossy(),
         "node": node,
-        "time": time.to_string(),
-        "ageSeconds": Timestamp::now().duration_since(*time).as_secs(),
+        "time": saved.map(|time| time.to_string()),
+        "ageSeconds": saved.map(|time| Timestamp::now().duration_since(time).as_secs()),
+        "modified": saved.is_none().then(|| time.to_string()),
+        "unchecked": unchecked,
         "bytes": bytes,
         "revision": revision.as_ref().ok(),
         "valid": revision.is_ok(),
@@ -199,7 +231,8 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     let shared = progress.clone();
     let planning =
         async move { tokio::task::block_in_place(|| plan_restore(&inputs, &options, &shared)) };
-    let planned = progress::run(&progress, planning).await?;
+    let mut planned = progress::run(&progress, planning).await?;
+    planned.raise(args.above_revision, args.bump_revision)?;
     match global.format() {
         Format::Json if dry_run => print(plan_to_json(&planned.plan)),
         Format::Json => {}
@@ -219,7 +252,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
         return Ok(());
     }
     if let Some(old) = restored.old {
-        print(format!("\nThe old store is kept in {}", old.display()));
+        print(format!("\nThe old store is kept in {}", shown(&old)));
     }
     print(format!("This node is a cluster of one now.\nNext         {}", restored.next));
     print("             kat-agent token create   lets another node join");
@@ -228,10 +261,13 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
 
 fn plan_to_json(plan: &RestorePlan) -> Value {
     json!({
-        "file": plan.file,
+        "file": plan.file.to_string_lossy(),
         "saved": plan.saved.map(|time| time.to_string()),
+        "modified": plan.modified.map(|time| time.to_string()),
         "savedBy": plan.saved_by,
         "revision": plan.revision,
+        "revisionReplaced": plan.revision_replaced,
+        "revisionKnown": plan.revision_known,
         "revisionAfter": plan.revision_after,
         "keys": plan.keys,
         "users": plan.users,
@@ -245,14 +281,25 @@ fn plan_to_json(plan: &RestorePlan) -> Value {
 
 fn describe(plan: &RestorePlan, now: Timestamp) -> String {
     let mut lines = Vec::new();
-    let mut line = |name: &str, what: String| lines.push(format!("{name:<13}{what}"));
+    let mut line =
+        |name: &str, what: String| lines.push(format!("{name:<13}{}", Report::printable(&what)));
     line("Snapshot", plan.file.display().to_string());
     let saved = plan.saved.map_or("at an unknown time".to_owned(), |time| {
         format!("{} ago, at {time:.0}", age(now.duration_since(time)))
     });
     let by = plan.saved_by.as_ref().map_or("etcd".to_owned(), |name| format!("cluster {name}"));
     line("Saved", format!("{saved}, by {by}"));
+    if let (None, Some(time)) = (plan.saved, plan.modified) {
+        line("", format!("the file was written or copied at {time:.0}"));
+    }
     line("Revision", format!("{}, raised to {}", plan.revision, plan.revision_after));
+    if plan.revision_known > plan.revision {
+        line("", format!("the cluster had reached {}", plan.revision_known));
+    }
+    if plan.revision_replaced.is_none() {
+        let after = plan.revision_after;
+        line("", format!("if clients have seen {after} or more, give --above-revision"));
+    }
     line("Keys", plan.keys.to_string());
     let users = match plan.users.len() {
         0 => "none".to_owned(),
@@ -305,11 +352,14 @@ mod tests {
         };
         let shown = row(&snapshot(Ok(88102)), now);
         assert_eq!(shown, "12m    88102       20 MiB     node-a      b.db");
-        let damaged = snapshot(Err(Report::usage("it is cut off", "use another")));
+        let report = Report::usage("it is cut off", "use another");
+        let damaged = snapshot(Err(Report { code: "KAT-E0401".into(), ..report.clone() }));
         let shown = row(&damaged, now);
         assert_eq!(shown, "12m    DAMAGED     20 MiB     node-a      b.db  it is cut off");
         assert_eq!(to_json(&damaged)["damage"], "it is cut off");
         assert_eq!(to_json(&damaged)["newer"], Value::Null);
+        let copy = ListedSnapshot { node: None, ..snapshot(Err(report)) };
+        assert!(row(&copy, now).starts_with("-      UNCHECKED   20 MiB"));
     }
 
     #[test]

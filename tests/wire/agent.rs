@@ -5,6 +5,7 @@
 
 mod access;
 mod alerts;
+mod catching_up;
 mod commands;
 mod crashes;
 mod dry_runs;
@@ -19,6 +20,7 @@ mod packages;
 mod page;
 mod quorum;
 mod refusals;
+mod restores;
 mod secured;
 mod service;
 mod signals;

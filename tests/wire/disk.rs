@@ -1,4 +1,5 @@
-//! Disks that fail: a [`SmallDisk`] can be full, a [`SlowDisk`] needs long for each sync.
+//! Disks that fail: a [`SmallDisk`] can be full, a [`SlowDisk`] needs long for each sync, and a
+//! [`LimitedDisk`] lacks features.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +13,9 @@ use crate::wait::until;
 
 /// The file that takes the space of a full disk.
 const FOREIGN: &str = "foreign";
+
+/// The name of a compiled library in its folder.
+const LIBRARY: &str = "disk.so";
 
 /// A file system in memory.
 pub(crate) struct SmallDisk(PathBuf);
@@ -86,22 +90,39 @@ pub(crate) struct SlowDisk {
 impl SlowDisk {
     /// Compiles the library.
     pub(crate) fn new() -> SlowDisk {
-        let disk = SlowDisk { folder: Folder::new() };
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/bench/slow_sync.c");
-        let mut compiler = Command::new("cc");
-        compiler.args(["-O2", "-shared", "-fPIC", "-o"]).args([&disk.library(), &source]);
-        let output = compiler.output().expect("cc is there, as RocksDB needs it");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        disk
-    }
-
-    fn library(&self) -> PathBuf {
-        self.folder.path("slow_sync.so")
+        SlowDisk { folder: compile("tests/bench/slow_sync.c") }
     }
 
     /// What a program needs in its environment. The file is in the program's folder.
     pub(crate) fn variables(&self, file: &str) -> [(&'static str, String); 2] {
-        let library = self.library().display().to_string();
+        let library = self.folder.path(LIBRARY).display().to_string();
         [("LD_PRELOAD", library), ("SLOW_SYNC_WHILE", file.to_owned())]
     }
+}
+
+/// A library that takes fallocate, hard links, atomic exchanges and the sync of directories away
+/// from the programs that load it.
+pub(crate) struct LimitedDisk {
+    folder: Folder,
+}
+
+impl LimitedDisk {
+    /// Compiles the library.
+    pub(crate) fn new() -> LimitedDisk {
+        LimitedDisk { folder: compile("tests/wire/limited_disk.c") }
+    }
+
+    /// Returns the environment of a program that cannot sync directories below this one.
+    pub(crate) fn variables(&self, below: &Path) -> [(&'static str, PathBuf); 2] {
+        [("LD_PRELOAD", self.folder.path(LIBRARY)), ("LIMITED_BELOW", below.to_owned())]
+    }
+}
+
+fn compile(source: &str) -> Folder {
+    let (folder, source) = (Folder::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
+    let mut compiler = Command::new("cc");
+    compiler.args(["-O2", "-shared", "-fPIC", "-o"]).args([&folder.path(LIBRARY), &source]);
+    let output = compiler.output().expect("cc is there, as RocksDB needs it");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    folder
 }

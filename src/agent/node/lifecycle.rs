@@ -27,7 +27,7 @@ use super::refusals::{refused, removed, repair, with_repair};
 use super::remember::unusual_data_dir;
 use super::state_file::{Record, State, Step};
 use super::web_pages::web_pages;
-use super::{certificates, tasks};
+use super::{certificates, space, tasks};
 use crate::agent::config::{Config, Difference, Effect, Inputs, Spec, Stored, differences};
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
@@ -123,6 +123,7 @@ impl Node {
         let Listeners { clients, peers, metrics } = listeners;
         let upkeep = Upkeep { history: history(&config.spec), checks: Checks::default() };
         member.connect();
+        space::yield_to_snapshots(&local);
         let mut services = Services::start(&member, peers, metrics, &web_pages(&local), upkeep);
         if let Some(joining) = joining {
             if let Err(report) = joining.finish(&member, &config, stop).await {

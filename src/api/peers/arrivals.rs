@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use super::room::Room;
+
 /// The snapshots of raft leaders, of which one arrives at a time.
 pub(super) struct Arrivals {
     turn: Arc<Semaphore>,
@@ -15,13 +17,14 @@ pub(super) struct Arrivals {
     /// Bytes of the last one that have arrived, and its size; 0 before the first.
     arrived: AtomicU64,
     size: AtomicU64,
+    pub(super) room: Room,
 }
 
 impl Arrivals {
     pub(super) fn new() -> Arrivals {
         let turn = Arc::new(Semaphore::new(1));
         let (arrived, size) = Default::default();
-        Arrivals { turn, last: Mutex::default(), arrived, size }
+        Arrivals { turn, last: Mutex::default(), arrived, size, room: Room::default() }
     }
 
     /// So many bytes of a snapshot have arrived, of about `size`.

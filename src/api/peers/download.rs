@@ -21,6 +21,7 @@ use super::identity::STORE_BYTES;
 use super::input::Input;
 use super::local::Local;
 use super::refused::Refused;
+use super::room;
 use super::transport::Transport;
 use crate::ids::{MemberId, Term};
 use crate::proto::kat::peer::{Message, MessageType};
@@ -38,8 +39,25 @@ const PIECES_MAX: usize = 8;
 /// After so many bytes the disk is asked again how much space it has: other programs use it, too.
 const ROOM_CHECK_EVERY: u64 = 8 << 20;
 
-/// Space that stays free for the rows which the engine has not written yet.
-const ROOM_MARGIN: u64 = 64 << 20;
+impl Transport {
+    /// Sets the function that is called when the disk lacks space for a snapshot, with the bytes
+    /// that have to be free. It may block. The transport must be attached.
+    pub(crate) fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
+        if let Ok(local) = self.attached() {
+            local.arrivals.room.free_space.get_or_init(|| Arc::new(free_space));
+        }
+    }
+
+    /// Tells whether a snapshot is arriving, which needs the free space of the disk.
+    pub(crate) fn is_receiving_snapshot(&self) -> bool {
+        self.attached().is_ok_and(|local| local.arrivals.room.is_claimed())
+    }
+
+    /// Returns the size of the largest snapshot that fits into this much free space.
+    pub(crate) fn largest_snapshot(free: u64) -> u64 {
+        room::largest(free)
+    }
+}
 
 /// Receives a snapshot, and answers when the store is in place.
 pub(super) async fn snapshot(
@@ -60,8 +78,10 @@ pub(super) async fn snapshot(
     };
     let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
     // Only now: the snapshot before has given its space back.
-    let available = local.replica.reader().free_bytes();
-    check_room(size, available).inspect_err(log)?;
+    let room = &local.arrivals.room;
+    let _claim = room.claim();
+    let fits = room.ensure(size, 0, || local.replica.reader().free_bytes());
+    end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
     let (out, pieces) = mpsc::channel(PIECES_MAX);
@@ -73,7 +93,7 @@ pub(super) async fn snapshot(
         drop(turn);
         installed
     });
-    let received = end.run_until_cancelled(download.receive(input, out, available)).await;
+    let received = end.run_until_cancelled(download.receive(input, out)).await;
     received.ok_or_else(busy)?.map_err(|why| failed("save KV snapshot", &why))?;
     let installed = installing.await.map_err(|why| failed("process raft message", &why))?;
     installed.map_err(|why| failed("process raft message", &why))?;
@@ -87,30 +107,6 @@ fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
     size.ok_or(Refused::bad(
         "the sender does not declare the size of its store: upgrade the sender, or move leadership",
     ))
-}
-
-/// The disk must have twice as much space as a store takes: the engine rewrites files, and the log
-/// grows until this member has caught up. A full disk would end the process, and after the next
-/// start the snapshot would come again.
-fn check_room(size: u64, available: u64) -> Result<(), Refused> {
-    if available / 2 < size {
-        let (size, available) = (size >> 20, available >> 20);
-        let text = format!(
-            "a snapshot of {size} MiB needs twice as much space, and the disk has {available} MiB \
-             left: make room on it"
-        );
-        return Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()));
-    }
-    Ok(())
-}
-
-/// Checks that the rest of a store still fits on a disk that has `free` bytes left.
-fn check_rest(size: u64, arrived: u64, free: u64) -> io::Result<()> {
-    if free < size.saturating_sub(arrived) + ROOM_MARGIN.min(size / 2) {
-        let text = format!("the disk has only {} MiB left: make room on it", free >> 20);
-        return Err(io::Error::other(text));
-    }
-    Ok(())
 }
 
 /// The message in front of the store.
@@ -149,14 +145,8 @@ struct Download {
 }
 
 impl Download {
-    /// Passes the store on to the import, until one of them ends. The disk had `available` bytes
-    /// left at the beginning.
-    async fn receive(
-        &self,
-        mut input: Input,
-        out: mpsc::Sender<Bytes>,
-        available: u64,
-    ) -> io::Result<()> {
+    /// Passes the store on to the import, until one of them ends.
+    async fn receive(&self, mut input: Input, out: mpsc::Sender<Bytes>) -> io::Result<()> {
         let Download { local, sender, index, size } = self;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
@@ -168,8 +158,9 @@ impl Download {
             bytes += piece.len() as u64;
             if bytes - checked >= ROOM_CHECK_EVERY {
                 checked = bytes;
-                check_room(bytes, available).map_err(|Refused(_, why)| io::Error::other(why))?;
-                check_rest(*size, bytes, local.replica.reader().free_bytes())?;
+                let free = || local.replica.reader().free_bytes();
+                let fits = local.arrivals.room.ensure(*size, bytes, free).await;
+                fits.map_err(|Refused(_, why)| io::Error::other(why))?;
             }
             local.arrivals.set_progress(bytes, *size);
             if out.send(piece).await.is_err() {
@@ -220,28 +211,5 @@ impl io::Read for Joiner {
         let bytes = buffer.len().min(self.piece.len());
         self.piece.copy_to_slice(&mut buffer[..bytes]);
         Ok(bytes)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_store_needs_twice_its_size() {
-        assert!(check_room(5 << 20, 10 << 20).is_ok());
-        let Refused(status, text) = check_room(5 << 20, 9 << 20).unwrap_err();
-        assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE);
-        assert!(text.contains("of 5 MiB") && text.contains("has 9 MiB left"), "{text}");
-    }
-
-    #[test]
-    fn a_transfer_ends_before_the_disk_is_full() {
-        let fits = |size: u64, arrived: u64, free: u64| {
-            check_rest(size << 20, arrived << 20, free << 20).is_ok()
-        };
-        assert!(fits(1000, 900, 164) && !fits(1000, 900, 163));
-        assert!(fits(1000, 1100, 64) && !fits(1000, 1100, 63));
-        assert!(fits(20, 16, 24), "the disk had twice the size of the store at the beginning");
     }
 }

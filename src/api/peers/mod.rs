@@ -45,6 +45,7 @@ mod queue;
 mod raft_pages;
 mod refused;
 mod removal;
+mod room;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -181,7 +181,9 @@ impl<'a> Node<'a> {
     /// Makes a cluster of one node, whose data directory is on the disk.
     fn init(host: &'a Host, disk: &SmallDisk) -> Node<'a> {
         let data_dir = disk.path("etcd").display().to_string();
-        let init = ["init", "--node-name", "node-a", "--data-dir", &data_dir];
+        // With the default quota, the store could not fill the disk.
+        let quota = "--set=storeQuotaMiB=160";
+        let init = ["init", "--node-name", "node-a", "--data-dir", &data_dir, quota];
         let mut agent = host.start("init.log", &init);
         agent.wait_for("Became leader: node-a");
         Node { host, data_dir, agent }

@@ -7,6 +7,7 @@ use std::thread;
 
 use rustix::fs::{Advice, fadvise};
 
+use super::input::shown;
 use super::progress::Progress;
 use crate::agent::errors::{Kind, Report, newer};
 use crate::store::{Examined, ImportError, VisitKey, examine_snapshot, verify_snapshot};
@@ -29,7 +30,7 @@ pub(super) fn check(
     visit: &mut VisitKey<'_>,
 ) -> Result<Examined, Report> {
     let bad = |why: &dyn Display| {
-        let what = format!("{} is not an intact snapshot", path.display());
+        let what = format!("{} is not an intact snapshot", shown(path));
         let fix = "use another file: kat-agent snapshot list   shows those of this node";
         progress.or_interrupted(Kind::BAD_SNAPSHOT.report(what, fix).because(why))
     };
@@ -41,12 +42,12 @@ pub(super) fn check(
         (hash.join().expect("a panic ends the process"), examined)
     });
     let examined = examined.map_err(|why| match why {
-        ImportError::Newer(version) => progress.or_interrupted(newer(path.display(), &version)),
+        ImportError::Newer(version) => progress.or_interrupted(newer(shown(path), &version)),
         ImportError::Damaged(why) => bad(&why),
     })?;
     let has_hash = has_hash.map_err(|why| bad(&why))?;
     if !has_hash && hash == Hash::Required {
-        let what = format!("{} has no hash: damage to it would not be noticed", path.display());
+        let what = format!("{} has no hash: damage to it would not be noticed", shown(path));
         let fix = "use a file that was written by kat-agent snapshot save\n\
                    or, for the database of a member that was stopped, add --skip-hash-check";
         return Err(Kind::BAD_SNAPSHOT.report(what, fix));

@@ -87,7 +87,7 @@ impl Owner {
 
 /// All files of a directory with the name of a backup, the newest first. Those from the future come
 /// last: the clock was wrong when they were made, and nothing tells how old they are.
-fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
+pub(super) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
     let names = names(directory)?;
     let mut found: Vec<_> = names.iter().filter_map(|name| parse(directory, name)).collect();
     let rank = |backup: &Backup| (backup.time <= now, backup.time, backup.revision);
@@ -109,12 +109,19 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Reads the name of a backup. Clusters and nodes have no underscore in their names.
-pub(super) fn parse(directory: &Path, name: &str) -> Option<Backup> {
+fn parse(directory: &Path, name: &str) -> Option<Backup> {
     let parts: Vec<&str> = name.strip_suffix(ENDING)?.split('_').collect();
     let [cluster, uid, node, time, revision] = parts[..] else { return None };
     let owner = Owner { cluster: cluster.into(), uid: uid.into(), node: node.into() };
     let revision = revision.strip_prefix('r')?.parse().ok()?;
     Some(Backup { path: directory.join(name), owner, time: parse_time(time)?, revision })
+}
+
+/// Reads the name of a backup, or of a compressed copy of one, such as `NAME.db.gz`.
+pub(super) fn parse_copy(path: &Path) -> Option<Backup> {
+    let (stem, _) = path.file_name()?.to_str()?.rsplit_once(ENDING)?;
+    let backup = parse(Path::new(""), &format!("{stem}{ENDING}"))?;
+    Some(Backup { path: path.to_owned(), ..backup })
 }
 
 fn parse_time(text: &str) -> Option<Timestamp> {

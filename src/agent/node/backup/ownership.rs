@@ -3,29 +3,57 @@
 //! An operator often runs commands as root, while the node has a user of its own, which could
 //! neither read a backup nor open a store that belongs to root.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::Path;
 
-/// Gives a file or a directory, with all that it contains, to the user and the group that
-/// `model` belongs to. Only root can do that; other users have nothing to give.
-pub(super) fn give_like(path: &Path, model: &Path) -> io::Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    let (model, own) = (fs::metadata(model)?, fs::symlink_metadata(path)?);
-    if (model.uid(), model.gid()) == (own.uid(), own.gid()) {
-        return Ok(());
-    }
-    give(path, model.uid(), model.gid())
+use rustix::process::geteuid;
+
+/// The owner and the group of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::agent::node) struct User {
+    uid: u32,
+    gid: u32,
 }
 
-fn give(path: &Path, user: u32, group: u32) -> io::Result<()> {
-    if fs::symlink_metadata(path)?.is_dir() {
-        for entry in fs::read_dir(path)? {
-            give(&entry?.path(), user, group)?;
+impl User {
+    /// Returns the owner of a path, or of its nearest existing parent.
+    pub(in crate::agent::node) fn of(path: &Path) -> io::Result<User> {
+        let found = path.ancestors().find_map(|at| fs::metadata(at).ok());
+        let found = found.map_or_else(|| fs::metadata("."), Ok)?;
+        Ok(User { uid: found.uid(), gid: found.gid() })
+    }
+
+    /// Tells whether this process is root, and this user is not.
+    pub(super) fn is_served_by_root(self) -> bool {
+        geteuid().is_root() && self.uid != 0
+    }
+
+    /// Gives root's files at and below a path to this user. Other users have nothing to give.
+    /// Links are not followed, and files with further hard links stay as they are.
+    pub(in crate::agent::node) fn give(self, path: &Path) -> io::Result<()> {
+        if !geteuid().is_root() {
+            return Ok(());
+        }
+        let found = fs::symlink_metadata(path)?;
+        if found.is_dir() {
+            for entry in fs::read_dir(path)? {
+                self.give(&entry?.path())?;
+            }
+        }
+        let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
+        match is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
+            true => lchown(path, Some(self.uid), Some(self.gid)),
+            false => Ok(()),
         }
     }
-    lchown(path, Some(user), Some(group))
+
+    /// Creates a private directory and its missing parents, which this user then owns.
+    pub(super) fn create(self, directory: &Path) -> io::Result<()> {
+        let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
+        let missing: Vec<_> = missing.collect();
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        missing.last().map_or(Ok(()), |outermost| self.give(outermost))
+    }
 }

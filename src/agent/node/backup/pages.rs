@@ -5,11 +5,11 @@
 
 use std::io::{self, BufWriter, Write};
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
+use axum::{Json, Router};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,6 +21,8 @@ use crate::agent::node::local::Local;
 
 /// The path of the page.
 pub(super) const PATH: &str = "/snapshot";
+/// The route with the revision of the store.
+pub(super) const REVISION_PATH: &str = "/snapshot/revision";
 /// The header with the size of the database.
 pub(super) const SIZE: &str = "kat-snapshot-bytes";
 
@@ -31,7 +33,8 @@ const PIECES_MAX: usize = 8;
 
 /// The pages of this module.
 pub(in crate::agent::node) fn pages() -> Router<Local> {
-    Router::new().route(PATH, get(snapshot))
+    let revision = async |State(local): State<Local>| Json(local.replica.reader().revision());
+    Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))
 }
 
 async fn snapshot(State(local): State<Local>) -> Result<Response, Refusal> {

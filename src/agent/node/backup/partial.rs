@@ -7,11 +7,15 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
 use crate::agent::errors::{Kind, Report};
+
+/// Without locks, a file that was not written for this long counts as left by a crash.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// A file that is being written; it is removed with the value.
 pub(super) struct Partial {
@@ -26,8 +30,10 @@ impl Partial {
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         let partial = Partial { file, path };
-        flock(&partial.file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(partial)
+        match flock(&partial.file, FlockOperation::NonBlockingLockExclusive) {
+            Err(why) if !is_unsupported(why) => Err(why.into()),
+            _ => Ok(partial),
+        }
     }
 
     pub(super) fn file(&self) -> &File {
@@ -62,15 +68,24 @@ pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => fs::remove_file(path),
         Err(Errno::WOULDBLOCK) => Ok(()),
+        Err(why) if is_unsupported(why) => {
+            let idle = file.metadata()?.modified()?.elapsed().unwrap_or_default();
+            if idle > ABANDONED_AFTER { fs::remove_file(path) } else { Ok(()) }
+        }
         Err(why) => Err(why.into()),
     }
+}
+
+/// Tells whether a file system lacks an operation, as network shares and FUSE mounts often do.
+fn is_unsupported(why: Errno) -> bool {
+    matches!(why, Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::NOLCK)
 }
 
 /// Renames a file or a directory, unless the new name exists.
 fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         // Some file systems cannot do both at once.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => match to.try_exists()? {
+        Err(why) if is_unsupported(why) => match to.try_exists()? {
             true => Err(io::ErrorKind::AlreadyExists.into()),
             false => fs::rename(from, to),
         },
@@ -78,10 +93,14 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a new name durable.
+/// Makes a new name durable, if the file system can sync a directory and this user can open it.
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    match File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()) {
+        Err(why) if why.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(why) if Errno::from_io_error(&why).is_some_and(is_unsupported) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Reports that a snapshot cannot be written.

@@ -5,8 +5,8 @@
 //!
 //! - The cluster keeps its name, UID and configuration. Its raft cluster is new: members of the old
 //!   one are rejected, and have to join again.
-//! - The revision is raised, and all revisions below count as compacted, so that no watcher goes
-//!   back in time.
+//! - The revision is raised above those of the snapshot and of the replaced store. All revisions
+//!   below count as compacted, so that every watcher gets an error and misses nothing silently.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,21 +16,27 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use super::check::{Hash, check};
-use super::directory::find;
+use super::destination::Destination;
+use super::directory::{self, find};
+use super::input::Input;
 use super::keys::Keys;
-use super::list::time;
-use super::ownership::give_like;
+use super::ownership::User;
+use super::partial::sync_parent;
 use super::progress::Progress;
-use super::swap::{Replacement, complete_interrupted};
+use super::revision::{self, REVISION_MAX};
+use super::swap::{Replacement, complete_interrupted, is_unfinished};
 use crate::agent::config::{Config, Inputs, Purpose, Spec, Stored, load};
-use crate::agent::errors::{Failure, Kind, Report, disk, quoted};
-use crate::agent::member::{Lock, Origin, create_from, is_mount_point, make_private};
+use crate::agent::errors::{Failure, Kind, Report, disk};
+use crate::agent::log::printable;
+use crate::agent::member::{
+    LOCK, Lock, MEMBER, NODE_RECORD, Origin, RECORD_COPY, create_from, make_private,
+};
 use crate::agent::node::init::new_record;
 use crate::agent::node::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
 use crate::agent::node::paths::Paths;
 use crate::agent::node::refusals::{etcd_store, joining};
 use crate::agent::node::remember::start_command;
-use crate::agent::node::space::remove_reserve;
+use crate::agent::node::space::{measure, remove_reserve};
 use crate::agent::node::state_file::{Contents, Record, State, Step};
 use crate::agent::pki::copy_certificates;
 use crate::endpoint::Endpoint;
@@ -38,14 +44,14 @@ use crate::store::ImportAs;
 
 /// How far the revision is raised: more than a busy cluster writes between a backup and its
 /// restore. The documentation of etcd recommends the same number.
-const REVISIONS_SKIPPED: u32 = 1_000_000_000;
+pub(super) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 /// What the new store takes on disk beyond the size of the snapshot.
 const SPACE_BYTES: u64 = 32 << 20;
 
 /// What the operator wants to restore.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// The snapshot.
+    /// The snapshot, which may be a pipe or packed with gzip, tar or zip; `-` is standard input.
     pub file: PathBuf,
     /// Whether a file without a hash will do.
     pub skip_hash_check: bool,
@@ -58,8 +64,10 @@ pub struct RestoreOptions {
 pub struct RestorePlan {
     /// The snapshot.
     pub file: PathBuf,
-    /// When it was saved.
+    /// When it was saved, if it has the name of a backup.
     pub saved: Option<Timestamp>,
+    /// When the file was last modified, which copying changes.
+    pub modified: Option<Timestamp>,
     /// The cluster that has saved it, if that was kat's.
     pub saved_by: Option<String>,
     /// Its revision.
@@ -74,6 +82,10 @@ pub struct RestorePlan {
     pub uid: String,
     /// The node.
     pub node: String,
+    /// The revision of the store that is replaced, if there is one that can be read.
+    pub revision_replaced: Option<i64>,
+    /// The highest revision that the cluster is known to have had.
+    pub revision_known: i64,
     /// The revision after the restore.
     pub revision_after: i64,
     /// The data directory.
@@ -91,6 +103,7 @@ pub struct PlannedRestore {
     record: Record,
     config: Config,
     paths: Paths,
+    destination: Destination,
     next: String,
 }
 
@@ -121,33 +134,25 @@ pub fn plan(
         }
         Lock::check_free(&data_dir)?;
     }
-    refuse_mount_point(&data_dir)?;
-    let old = match place.contents {
-        Contents::Empty => None,
-        Contents::Node(record) => match record.state {
-            State::JoinRequested | State::JoinInProgress => return Err(joining(&data_dir).into()),
-            _ => Some(*record),
-        },
-        Contents::EtcdStore => return Err(etcd_store(&data_dir).into()),
-        Contents::ForeignFiles(names) => {
-            let what = format!("{} holds files of something else", data_dir.display());
-            let fix = "name another --data-dir, or move the files away";
-            return Err(Kind::FOREIGN_FILES.report(what, fix).because(names.join(", ")).into());
-        }
-    };
+    let destination = Destination::of(&data_dir)?;
+    let old = old_record(place.contents, &data_dir)?;
     let path = &options.file;
-    let file = File::open(path).map_err(|why| cannot_read(path, &why))?;
+    let input = Input::open(path, &data_dir, progress)?;
     let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
     let mut keys = Keys::default();
-    let examined = check(path, &file, hash, progress, &mut |row| keys.take(row))?;
+    let examined = check(path, &input.file, hash, progress, &mut |row| keys.take(row))?;
     let has_old_store = old.is_some();
     let (record, config) = match old {
         Some(record) => (restored_record(record), place.config),
         None => new_node(inputs, &keys)?,
     };
+    let revision_replaced = has_old_store.then(|| revision::of_store(&config, &data_dir)).flatten();
+    let backed_up = revision::of_backups(&place.paths.backup_path, &record);
+    let revision_known = revision_replaced.max(backed_up).unwrap_or(0).max(examined.revision);
     let plan = RestorePlan {
         file: path.clone(),
-        saved: time(path),
+        saved: input.backup(examined.revision).map(|backup| backup.time),
+        modified: input.modified,
         saved_by: keys.text(CLUSTER_NAME),
         revision: examined.revision,
         keys: keys.count(),
@@ -155,29 +160,33 @@ pub fn plan(
         cluster: record.cluster_name.clone(),
         uid: record.uid.clone(),
         node: config.node_name.clone(),
-        revision_after: examined.revision + i64::from(REVISIONS_SKIPPED),
+        revision_replaced,
+        revision_known,
+        revision_after: revision_known + REVISIONS_SKIPPED,
         data_dir: data_dir.clone(),
         has_old_store,
     };
     let next = start_command(&data_dir, &inputs.environment);
-    Ok(PlannedRestore { plan, file, keys, record, config, paths: place.paths, next })
+    let (file, paths) = (input.file, place.paths);
+    Ok(PlannedRestore { plan, file, keys, record, config, paths, destination, next })
 }
 
-fn cannot_read(path: &Path, why: &io::Error) -> Report {
-    let what = format!("cannot read {}", path.display());
-    let fix = "correct the name: kat-agent snapshot list   shows the backups of this node";
-    Kind::IO.report(what, fix).because(why)
-}
-
-/// A mount point cannot be renamed, but a directory below it can.
-fn refuse_mount_point(data_dir: &Path) -> Result<(), Report> {
-    if !is_mount_point(data_dir) {
-        return Ok(());
+/// Returns the record of the node in a data directory, and refuses one that holds something else.
+fn old_record(contents: Contents, data_dir: &Path) -> Result<Option<Record>, Report> {
+    match contents {
+        Contents::Empty => Ok(None),
+        Contents::Node(record) => match record.state {
+            State::JoinRequested | State::JoinInProgress => Err(joining(data_dir)),
+            _ => Ok(Some(*record)),
+        },
+        Contents::EtcdStore => Err(etcd_store(data_dir)),
+        Contents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => Ok(None),
+        Contents::ForeignFiles(names) => {
+            let what = format!("{} holds files of something else", data_dir.display());
+            let fix = "name another --data-dir, or move the files away";
+            Err(Kind::FOREIGN_FILES.report(what, fix).because(printable(&names.join(", "))))
+        }
     }
-    let below = quoted(&data_dir.join("etcd"));
-    let what = format!("{} is a mount point, which cannot be replaced", data_dir.display());
-    let fix = format!("restore into a directory below it: --data-dir {below}, and run it there");
-    Err(Kind::FOREIGN_FILES.report(what, fix))
 }
 
 /// The record of an existing node after the restore.
@@ -188,7 +197,13 @@ fn restored_record(record: Record) -> Record {
 /// The record and the configuration of a new node. A snapshot of kat tells the cluster; for one of
 /// etcd the operator has to.
 fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
-    let (Some(uid), Some(name)) = (keys.text(CLUSTER_UID), keys.text(CLUSTER_NAME)) else {
+    // Any client can write these keys, and both become parts of file names and of messages.
+    let is_plain = |text: &String| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
+    };
+    let [uid, name] = [CLUSTER_UID, CLUSTER_NAME].map(|key| keys.text(key).filter(is_plain));
+    let (Some(uid), Some(name)) = (uid, name) else {
         let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
         return Ok((restored_record(new_record(&config)), config));
     };
@@ -201,35 +216,52 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
 }
 
 impl PlannedRestore {
+    /// Raises the revision above one that clients have seen, or by another amount than the default.
+    pub(crate) fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
+        if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
+            let fix = format!("give a number from 1 to {REVISION_MAX}");
+            return Err(Report::usage("the revision cannot be raised like that", fix));
+        }
+        let plan = &mut self.plan;
+        plan.revision_known = plan.revision_known.max(above.unwrap_or(0));
+        plan.revision_after = plan.revision_known + by.unwrap_or(REVISIONS_SKIPPED);
+        Ok(())
+    }
+
     /// Makes the new member, and puts it in the place of the old one.
     ///
     /// # Errors
-    /// There is too little space, or the command was interrupted. The old directory is unchanged.
+    /// There is too little space, or the command was interrupted. The old store is unchanged.
     pub fn carry_out(self, progress: &Progress) -> Result<Restored, Failure> {
-        let data_dir = &self.plan.data_dir;
-        let cannot = |doing: &str, why: io::Error| disk(doing, data_dir, &why);
-        let _lock = self.plan.has_old_store.then(|| Lock::hold(data_dir)).transpose()?;
-        let parent = data_dir.parent().unwrap_or(Path::new("/"));
+        let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
+        let failed = |why: io::Error| disk("replace", path, &why);
+        let is_whole = matches!(self.destination, Destination::Whole(_));
+        let user = User::of(if is_whole { path } else { data_dir }).map_err(failed)?;
         if !self.plan.has_old_store {
-            self.paths.create()?;
-            self.paths.create_agent_dir()?;
-            // The new directory takes its name. One that is not empty is kept as the old one.
-            for empty in [&self.paths.pki_dir, data_dir] {
-                fs::remove_dir(empty).ok();
-            }
+            self.create_directories(user)?;
+        }
+        let needs_lock = self.plan.has_old_store || !is_whole;
+        let lock = needs_lock.then(|| Lock::hold(data_dir)).transpose()?;
+        if lock.is_some() {
+            user.give(&data_dir.join(LOCK)).map_err(failed)?;
         }
         // What an interrupted restore has left is removed first: it may have filled the disk.
-        let new = Replacement::of(data_dir).map_err(|why| cannot("replace", why))?;
-        self.check_space(parent)?;
+        let new = Replacement::of(path).map_err(failed)?;
         make_private(&new.path)?;
-        self.write(&new.path, progress)?;
-        let model = if self.plan.has_old_store { data_dir } else { parent };
-        give_like(&new.path, model).map_err(|why| cannot("replace", why))?;
+        self.check_space(&new.path)?;
+        let record = self.write(&new.path, progress)?;
+        if is_whole {
+            self.keep_certificates(&new.path)?;
+            record.write(&new.path)?;
+        } else {
+            move_member_up(&new.path).map_err(failed)?;
+        }
+        user.give(&new.path).map_err(failed)?;
         if progress.has_stopped() {
             return Err(super::progress::interrupted().into());
         }
-        let time = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
-        let old = new.install(&time).map_err(|why| cannot("replace", why))?;
+        let old =
+            if is_whole { install(new, path)? } else { self.swap_member(new, &record, user)? };
         if let Some(old) = &old {
             // The restore is complete, even if the old directory takes more space than it needs.
             remove_reserve(old).ok();
@@ -237,8 +269,45 @@ impl PlannedRestore {
         Ok(Restored { old, next: self.next })
     }
 
-    /// Writes the member and its record into a new directory.
-    fn write(&self, directory: &Path, progress: &Progress) -> Result<(), Report> {
+    /// Creates the directories of a node that has none yet.
+    fn create_directories(&self, user: User) -> Result<(), Failure> {
+        if let Destination::Whole(path) = &self.destination {
+            user.create(path).map_err(|why| disk("create", path, &why))?;
+        }
+        // Root's default paths are not those of another user's node, which creates its own.
+        if !user.is_served_by_root() {
+            self.paths.create()?;
+            self.paths.create_agent_dir()?;
+            // An empty data directory is not kept as the old one.
+            fs::remove_dir(&self.paths.pki_dir).ok();
+        }
+        Ok(())
+    }
+
+    /// Installs a member in the data directory. Its record is a second step: after a crash between
+    /// them, the directory has a record, and the same restore can be repeated.
+    fn swap_member(
+        &self,
+        new: Replacement,
+        record: &Record,
+        user: User,
+    ) -> Result<Option<PathBuf>, Report> {
+        let data_dir = &self.plan.data_dir;
+        let write_record = || {
+            record.write(data_dir)?;
+            let give = |name: &&str| user.give(&data_dir.join(name));
+            let given = [NODE_RECORD, RECORD_COPY].iter().try_for_each(give);
+            given.map_err(|why| disk("write into", data_dir, &why))
+        };
+        if !self.plan.has_old_store {
+            write_record()?;
+        }
+        let old = install(new, self.destination.path())?;
+        write_record().map(|()| old)
+    }
+
+    /// Writes the member into a new directory, and returns its record.
+    fn write(&self, directory: &Path, progress: &Progress) -> Result<Record, Report> {
         let config = &self.config;
         let peer_urls = config.advertised_peer_urls();
         let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
@@ -252,7 +321,7 @@ impl PlannedRestore {
             Cluster { uid: self.record.uid.clone(), stored: Stored { name, cluster_json } };
         let import_as = ImportAs::NewCluster {
             genesis,
-            revisions_skipped: REVISIONS_SKIPPED.into(),
+            revisions_skipped: (self.plan.revision_after - self.plan.revision).unsigned_abs(),
             changes: self.keys.changes(&cluster),
             keeps_alarms: false,
         };
@@ -262,9 +331,11 @@ impl PlannedRestore {
         create_from(directory, identity, file, &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
         let member_id = identity.member.to_string();
-        self.keep_certificates(directory)?;
-        let record = self.record.clone();
-        Record { member_id, members: 1, election_key: None, ..record }.write(directory)
+        if self.plan.has_old_store {
+            // The node records it again when it starts.
+            directory::record(&self.paths, &directory.join(MEMBER)).ok();
+        }
+        Ok(Record { member_id, members: 1, election_key: None, ..self.record.clone() })
     }
 
     /// Copies the certificates that lie below the old directory, so that those of clients stay
@@ -278,14 +349,28 @@ impl PlannedRestore {
 
     fn check_space(&self, directory: &Path) -> Result<(), Report> {
         let failed = |why: io::Error| disk("look at", directory, &why);
-        let space = rustix::fs::statvfs(directory).map_err(|why| failed(why.into()))?;
         let needed = self.file.metadata().map_err(failed)?.len() + SPACE_BYTES;
-        if space.f_bavail * space.f_frsize >= needed {
+        if measure(directory).ok().is_none_or(|(_, free)| free >= needed) {
             return Ok(());
         }
-        let what = format!("the disk of {} has too little space", directory.display());
+        let what = format!("the disk of {} has too little space", self.plan.data_dir.display());
         let fix = "free space there, and run the same command again: nothing was changed";
         let why = format!("the restored store takes {} MiB beside the old one", needed >> 20);
         Err(Kind::NO_SPACE.report(what, fix).because(why))
     }
+}
+
+fn install(new: Replacement, path: &Path) -> Result<Option<PathBuf>, Report> {
+    let time = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+    new.install(&time).map_err(|why| disk("replace", path, &why))
+}
+
+/// Turns a directory that holds only `member` into the directory of that member.
+fn move_member_up(directory: &Path) -> io::Result<()> {
+    let member = directory.join(MEMBER);
+    for entry in fs::read_dir(&member)?.collect::<io::Result<Vec<_>>>()? {
+        fs::rename(entry.path(), directory.join(entry.file_name()))?;
+    }
+    fs::remove_dir(&member)?;
+    sync_parent(&member)
 }

@@ -5,6 +5,8 @@
 
 use jiff::Timestamp;
 
+use crate::agent::config::Spec;
+
 const SECONDS_A_DAY: i64 = 86_400;
 
 /// How many backups are kept.
@@ -19,6 +21,16 @@ pub(super) struct Retention {
 }
 
 impl Retention {
+    /// Reads `backupRetention`.
+    pub(super) fn of(spec: &Spec) -> Retention {
+        let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
+        Retention {
+            keep: count(spec.backups_kept),
+            daily: count(spec.backups_kept_daily),
+            weekly: count(spec.backups_kept_weekly),
+        }
+    }
+
     /// Tells for each backup whether it is kept. Their times come newest first.
     pub(super) fn kept(self, times: &[Timestamp]) -> Vec<bool> {
         let days: Vec<_> =

@@ -3,7 +3,9 @@
 //! A running node sends its store over the admin socket; of a stopped one the data directory is
 //! opened. Neither needs a quorum.
 
-use std::io::{self, Write};
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Write};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use axum::body::Body;
@@ -12,8 +14,9 @@ use http::Method;
 use jiff::Timestamp;
 
 use super::check::{Hash, check};
+use super::directory::of_node;
 use super::names::Owner;
-use super::ownership::give_like;
+use super::ownership::User;
 use super::pages::{PATH, SIZE};
 use super::partial::{Partial, cannot_write};
 use super::progress::{Progress, interrupted};
@@ -23,7 +26,7 @@ use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report, quoted};
 use crate::agent::member::{Lock, StoppedMember};
 use crate::agent::node::options::replica_options;
-use crate::agent::node::place::{self, Place};
+use crate::agent::node::place::Place;
 use crate::agent::node::refusals::{no_cluster, with_repair};
 use crate::agent::node::state_file::Contents;
 
@@ -57,10 +60,14 @@ pub async fn save(
     target: Target,
     progress: Progress,
 ) -> Result<Option<Saved>, Failure> {
-    let place = place::of(inputs)?;
+    let place = of_node(inputs)?;
     let named = match target {
         Target::Stream(mut out) => {
             copy(&place, &mut out, Path::new("standard output"), &progress).await?;
+            return Ok(None);
+        }
+        Target::File(path) if is_stream(&path) => {
+            copy(&place, open_stream(&path)?, &path, &progress).await?;
             return Ok(None);
         }
         Target::File(path) => Some(path),
@@ -77,8 +84,10 @@ pub async fn save(
             (PathBuf::from(name), None)
         }
         (None, Contents::Node(record)) => {
-            let owner = Owner::of(record);
-            (place.paths.backup_path.join(owner.partial_file(time)), Some(owner))
+            let (owner, directory) = (Owner::of(record), &place.paths.backup_path);
+            let created = User::of(&place.paths.data_dir).and_then(|user| user.create(directory));
+            created.map_err(|why| cannot_write(directory, &why))?;
+            (directory.join(owner.partial_file(time)), Some(owner))
         }
         (None, _) => {
             let fix = "name a file:   kat-agent snapshot save FILE";
@@ -87,12 +96,32 @@ pub async fn save(
     };
     let partial = Partial::create(partial.clone()).map_err(|why| cannot_write(&partial, &why))?;
     copy(&place, Eager::new(partial.file()), partial.path(), &progress).await?;
+    // The node reads and deletes its backups, whatever user owns their directory.
+    let model = named.as_deref().map_or(Some(place.paths.data_dir.as_path()), Path::parent);
+    if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
+        // A network share may refuse this, and the snapshot is good all the same.
+        User::of(model).and_then(|user| user.give(partial.path())).ok();
+    }
     let name = |revision| match (named, owner) {
         (Some(path), _) => path,
         (None, Some(owner)) => place.paths.backup_path.join(owner.file(time, revision)),
         (None, None) => unreachable!("a file without a name was refused"),
     };
     Ok(Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?))
+}
+
+/// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
+fn is_stream(path: &Path) -> bool {
+    let kind = fs::metadata(path).map(|found| found.file_type());
+    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device())
+}
+
+fn open_stream(path: &Path) -> Result<File, Report> {
+    let file = File::options().write(true).open(path).map_err(|why| cannot_write(path, &why))?;
+    match file.is_terminal() {
+        true => Err(Report::usage("a snapshot is not for a terminal", "name a file or a pipe")),
+        false => Ok(file),
+    }
 }
 
 async fn copy(
@@ -119,9 +148,6 @@ fn finish(
     let bytes = file.metadata().map_err(failed)?.len();
     let revision = check(&path, file, Hash::Required, progress, &mut |_| {})?.revision;
     let file = name(revision);
-    if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        give_like(&path, directory).map_err(failed)?;
-    }
     partial.publish(&file).map_err(|why| cannot_write(&file, &why))?;
     Ok(Saved { file, bytes, revision })
 }

@@ -2,6 +2,8 @@
 //!
 //! - The pause before the first backup follows from the age of the newest one, so that restarts
 //!   do not postpone backups.
+//! - A restored store is saved at once. The name of that backup tells a later restore how high the
+//!   revision was, even if the store is lost.
 //! - A store that has not changed since its newest backup gets no new one.
 //! - A failure is logged when it begins and when its reason changes, and tried again soon.
 //! - On a full disk old backups are deleted for a new one.
@@ -9,23 +11,27 @@
 //! The disk of backups may be a remote one that does not answer. Only threads that are made for it
 //! wait for it: the status and the metrics have what was found last.
 
-use std::cmp::Reverse;
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
 use super::check::{Hash, check, drop_from_memory};
+use super::directory;
 use super::names::{Backup, Owner};
 use super::partial::{Partial, cannot_write, remove_abandoned};
 use super::progress::Progress;
+use super::reclaim::{delete, make_space};
+use super::restore::REVISIONS_SKIPPED;
 use super::retention::Retention;
 use super::write::{Paced, in_background, write_store};
 use crate::agent::errors::{Kind, Report};
+use crate::agent::member::MEMBER;
 use crate::agent::node::local::Local;
+use crate::agent::node::space::{are_on_one_disk, measure};
 use crate::agent::node::status;
 use crate::replica::Replica;
 
@@ -54,6 +60,9 @@ struct Earlier {
 
 /// Saves the store of this node as often as the configuration says. It never returns.
 pub(in crate::agent::node) async fn run(local: Local) {
+    if let Err(why) = directory::record(&local.paths, &local.paths.data_dir.join(MEMBER)) {
+        tracing::debug!(%why, "cannot record the directory of backups");
+    }
     look(&local).await;
     // Without a quorum this ends, too, and the store can be saved all the same.
     local.replica.ready().await.ok();
@@ -62,7 +71,9 @@ pub(in crate::agent::node) async fn run(local: Local) {
         tokio::time::sleep(LOOK_FOR_KEYS_EVERY).await;
     }
     let interval = Duration::from_secs(60 * u64::from(local.config.spec.backup_interval_minutes));
-    let newest = local.memory.findings().backup.map(|backup| backup.made);
+    let restored_since = local.replica.reader().revision() - REVISIONS_SKIPPED;
+    let newest = local.memory.findings().backup;
+    let newest = newest.filter(|it| it.revision > Some(restored_since)).map(|it| it.made);
     let first = Instant::now() + first_pause(newest, Timestamp::now(), interval);
     let mut due = Some(first).filter(|_| !interval.is_zero());
     if due.is_none() {
@@ -82,6 +93,10 @@ pub(in crate::agent::node) async fn run(local: Local) {
 
 /// Makes a backup if the store has changed. Returns whether there is one of the present store.
 async fn attempt(local: &Local, earlier: &mut Earlier) -> bool {
+    if local.peers.is_receiving_snapshot() {
+        // The store is about to be replaced, and the new one needs the space.
+        return false;
+    }
     let progress = Progress::default();
     // The thread ends soon after this task.
     let _stop = progress.drop_guard();
@@ -212,19 +227,12 @@ struct Attempt {
 
 impl Attempt {
     fn new(local: &Local, progress: Progress) -> Result<Attempt, Report> {
-        let spec = &local.config.spec;
-        let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
-        let retention = Retention {
-            keep: count(spec.backups_kept),
-            daily: count(spec.backups_kept_daily),
-            weekly: count(spec.backups_kept_weekly),
-        };
         Ok(Attempt {
             replica: local.replica.clone(),
             owner: Owner::of(&local.record()?),
             data_dir: local.paths.data_dir.clone(),
             directory: local.paths.backup_path.clone(),
-            retention,
+            retention: Retention::of(&local.config.spec),
             progress,
         })
     }
@@ -249,7 +257,7 @@ impl Attempt {
         if let Some(newest) = newest {
             return Ok(Outcome::Unchanged(newest));
         }
-        let missing = || self.missing_space();
+        let missing = || Ok(self.missing_space());
         let is_intact = |backup: &Backup| self.read_back(backup, checked).is_some();
         let made = make_space(&backups, self.retention, missing, is_intact, is_space_held);
         if !made.map_err(failed)? {
@@ -286,18 +294,18 @@ impl Attempt {
     }
 
     /// How many bytes have to be freed for a backup that leaves the store enough space.
-    fn missing_space(&self) -> io::Result<u64> {
-        let space = rustix::fs::statvfs(&self.directory)?;
-        let reserved = match self.is_beside_the_store()? {
-            true => (space.f_blocks * space.f_frsize / RESERVED_PART).min(RESERVED_BYTES_MAX),
+    fn missing_space(&self) -> u64 {
+        // A file system that does not report its space gets the chance to take the file.
+        let Ok((size, free)) = measure(&self.directory) else { return 0 };
+        let reserved = match self.is_beside_the_store() {
+            true => (size / RESERVED_PART).min(RESERVED_BYTES_MAX),
             false => 0,
         };
-        Ok((self.bytes() + reserved).saturating_sub(space.f_bavail * space.f_frsize))
+        (self.bytes() + reserved).saturating_sub(free)
     }
 
-    fn is_beside_the_store(&self) -> io::Result<bool> {
-        let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev());
-        Ok(device(&self.directory)? == device(&self.data_dir)?)
+    fn is_beside_the_store(&self) -> bool {
+        are_on_one_disk(&self.directory, &self.data_dir)
     }
 
     /// About how large a backup is.
@@ -310,7 +318,7 @@ impl Attempt {
         let fix = "free space there, or set backupPath to another disk";
         // Rounded, so that a small change is not logged as another failure.
         let why = format!("a backup takes {} MiB", self.bytes() >> 20);
-        let shared = self.is_beside_the_store().unwrap_or_default();
+        let shared = self.is_beside_the_store();
         let more = if shared { ", and the store is on the same disk" } else { "" };
         let held = match is_space_held {
             true => {
@@ -356,74 +364,6 @@ impl Attempt {
     }
 }
 
-/// Deletes backups if bytes are missing for a new one, and returns whether none are missing then.
-///
-/// Where snapshots of the file system or hard links keep the files, that frees nothing. Then no
-/// more are deleted until there is enough space: each attempt would delete some, and all history
-/// would be lost for nothing.
-fn make_space(
-    backups: &[Backup],
-    retention: Retention,
-    missing: impl Fn() -> io::Result<u64>,
-    is_intact: impl FnMut(&Backup) -> bool,
-    is_space_held: &mut bool,
-) -> io::Result<bool> {
-    let bytes = missing()?;
-    if bytes == 0 || *is_space_held {
-        *is_space_held = bytes > 0;
-        return Ok(bytes == 0);
-    }
-    let Some(expendable) = expendable(backups, retention, bytes, is_intact) else {
-        return Ok(false);
-    };
-    let (event, count) = ("backups_deleted", expendable.len());
-    tracing::warn!(event, count, "the disk of backups is full: deleting old ones for a new one");
-    if !expendable.into_iter().all(delete) {
-        return Ok(false);
-    }
-    *is_space_held = missing()? > 0;
-    Ok(!*is_space_held)
-}
-
-/// The backups to delete for so many bytes; `None` if all would not do. Those that retention would
-/// keep go as well, because without space there would be no further backup. Only the newest one
-/// that is intact stays in any case.
-fn expendable(
-    backups: &[Backup],
-    retention: Retention,
-    missing: u64,
-    mut is_intact: impl FnMut(&Backup) -> bool,
-) -> Option<Vec<&Path>> {
-    let bytes = |backup: &Backup| fs::metadata(&backup.path).map_or(0, |metadata| metadata.len());
-    let sizes: Vec<u64> = backups.iter().map(bytes).collect();
-    // One stays. To find out which, files are read as a whole.
-    if sizes.iter().sum::<u64>() - sizes.iter().min()? < missing {
-        return None;
-    }
-    // By revision, which no wrong clock changes.
-    let mut newest: Vec<_> = backups.iter().collect();
-    newest.sort_by_key(|backup| Reverse(backup.revision));
-    let intact = newest.into_iter().find(|backup| is_intact(backup))?;
-    let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
-    let (mut freed, mut expendable) = (0, Vec::new());
-    for at in retention.expendable(&times) {
-        if freed < missing && backups[at].path != intact.path {
-            freed += sizes[at];
-            expendable.push(backups[at].path.as_path());
-        }
-    }
-    (freed >= missing).then_some(expendable)
-}
-
-fn delete(path: &Path) -> bool {
-    let (deleted, file) = (fs::remove_file(path), path.display().to_string());
-    match &deleted {
-        Ok(()) => tracing::debug!(file, "deleted an old backup"),
-        Err(why) => tracing::warn!(file, %why, "cannot delete an old backup"),
-    }
-    deleted.is_ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -440,64 +380,6 @@ mod tests {
         assert_eq!(pause(Some(10)), minutes(20));
         assert_eq!(pause(Some(500)), Duration::ZERO);
         assert_eq!(pause(Some(-500)), minutes(30), "the clock was wrong");
-    }
-
-    const RETENTION: Retention = Retention { keep: 48, daily: 7, weekly: 4 };
-
-    /// Makes six files of 1000 bytes, and returns a function that lists those that are left.
-    fn six_backups(folder: &Path) -> impl Fn() -> Vec<Backup> {
-        let owner = Owner { cluster: "home".into(), uid: "7f3c2a1b".into(), node: "a".into() };
-        let now = Timestamp::from_second(1_800_000_000).unwrap();
-        for age in 0..6 {
-            let time = Timestamp::from_second(now.as_second() - 60 * age).unwrap();
-            fs::write(folder.join(owner.file(time, 100 - age)), [0; 1000]).unwrap();
-        }
-        let folder = folder.to_owned();
-        move || owner.backups(&folder, now).unwrap()
-    }
-
-    #[test]
-    fn old_backups_make_space_for_a_new_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let list = six_backups(folder.path());
-        let make = |missing: u64, damaged: i64| {
-            let backups = list();
-            let freed = || 1000 * (backups.len() - list().len()) as u64;
-            let missing = || Ok(missing.saturating_sub(freed()));
-            let is_intact = |backup: &Backup| backup.revision != damaged;
-            let made = make_space(&backups, RETENTION, missing, is_intact, &mut false).unwrap();
-            (made, list().iter().map(|backup| backup.revision).collect::<Vec<_>>())
-        };
-        assert_eq!(make(1500, 0), (true, vec![100, 99, 98, 97]));
-        assert_eq!(make(3001, 0), (false, vec![100, 99, 98, 97]), "it would be of no use");
-        assert_eq!(make(3000, 100), (true, vec![99]), "the newest one is damaged");
-        assert_eq!(make(1, 0), (false, vec![99]));
-    }
-
-    #[test]
-    fn backups_stay_while_their_deletion_frees_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let list = six_backups(folder.path());
-        let mut is_space_held = false;
-        let mut make = |missing: u64| {
-            let missing = || Ok(missing);
-            let made = make_space(&list(), RETENTION, missing, |_| true, &mut is_space_held);
-            (made.unwrap(), list().len())
-        };
-        assert_eq!(make(1500), (false, 4));
-        assert_eq!(make(1500), (false, 4), "the next ones would be deleted for nothing, too");
-        assert_eq!(make(0), (true, 4), "the operator has freed space");
-        assert_eq!(make(1), (false, 3));
-    }
-
-    #[test]
-    fn backups_that_are_too_small_in_any_case_are_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let backups = six_backups(folder.path())();
-        let read = |_: &Backup| unreachable!("one of them stays, and the others are too small");
-        assert_eq!(expendable(&backups, RETENTION, 5001, read), None);
-        assert_eq!(expendable(&[], RETENTION, 1, read), None);
-        assert_eq!(expendable(&backups, RETENTION, 5000, |_| true).unwrap().len(), 5);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Puts a new data directory in the place of the old one.
+//! Puts a new directory in the place of the old one, which `destination.rs` has chosen.
 //!
 //! The kernel exchanges the two names in one step, so that there is always a whole directory under
 //! the name of the data directory. On a file system that cannot do that there are two steps; after
@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
+use super::destination::candidates;
 use super::partial::sync_parent;
+use crate::agent::member::MEMBER;
 
 /// The ending of a directory that is being written.
 const RESTORING: &str = "-restoring";
@@ -39,12 +41,17 @@ impl Replacement {
     /// Moves the new directory into place, and returns where the old one is, if there was one.
     pub(super) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
         let Replacement { data_dir, path: new } = &self;
-        if !data_dir.try_exists()? {
+        // A rename replaces an empty directory.
+        if !data_dir.try_exists()? || fs::read_dir(data_dir)?.next().is_none() {
             fs::rename(new, data_dir)?;
             sync_parent(data_dir)?;
             return Ok(None);
         }
-        let old = beside(data_dir, &format!("{OLD}{time}"));
+        let mut old = beside(data_dir, &format!("{OLD}{time}"));
+        // Two restores may end in the same second.
+        while old.try_exists()? {
+            old = beside(&old, "+");
+        }
         // From here on the new directory has the name that the old one gets.
         fs::rename(new, &old)?;
         let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
@@ -91,6 +98,15 @@ fn remove_left(data_dir: &Path) -> io::Result<bool> {
 /// The same for a node that starts: it may need the space. The node holds the lock of its
 /// directory, so that no restore of it runs.
 pub(in crate::agent::node) fn remove_unfinished(data_dir: &Path) {
+    candidates(data_dir).iter().for_each(|directory| remove_beside(directory));
+}
+
+/// Tells whether a name in a data directory is that of an unfinished directory.
+pub(super) fn is_unfinished(name: &str) -> bool {
+    name.strip_prefix(MEMBER) == Some(RESTORING)
+}
+
+fn remove_beside(data_dir: &Path) {
     let path = beside(data_dir, RESTORING).display().to_string();
     match remove_left(data_dir) {
         Ok(false) => {}
@@ -118,13 +134,15 @@ fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> 
 /// Completes a restore that was interrupted between the two steps. Returns whether there was one.
 /// The operator had confirmed it.
 pub(super) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
-    let complete = beside(data_dir, REPLACING);
-    if data_dir.try_exists()? || !complete.try_exists()? {
-        return Ok(false);
+    for directory in candidates(data_dir) {
+        let complete = beside(&directory, REPLACING);
+        if !directory.try_exists()? && complete.try_exists()? {
+            fs::rename(&complete, &directory)?;
+            sync_parent(&directory)?;
+            return Ok(true);
+        }
     }
-    fs::rename(&complete, data_dir)?;
-    sync_parent(data_dir)?;
-    Ok(true)
+    Ok(false)
 }
 
 /// A path in the same directory, with a longer name.

@@ -113,9 +113,9 @@ impl Write for Eager<'_> {
         let length = self.file.write(bytes)?;
         self.written += length as u64;
         if self.written - self.begun >= UNSYNCED_BYTES_MAX as u64 {
-            // Linux begins to write what it cannot forget before.
+            // This advice makes Linux start writing. A file system may reject it.
             let range = NonZero::new(self.written - self.begun);
-            fadvise(self.file, self.begun, range, Advice::DontNeed)?;
+            fadvise(self.file, self.begun, range, Advice::DontNeed).ok();
             self.begun = self.written;
         }
         Ok(length)

@@ -17,23 +17,21 @@
 //! store itself writes much, its compactions free as much for a moment, and need it again.
 
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
 
 use crate::agent::member::RESERVE;
 use crate::agent::node::status::DiskSpace;
 
 /// The size of the reserve file; on a small file system it is a third of that.
-const RESERVE_BYTES: u64 = 64 << 20;
+pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
 /// How many checks in a row must find enough space: ten take a second on such a disk.
 const CALM_CHECKS: u32 = 50;
-
-/// The least quota that is chosen for a file system.
-const QUOTA_MIN: u64 = 16 << 20;
 
 /// The disk of a node.
 pub(super) struct Disk {
@@ -47,17 +45,26 @@ pub(super) struct Disk {
     calm_checks: u32,
 }
 
-/// The size of a file system, and the bytes that this user can still write.
-fn measure(directory: &Path) -> io::Result<(u64, u64)> {
+/// Returns the size of a file system, and the bytes that this user can still write. Some FUSE
+/// mounts report no blocks at all, which is an error here and does not mean full.
+pub(in super::super) fn measure(directory: &Path) -> io::Result<(u64, u64)> {
     let found = statvfs(directory)?;
-    Ok((found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize))
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    match bytes(found.f_blocks) {
+        0 => Err(io::Error::other("the file system does not report its size")),
+        size => Ok((size, bytes(found.f_bavail))),
+    }
 }
 
-/// The quota of a store without a configured one: 80% of the file system. Without an answer
-/// from the file system there is no limit.
-pub(in super::super) fn share(data_dir: &Path) -> u64 {
-    let share = |(size, _): (u64, u64)| (size / 5 * 4).max(QUOTA_MIN);
-    measure(data_dir).map_or(u64::MAX, share)
+/// Tells whether two directories are on one file system, or will be when they are created.
+pub(in super::super) fn are_on_one_disk(first: &Path, second: &Path) -> bool {
+    let device = |path: &Path| path.ancestors().find_map(|at| Some(fs::metadata(at).ok()?.dev()));
+    device(first) == device(second)
+}
+
+/// Returns the size of the reserve; 0 if there is none.
+pub(super) fn reserved(data_dir: &Path) -> u64 {
+    fs::metadata(data_dir.join(RESERVE)).map_or(0, |found| found.len())
 }
 
 /// Releases the reserve if the disk is full, so that a node can start. The caller knows that
@@ -72,7 +79,7 @@ pub(in super::super) fn make_room(data_dir: &Path) {
     }
 }
 
-/// Removes the reserve of a directory in which no node will run, such as the one before a restore.
+/// Removes the reserve, if there is one.
 pub(in super::super) fn remove_reserve(data_dir: &Path) -> io::Result<()> {
     match fs::remove_file(data_dir.join(RESERVE)) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -95,8 +102,8 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Looks how much is left, and releases or creates the reserve.
-    pub(super) fn check(&mut self) -> io::Result<DiskSpace> {
+    /// Measures the free space, and releases the reserve or, if it may, creates it.
+    pub(super) fn check(&mut self, may_reserve: bool) -> io::Result<DiskSpace> {
         let (_, available) = measure(&self.directory)?;
         let is_enough = available >= self.reserve_bytes / 5 * 8;
         self.calm_checks = if is_enough { self.calm_checks.saturating_add(1) } else { 0 };
@@ -105,7 +112,7 @@ impl Disk {
             self.is_short = true;
         } else if available / 2 >= self.reserve_bytes || self.calm_checks >= CALM_CHECKS {
             self.is_short = false;
-            if self.can_reserve && !self.has_reserve() {
+            if may_reserve && self.can_reserve && !self.has_reserve() {
                 self.create();
             }
         }
@@ -114,8 +121,7 @@ impl Disk {
 
     /// Whether there is a whole reserve: one that was interrupted is shorter.
     fn has_reserve(&self) -> bool {
-        let found = fs::metadata(self.directory.join(RESERVE));
-        found.is_ok_and(|found| found.len() >= self.reserve_bytes)
+        reserved(&self.directory) >= self.reserve_bytes
     }
 
     fn release(&mut self) {
@@ -139,17 +145,34 @@ impl Disk {
             let mut options = File::options();
             let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
             // Unlike a longer length alone, this takes blocks.
-            fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes)?;
-            io::Result::Ok(())
+            match fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => fill(&file, self.reserve_bytes),
+                allocated => Ok(allocated?),
+            }
         };
         if let Err(why) = allocate() {
-            self.can_reserve = false;
             fs::remove_file(&path).ok();
+            if why.kind() == io::ErrorKind::StorageFull && self.calm_checks < CALM_CHECKS {
+                // Another writer has taken the space since it was measured.
+                return;
+            }
+            self.can_reserve = false;
             let (event, path) = ("no_reserve", path.display().to_string());
             let hint = "if the disk is full, delete other files on it";
             tracing::warn!(event, path, %why, hint, "no space can be reserved for deletions");
         }
     }
+}
+
+/// Writes a reserve where fallocate(2) is missing, as on ZFS and NFS 3. The bytes are random,
+/// because such a file system may compress zeros.
+fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
+    let mut chunk = vec![0; 1 << 20];
+    for _ in 0..bytes.div_ceil(chunk.len() as u64) {
+        getrandom::fill(&mut chunk).map_err(|why| io::Error::other(why.to_string()))?;
+        file.write_all(&chunk)?;
+    }
+    file.sync_data()
 }
 
 #[cfg(test)]
@@ -164,21 +187,20 @@ mod tests {
         assert!(disk.is_short, "there is no reserve yet");
         fs::write(&reserve, "interrupted").unwrap();
         disk.reserve_bytes = 1 << 20;
-        assert!(!disk.check().unwrap().is_short);
-        let blocks = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&reserve).unwrap());
+        assert!(!disk.check(true).unwrap().is_short);
+        let blocks = fs::metadata(&reserve).unwrap().blocks();
         assert!(blocks * 512 >= 1 << 20, "{blocks}");
         assert!(disk.has_reserve());
 
         disk.reserve_bytes = u64::MAX / 2;
-        assert!(disk.check().unwrap().is_short);
+        assert!(disk.check(true).unwrap().is_short);
         assert!(!reserve.exists());
         // It stays short while there is no room for another reserve.
         disk.reserve_bytes = measure(folder.path()).unwrap().1;
-        assert!(disk.check().unwrap().is_short);
+        assert!(disk.check(true).unwrap().is_short);
         disk.reserve_bytes = 1 << 20;
-        assert!(!disk.check().unwrap().is_short);
+        assert!(!disk.check(true).unwrap().is_short);
         assert!(disk.has_reserve());
-        assert!(share(folder.path()) >= QUOTA_MIN);
         remove_reserve(folder.path()).unwrap();
         assert!(!reserve.exists() && remove_reserve(folder.path()).is_ok());
     }
@@ -191,10 +213,10 @@ mod tests {
         disk.can_reserve = false;
         let available = measure(folder.path()).unwrap().1;
         disk.reserve_bytes = available / 14 * 10;
-        assert!(disk.check().unwrap().is_short, "1.4 times the reserve is free");
+        assert!(disk.check(true).unwrap().is_short, "1.4 times the reserve is free");
         disk.reserve_bytes = available / 18 * 10;
-        assert!(disk.check().unwrap().is_short, "1.8 times the reserve is free for a moment");
-        let last = (1..CALM_CHECKS).map(|_| disk.check().unwrap().is_short).last();
+        assert!(disk.check(true).unwrap().is_short, "1.8 times the reserve is free for a moment");
+        let last = (1..CALM_CHECKS).map(|_| disk.check(true).unwrap().is_short).last();
         assert_eq!(last, Some(false), "it stays free");
     }
 }

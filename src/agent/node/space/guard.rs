@@ -6,20 +6,25 @@
 //! Here the agent of the member does it, once deletions and a compaction have brought the
 //! store below 90% of the quota, and the disk has space again.
 //!
-//! - A nearly full disk raises the same alarm, and keeps it only if the other members that have
-//!   space are no quorum. Otherwise the others go on, and this node ends when the disk is full.
+//! - A nearly full disk raises the same alarm only if the other voters that have space are no
+//!   quorum; the node asks them. Otherwise they go on, one of them takes over the raft
+//!   leadership, and this node exits when the disk is full.
 //! - While there is an alarm, the node knows which keys take the most space, for the status.
 //! - The raft leader also clears the alarms of members that are not connected: a node that is
 //!   down must not stop the writes of the others.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 
 use super::disk::Disk;
+use super::quota::{self, SIZE_PERCENT_MAX};
+use super::room;
 use crate::agent::log::printable;
 use crate::agent::node::local::Local;
-use crate::agent::node::status::{DiskSpace, LargePrefix};
+use crate::agent::node::status::{DiskSpace, LargePrefix, NodeFacts};
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -36,9 +41,7 @@ pub(in super::super) const FULL_DISK_HINT: &str = concat!(
     "remove other files on that disk, such as old logs, or delete keys and then: ",
     "etcdctl compact REVISION"
 );
-/// The part of its quota that a store may use without a warning, in percent.
-pub(in super::super) const SIZE_PERCENT_MAX: i64 = 80;
-/// The part from which on an alarm stays, in percent.
+/// The part of the quota from which on an alarm stays, in percent.
 const FULL_PERCENT: i64 = 90;
 
 /// How often the alarm and a disk with much space are checked.
@@ -49,9 +52,11 @@ const SUMS_LAST: Duration = Duration::from_secs(10);
 const CHECK_CLOSELY: Duration = Duration::from_millis(100);
 /// More than a fast disk can write between two checks.
 const CLOSE: u64 = 4 << 30;
-/// For how many checks a disk that becomes short has the alarm in any case: so members whose
-/// disks are short, too, learn of it.
-const TOLD_FOR: u32 = 3;
+/// The route on which other nodes report their disks, and how long they may take.
+const FACTS: &str = "/kat/node";
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// The pause between two hand-overs of the raft leadership: the next leader may lack space, too.
+const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
 
 /// Watches the space of a node. It never returns.
 pub(in super::super) async fn run(local: Local) {
@@ -60,18 +65,26 @@ pub(in super::super) async fn run(local: Local) {
         Err(why) => {
             let hint = "watch the space of the data directory yourself";
             tracing::warn!(event = "no_disk_space", %why, hint, "the disk does not tell its space");
+            tokio::join!(keep_alarm(&local), watch_keys(&local));
             return;
         }
     };
-    tokio::join!(watch_disk(disk, &local), keep_alarm(&local), watch_keys(&local));
+    tokio::join!(
+        watch_disk(disk, &local),
+        keep_alarm(&local),
+        watch_keys(&local),
+        quota::keep(&local),
+        room::watch(&local),
+    );
 }
 
 async fn watch_disk(mut disk: Disk, local: &Local) {
     let path = local.paths.data_dir.display().to_string();
     let mut was_short = false;
     loop {
+        let may_reserve = !local.peers.is_receiving_snapshot();
         let look = move || {
-            let space = disk.check();
+            let space = disk.check(may_reserve);
             (disk, space)
         };
         let Ok((back, space)) = tokio::task::spawn_blocking(look).await else { return };
@@ -137,19 +150,25 @@ async fn keep_alarm(local: &Local) {
     // Up to where the space of a compaction was given back. The last process may have ended
     // before it did that.
     let mut settled = None;
-    // A disk that is short at the start is not told: the node may start again and again.
-    let mut checks = TOLD_FOR;
+    let mut handed_over: Option<Instant> = None;
+    let mut short_others = BTreeSet::new();
     loop {
         sleep(CHECK_EVERY).await;
         let is_short = local.memory.findings().disk.is_some_and(|disk| disk.is_short);
-        checks = if is_short { checks.saturating_add(1) } else { 0 };
         let sizes = reader.sizes();
         if has_shrunk(sizes) {
             // The size counts space that was needed once. Our files give it back.
             local.replica.settle().await;
         }
         let is_full = reaches(FULL_PERCENT, sizes.in_use, sizes.quota);
-        update_alarms(local, is_full, is_short, checks <= TOLD_FOR).await;
+        let is_needed = is_short && !others_can_write(local, &mut short_others).await;
+        update_alarms(local, is_full, is_needed).await;
+        let may_hand_over = handed_over.is_none_or(|last| last.elapsed() >= HAND_OVER_EVERY);
+        if is_short && !is_needed && may_hand_over && local.replica.status().is_leader {
+            // An election after this node has exited would interrupt writes for longer.
+            handed_over = Some(Instant::now());
+            local.replica.hand_over().await;
+        }
         let purged = Some(reader.purged_revision());
         if purged != settled && (!is_short || local.replica.defragment().await) {
             settled = purged;
@@ -169,13 +188,17 @@ fn reaches(percent: i64, bytes: i64, quota: i64) -> bool {
     quota > 0 && bytes >= quota / 100 * percent
 }
 
-/// Raises the alarm of this member, or clears alarms that have no reason any more.
-async fn update_alarms(local: &Local, is_full: bool, is_short: bool, is_new: bool) {
-    let (own, alarm) = (local.replica.identity().member, AlarmType::Nospace as i32);
+/// Returns the members that have the alarm `NOSPACE`.
+fn raised(local: &Local) -> Vec<MemberId> {
     let alarms = local.replica.reader().alarms().into_iter();
-    let raised = alarms.filter(|raised| raised.alarm == alarm).map(|it| MemberId(it.member_id));
-    let raised: Vec<_> = raised.collect();
-    let is_short = is_short && (is_new || is_needed(local, &raised));
+    let raised = alarms.filter(|raised| raised.alarm == AlarmType::Nospace as i32);
+    raised.map(|raised| MemberId(raised.member_id)).collect()
+}
+
+/// Raises the alarm of this member if the quorum is short of disk space, or clears alarms that have
+/// no reason any more.
+async fn update_alarms(local: &Local, is_full: bool, is_short: bool) {
+    let (own, raised) = (local.replica.identity().member, raised(local));
     if is_short && !raised.contains(&own) {
         propose(local, AlarmAction::Activate, own).await;
     }
@@ -190,13 +213,23 @@ async fn update_alarms(local: &Local, is_full: bool, is_short: bool, is_new: boo
     }
 }
 
-/// Whether the other voters that are connected and have space are no quorum.
-fn is_needed(local: &Local, raised: &[MemberId]) -> bool {
+/// Asks whether the other voters that are connected and have disk space are a quorum. `short`
+/// keeps their last answers, which count while they are slow to answer.
+async fn others_can_write(local: &Local, short: &mut BTreeSet<MemberId>) -> bool {
     let (voters, own) = (local.replica.reader().voters(), local.replica.identity().member);
-    let is_able = |id: &&MemberId| {
-        **id != own && !raised.contains(id) && local.peers.active_since(**id).is_some()
+    let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
+    let others: Vec<_> = voters.iter().copied().filter(is_connected).collect();
+    let answers = join_all(others.iter().map(|id| has_short_disk(local, *id))).await;
+    let is_short = |(id, answer): (&MemberId, Option<bool>)| {
+        answer.unwrap_or_else(|| short.contains(id)).then_some(*id)
     };
-    voters.iter().filter(is_able).count() <= voters.len() / 2
+    *short = others.iter().zip(answers).filter_map(is_short).collect();
+    others.len() - short.len() > voters.len() / 2
+}
+
+async fn has_short_disk(local: &Local, member: MemberId) -> Option<bool> {
+    let body = timeout(ANSWER_WITHIN, local.peers.page(member, FACTS)).await.ok()?.ok()??;
+    Some(serde_json::from_slice::<NodeFacts>(&body).ok()?.disk?.is_short)
 }
 
 /// Whether a member was removed, or is not connected. An alarm of no member, which an operator

@@ -1,0 +1,99 @@
+//! Recognises the format of a file by its first bytes. File names are not trusted: downloads and
+//! pipes have none that means anything.
+
+/// The number of bytes that [`Form::of`] needs: one header of tar.
+pub(super) const HEAD_BYTES: usize = 512;
+
+/// The magic number in the first page of a bbolt file, and the offsets of fields in that page.
+const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
+const BOLT_MAGIC_AT: usize = 16;
+const BOLT_PAGE_BYTES_AT: usize = 24;
+const BOLT_PAGES_AT: usize = 56;
+/// The offset of `ustar` in a header of tar.
+const TAR_MAGIC_AT: usize = 257;
+
+/// The format of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// A bbolt database, and the size that its first page declares.
+    Database(u64),
+    Gzip,
+    Tar,
+    Zip,
+    /// A known format that is not read here.
+    Foreign(Foreign),
+    Unknown,
+}
+
+/// A format that the operator has to convert first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Foreign {
+    /// Completes "FILE is …".
+    pub(super) description: &'static str,
+    /// A command that writes the content of a file to standard output, if there is one.
+    pub(super) decoder: Option<&'static str>,
+}
+
+const UTF_16: &str = "UTF-16 text, as the > of Windows PowerShell writes it";
+
+/// The first bytes, the description and the decoder of each foreign format.
+const FOREIGN: &[(&[u8], &str, Option<&str>)] = &[
+    (b"\x28\xb5\x2f\xfd", "compressed with zstd", Some("zstd -dc")),
+    (b"\x50\x2a\x4d\x18", "compressed with zstd (pzstd)", Some("zstd -dc")),
+    (b"\xfd7zXZ\0", "compressed with xz", Some("xz -dc")),
+    (b"\x5d\0\0", "compressed with lzma", Some("xz -dc")),
+    (b"BZh", "compressed with bzip2", Some("bzip2 -dc")),
+    (b"\x04\x22\x4d\x18", "compressed with lz4", Some("lz4 -dc")),
+    (b"LZIP", "compressed with lzip", Some("lzip -dc")),
+    (b"\x89LZO", "compressed with lzop", Some("lzop -dc")),
+    (b"\x1f\x9d", "compressed with compress", Some("gzip -dc")),
+    (b"7z\xbc\xaf\x27\x1c", "a compressed 7z archive", Some("7z x -so")),
+    (b"Rar!\x1a\x07", "a compressed RAR archive", Some("unrar p -inul")),
+    (b"age-encryption.org/", "encrypted with age", Some("age -d -i KEY")),
+    (b"-----BEGIN AGE ENCRYPTED", "encrypted with age", Some("age -d -i KEY")),
+    (b"-----BEGIN PGP MESSAGE", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"\x8c\x0d\x04", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"\x85\x01\x0c\x03", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"\x85\x01\x8c\x03", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"\x85\x02\x0c\x03", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"\x84\x5e\x03", "encrypted with OpenPGP", Some("gpg -d")),
+    (b"Salted__", "encrypted with openssl enc", Some("openssl enc -d -CIPHER -in")),
+    (b"AAAAAAAAAAAEAAAAAAAAAO3aDO0", "encoded as base64", Some("base64 -d")),
+    (b"H4sI", "encoded as base64", Some("base64 -d")),
+    (b"\xff\xfe", UTF_16, None),
+    (b"\xfe\xff", UTF_16, None),
+    (b"<?xml", "an XML document, such as the error of a failed download", None),
+    (b"<!DOCTYPE", "an HTML page, such as the error of a failed download", None),
+    (b"<!doctype", "an HTML page, such as the error of a failed download", None),
+    (b"<html", "an HTML page, such as the error of a failed download", None),
+    (b"version https://git-lfs", "a pointer of Git LFS to the real file", None),
+];
+
+impl Form {
+    /// Recognises a format from up to [`HEAD_BYTES`] bytes.
+    pub(super) fn of(head: &[u8]) -> Form {
+        if field(head, BOLT_MAGIC_AT) == Some(BOLT_MAGIC) {
+            let page_bytes = field(head, BOLT_PAGE_BYTES_AT).map_or(0, u32::from_le_bytes);
+            let pages = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
+            return Form::Database(pages.saturating_mul(page_bytes.into()));
+        }
+        if head.starts_with(b"\x1f\x8b") {
+            return Form::Gzip;
+        }
+        if head.starts_with(b"PK\x03\x04") || head.starts_with(b"PK\x05\x06") {
+            return Form::Zip;
+        }
+        // Before the table: a tar archive begins with a file name, which may be any text.
+        if field(head, TAR_MAGIC_AT) == Some(*b"ustar") {
+            return Form::Tar;
+        }
+        match FOREIGN.iter().find(|(magic, ..)| head.starts_with(magic)) {
+            Some(&(_, description, decoder)) => Form::Foreign(Foreign { description, decoder }),
+            None => Form::Unknown,
+        }
+    }
+}
+
+fn field<const N: usize>(head: &[u8], at: usize) -> Option<[u8; N]> {
+    head.get(at..)?.first_chunk().copied()
+}

@@ -1,0 +1,107 @@
+//! Layers around a snapshot: whole, damaged, and built to exhaust a limit.
+
+use std::os::unix::fs::FileExt as _;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use super::*;
+use crate::engine::bolt::{self, Writer};
+
+fn database() -> Vec<u8> {
+    let fill = |file: &mut Writer<'_>| file.bucket(b"key", |file| file.put(b"a", b"1"));
+    bolt::write(fill, |_| Vec::new()).unwrap()
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(bytes).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn tar(entries: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (name, bytes) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(bytes.len() as u64);
+        builder.append_data(&mut header, name, *bytes).unwrap();
+    }
+    builder.into_inner().unwrap()
+}
+
+fn zip(name: &str, bytes: &[u8]) -> Vec<u8> {
+    let mut output = Vec::new();
+    let mut archive = rawzip::ZipArchiveWriter::new(&mut output);
+    let (mut entry, config) = archive.new_file(name).start().unwrap();
+    let mut writer = config.wrap(&mut entry);
+    writer.write_all(bytes).unwrap();
+    let (_, descriptor) = writer.finish().unwrap();
+    entry.finish(descriptor).unwrap();
+    archive.finish().unwrap();
+    output
+}
+
+fn unpack(mut input: impl Read) -> Result<(Vec<u8>, Option<String>), UnpackError> {
+    let (directories, progress) = ([std::env::temp_dir()], Progress::default());
+    let Unpacked { file, name } = Unpacker::new(&directories, &progress).stream(&mut input, 0)?;
+    let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
+    file.read_exact_at(&mut bytes, 0).unwrap();
+    Ok((bytes, name))
+}
+
+#[test]
+fn the_one_snapshot_is_found_in_any_layers() {
+    let database = database();
+    let (front, back) = database.split_at(100);
+    let archive = tar(&[("._a.db", b"macOS"), ("x/a.db", &database), ("log.gz", &gzip(b"text"))]);
+    for (input, name) in [
+        (database.clone(), None),
+        ([gzip(front), gzip(back), vec![0; 600]].concat(), None),
+        (gzip(&gzip(&database)), None),
+        (gzip(&archive), Some("x/a.db")),
+        (zip("b", &database), Some("b")),
+        (zip("c.tgz", &gzip(&archive)), Some("x/a.db")),
+    ] {
+        let (bytes, found) = unpack(&*input).unwrap();
+        assert!(bytes == database && found.as_deref() == name, "{name:?}: {found:?}");
+    }
+    let two = tar(&[("a", &database), ("b", &gzip(&database))]);
+    assert!(matches!(unpack(&*two), Err(UnpackError::Ambiguous(names)) if names == ["a", "b"]));
+    assert!(matches!(unpack(&*tar(&[("a", b"text")])), Err(UnpackError::NoSnapshot)));
+}
+
+#[test]
+fn endless_inputs_end_with_an_error() {
+    assert!(matches!(unpack(io::repeat(0)), Err(UnpackError::NoSnapshot)));
+    let deep = (0..=DEPTH_MAX).fold(database(), |bytes, _| gzip(&bytes));
+    assert!(matches!(unpack(&*deep), Err(UnpackError::Unsupported(_))));
+    let error = |input: &[u8]| format!("{:?}", unpack(input.chain(io::repeat(b'a'))).unwrap_err());
+    assert!(error(&database()).contains("far longer"));
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::GNULongName);
+    header.set_size(1 << 40);
+    header.set_cksum();
+    assert!(error(header.as_bytes()).contains("a header is too long"));
+}
+
+#[test]
+fn a_damaged_layer_never_yields_other_bytes() {
+    let database = database();
+    let inputs = [gzip(&database), gzip(&tar(&[("a", &database)])), zip("a", &gzip(&database))];
+    let mut state = 21_usize;
+    let mut random = |below: usize| {
+        state = (state * 48_271) % 0x7fff_ffff;
+        state % below
+    };
+    for round in 0..3000 {
+        let mut input = inputs[round % inputs.len()].clone();
+        let at = random(input.len());
+        match random(4) {
+            0 => input.truncate(at),
+            _ => input[at] ^= 1 << random(8),
+        }
+        if let Ok((bytes, _)) = unpack(&*input) {
+            assert!(bytes == database, "round {round}");
+        }
+    }
+}
