@@ -116,6 +116,14 @@ groups:
           summary: "{{ $labels.instance }}: the store has reached 80% of its quota"
           description: "At the quota all writes fail. Delete keys, or raise storeQuotaMiB."
 
+      - alert: KatNoRoomToCatchUp
+        expr: kat_snapshot_room_bytes < 1.5 * etcd_mvcc_db_total_size_in_use_in_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the disk has little or no room for a snapshot"
+          description: "After an outage the member needs one beside its store. Free disk space."
+
       - alert: KatAlarm
         expr: etcd_debugging_server_alarms > 0
         labels: {severity: critical}

@@ -12,7 +12,7 @@ use super::global::{Format, Global, block_on, print, print_error};
 use super::progress;
 use crate::agent::{
     Failure, ListedSnapshot, Progress, Report, RestoreOptions, RestorePlan, Saved, Target,
-    list_snapshots, plan_restore, quoted, save_snapshot, yield_to_others,
+    list_snapshots, plan_restore, printable, quoted, save_snapshot, yield_to_others,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -129,10 +129,7 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Format::Text => {
             print(format!("Saved     {}", shown(&file)));
             print(format!("Revision  {revision}, {}", size(bytes)));
-            print(format!(
-                "Restore   kat-agent snapshot restore {}",
-                Report::printable(&quoted(&file))
-            ));
+            print(format!("Restore   kat-agent snapshot restore {}", printable(&quoted(&file))));
         }
     }
     Ok(())
@@ -180,8 +177,7 @@ fn row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
         Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unchecked(report))),
     };
     let (size, node, file) = (size(*bytes), node.as_deref().unwrap_or("-"), file.display());
-    Report::printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}"))
-        .into_owned()
+    printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}")).into_owned()
 }
 
 /// Describes why a file was not verified, which says nothing about its content.
@@ -190,7 +186,7 @@ fn unchecked(report: &Report) -> String {
 }
 
 fn shown(path: &Path) -> String {
-    Report::printable(&path.to_string_lossy()).into_owned()
+    printable(&path.to_string_lossy()).into_owned()
 }
 
 fn damage(report: &Report) -> &str {
@@ -281,8 +277,7 @@ fn plan_to_json(plan: &RestorePlan) -> Value {
 
 fn describe(plan: &RestorePlan, now: Timestamp) -> String {
     let mut lines = Vec::new();
-    let mut line =
-        |name: &str, what: String| lines.push(format!("{name:<13}{}", Report::printable(&what)));
+    let mut line = |name: &str, what: String| lines.push(format!("{name:<13}{}", printable(&what)));
     line("Snapshot", plan.file.display().to_string());
     let saved = plan.saved.map_or("at an unknown time".to_owned(), |time| {
         format!("{} ago, at {time:.0}", age(now.duration_since(time)))

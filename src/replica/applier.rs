@@ -85,7 +85,8 @@ impl Applier {
         shared.generation.store(generation, Ordering::SeqCst);
         shared.lessor.replace(reader.leases());
         self.compactor.replace(reader);
-        (self.unflushed, self.unflushed_entries) = (0, 0);
+        // Due at once: the flusher removes the files of the old store, which may fill the disk.
+        (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
         // Not that rights were reduced is known, only that they may have been.
         shared.watchers.recheck(&[Reduced::OfAll]);
         shared.progress.on_applied(index, term);

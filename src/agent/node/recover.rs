@@ -118,7 +118,14 @@ impl StoppedNode {
     /// # Errors
     /// The store cannot be written.
     pub async fn remove_other_members(self) -> Result<(), Failure> {
-        let _lock = Lock::take(&self.data_dir)?;
+        let data_dir = self.data_dir.clone();
+        let _lock = Lock::take(&data_dir)?;
+        let removed = self.force_new_cluster().await;
+        // Root may have written files of a node that runs as another user.
+        removed.and(super::backup::give_back(&data_dir).map_err(Failure::from))
+    }
+
+    async fn force_new_cluster(self) -> Result<(), Failure> {
         let (data_dir, (id, _)) = (self.data_dir.clone(), Uuid::new_v4().as_u64_pair());
         let rename = move || Member::rename_cluster(&data_dir, ClusterId(id));
         tokio::task::spawn_blocking(rename).await.map_err(|why| unreadable(&why))??;

@@ -161,13 +161,11 @@ pub(super) fn with_repair(report: Report, data_dir: &Path) -> Report {
 /// How a node gets its data back. `join` sets a damaged store aside, and so does `restore`.
 pub(super) fn repair(data_dir: &Path) -> String {
     let dir = quoted(data_dir);
-    // The restored directory takes the place of the old one, which a mount point cannot leave.
-    let new = if is_mount_point(data_dir) { quoted(&data_dir.join("etcd")) } else { dir.clone() };
     format!(
         "if other nodes have the data, {}\n\
          if not, restore a backup:\n\
          kat-agent snapshot list --data-dir {dir}\n\
-         kat-agent snapshot restore FILE --data-dir {new}",
+         kat-agent snapshot restore FILE --data-dir {dir}",
         join_again(data_dir)
     )
 }

@@ -41,6 +41,8 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="a", le="0.256"}', values: '0+9x100'}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{instance="a", le="+Inf"}', values: '0+9x100'}
       - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="a"}', values: '90x100'}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="a"}', values: '80x100'}
+      - {series: 'kat_snapshot_room_bytes{instance="a"}', values: '110x100'}
       - {series: 'etcd_server_quota_backend_bytes{instance="a"}', values: '100x100'}
       - {series: 'etcd_debugging_server_alarms{instance="a", alarm_type="NOSPACE"}', values: '1x100'}
       - {series: 'etcd_server_id{job="kat", instance="a"}', values: '1x100'}
@@ -62,6 +64,7 @@ tests:
           - {labels: '{alertname="KatLeaderChanges"}', value: 1}
           - {labels: '{alertname="KatNoBackup"}', value: 1}
           - {labels: '{alertname="KatNoLeader"}', value: 1}
+          - {labels: '{alertname="KatNoRoomToCatchUp"}', value: 1}
           - {labels: '{alertname="KatOpenFiles"}', value: 1}
           - {labels: '{alertname="KatSlowSync"}', value: 1}
 

@@ -71,6 +71,11 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     };
     put("full");
     until("the follower has the store", || has("full"));
+    until("the status warns of a disk without room for a snapshot", || {
+        disk.fill_up_to(quota / 2);
+        status(&host).to_string().contains("cannot catch up after an outage").then_some(())
+    });
+    disk.make_room();
     follower.stop();
     must(&host.output(&["snapshot", "save", "--data-dir", &data_dir]));
     let newest = backups(&disk).pop().unwrap();
@@ -130,4 +135,35 @@ fn short_disks_stop_writes_only_when_the_quorum_needs_them() {
     });
     b.make_room();
     until("writes resume", || put().status.success().then_some(()));
+}
+
+#[test]
+fn a_store_that_is_too_large_for_the_default_quota_keeps_that_of_earlier_versions() {
+    let host = Host::new("home");
+    let Some(disk) = SmallDisk::mount(host.path("kat-agent")) else { return };
+    let quota = || facts(&status(&host), "node-a")["quotaBytes"].as_u64();
+    let mut agent = host.init();
+    let lowered = until("the quota is lowered", || quota().filter(|quota| *quota < 100 << 20));
+    let revision = block_on(async {
+        let mut client = host.client().await;
+        for count in 0..lowered * 85 / 100 / VALUE_BYTES as u64 {
+            client.put(format!("k{count}"), vec![b'v'; VALUE_BYTES], None).await.unwrap();
+        }
+        client.get("a", None).await.unwrap().header().unwrap().revision()
+    });
+    let restart = |agent: &mut Process| {
+        agent.stop();
+        let mut agent = host.start("run.log", &["run"]);
+        agent.wait_for("Became leader: node-a");
+        agent
+    };
+    let mut agent = restart(&mut agent);
+    assert_eq!(quota(), Some(lowered), "a restart does not raise it");
+    // As an earlier version has left the directory.
+    fs::remove_file(disk.path("etcd/member/quota-copies")).unwrap();
+    let _agent = restart(&mut agent);
+    assert_eq!(quota(), Some(160 << 20));
+    must(&etcdctl(&host.endpoint(), &["del", "k", "--prefix"]));
+    must(&etcdctl(&host.endpoint(), &["compact", &(revision + 1).to_string()]));
+    until("the quota is lowered again", || quota().filter(|quota| *quota == lowered));
 }

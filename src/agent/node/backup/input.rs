@@ -146,9 +146,4 @@ impl Report {
     pub(crate) fn is_bad_snapshot(&self) -> bool {
         self.code == "KAT-E0401"
     }
-
-    /// Escapes control characters.
-    pub(crate) fn printable(text: &str) -> std::borrow::Cow<'_, str> {
-        printable(text)
-    }
 }

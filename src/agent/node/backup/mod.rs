@@ -43,6 +43,7 @@ mod unpack;
 mod write;
 
 pub use list::{ListedSnapshot, list as list_snapshots};
+pub(super) use ownership::give_back;
 pub(super) use pages::pages;
 pub use progress::Progress;
 pub(super) use reclaim::{reclaim, reclaimable};

@@ -10,16 +10,19 @@ use std::path::Path;
 
 use rustix::process::geteuid;
 
+use crate::agent::errors::{Report, disk};
+use crate::agent::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
+
 /// The owner and the group of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::agent::node) struct User {
+pub(super) struct User {
     uid: u32,
     gid: u32,
 }
 
 impl User {
     /// Returns the owner of a path, or of its nearest existing parent.
-    pub(in crate::agent::node) fn of(path: &Path) -> io::Result<User> {
+    pub(super) fn of(path: &Path) -> io::Result<User> {
         let found = path.ancestors().find_map(|at| fs::metadata(at).ok());
         let found = found.map_or_else(|| fs::metadata("."), Ok)?;
         Ok(User { uid: found.uid(), gid: found.gid() })
@@ -32,7 +35,7 @@ impl User {
 
     /// Gives root's files at and below a path to this user. Other users have nothing to give.
     /// Links are not followed, and files with further hard links stay as they are.
-    pub(in crate::agent::node) fn give(self, path: &Path) -> io::Result<()> {
+    pub(super) fn give(self, path: &Path) -> io::Result<()> {
         if !geteuid().is_root() {
             return Ok(());
         }
@@ -56,4 +59,13 @@ impl User {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         missing.last().map_or(Ok(()), |outermost| self.give(outermost))
     }
+}
+
+/// Gives the store, the record and the lock in a data directory to the owner of that directory.
+pub(in crate::agent::node) fn give_back(data_dir: &Path) -> Result<(), Report> {
+    let user = User::of(data_dir).map_err(|why| disk("read", data_dir, &why))?;
+    // The `.` leads through a link.
+    let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
+    let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());
+    paths.try_for_each(|path| user.give(&path).map_err(|why| disk("hand over", &path, &why)))
 }

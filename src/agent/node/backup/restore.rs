@@ -20,7 +20,7 @@ use super::destination::Destination;
 use super::directory::{self, find};
 use super::input::Input;
 use super::keys::Keys;
-use super::ownership::User;
+use super::ownership::{User, give_back};
 use super::partial::sync_parent;
 use super::progress::Progress;
 use super::revision::{self, REVISION_MAX};
@@ -28,11 +28,10 @@ use super::swap::{Replacement, complete_interrupted, is_unfinished};
 use crate::agent::config::{Config, Inputs, Purpose, Spec, Stored, load};
 use crate::agent::errors::{Failure, Kind, Report, disk};
 use crate::agent::log::printable;
-use crate::agent::member::{
-    LOCK, Lock, MEMBER, NODE_RECORD, Origin, RECORD_COPY, create_from, make_private,
-};
+use crate::agent::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
 use crate::agent::node::init::new_record;
 use crate::agent::node::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
+use crate::agent::node::lineage::record_predecessors;
 use crate::agent::node::paths::Paths;
 use crate::agent::node::refusals::{etcd_store, joining};
 use crate::agent::node::remember::start_command;
@@ -260,8 +259,7 @@ impl PlannedRestore {
         if progress.has_stopped() {
             return Err(super::progress::interrupted().into());
         }
-        let old =
-            if is_whole { install(new, path)? } else { self.swap_member(new, &record, user)? };
+        let old = if is_whole { install(new, path)? } else { self.swap_member(new, &record)? };
         if let Some(old) = &old {
             // The restore is complete, even if the old directory takes more space than it needs.
             remove_reserve(old).ok();
@@ -286,19 +284,9 @@ impl PlannedRestore {
 
     /// Installs a member in the data directory. Its record is a second step: after a crash between
     /// them, the directory has a record, and the same restore can be repeated.
-    fn swap_member(
-        &self,
-        new: Replacement,
-        record: &Record,
-        user: User,
-    ) -> Result<Option<PathBuf>, Report> {
+    fn swap_member(&self, new: Replacement, record: &Record) -> Result<Option<PathBuf>, Report> {
         let data_dir = &self.plan.data_dir;
-        let write_record = || {
-            record.write(data_dir)?;
-            let give = |name: &&str| user.give(&data_dir.join(name));
-            let given = [NODE_RECORD, RECORD_COPY].iter().try_for_each(give);
-            given.map_err(|why| disk("write into", data_dir, &why))
-        };
+        let write_record = || record.write(data_dir).and_then(|()| give_back(data_dir));
         if !self.plan.has_old_store {
             write_record()?;
         }
@@ -330,6 +318,7 @@ impl PlannedRestore {
         let file = progress.reader(&self.file);
         create_from(directory, identity, file, &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
+        record_predecessors(directory, (&self.plan.data_dir, &self.record.member_id), &self.file)?;
         let member_id = identity.member.to_string();
         if self.plan.has_old_store {
             // The node records it again when it starts.

@@ -64,7 +64,7 @@ pub(super) async fn keep(local: &Local) {
     let Ok(size) = disk_size(data_dir) else { return };
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);
-    let fits = || reader.sizes().total < signed(Some(copies)) / 100 * SIZE_PERCENT_MAX;
+    let fits = || reader.sizes().in_use < signed(Some(copies)) / 100 * SIZE_PERCENT_MAX;
     let mut current = recorded(data_dir);
     loop {
         let is_higher = current.is_some_and(|current| current > copies);
@@ -72,6 +72,10 @@ pub(super) async fn keep(local: &Local) {
         if current != Some(copies)
             && (is_higher || fits() && local.replica.linearize().await.is_ok() && fits())
         {
+            // The quota counts space that was needed once, until the store has settled.
+            if reader.sizes().total >= signed(Some(copies)) / 100 * SIZE_PERCENT_MAX {
+                local.replica.settle().await;
+            }
             current = Some(copies);
             if let Err(why) = fs::write(data_dir.join(MEMBER).join(COPIES), format!("{copies}\n")) {
                 tracing::debug!(%why, "cannot record the default quota");

@@ -81,6 +81,7 @@ pub(super) async fn watch(local: &Local) {
 }
 
 fn publish(local: &Local, bytes: u64) {
+    local.memory.note(|findings| findings.snapshot_room_bytes = Some(bytes));
     let help = "Size of the largest snapshot for which the disk has space.";
     local.api.export("kat_snapshot_room_bytes", help, i64::try_from(bytes).unwrap_or(i64::MAX));
 }

@@ -51,6 +51,10 @@ pub struct NodeFacts {
     pub quota_bytes: i64,
     /// What is left of the disk that holds the store.
     pub disk: Option<DiskSpace>,
+    /// The size of its store as a snapshot for another member; 0 if the node does not say it.
+    pub snapshot_bytes: u64,
+    /// The size of the largest snapshot for which its disk has space, once old backups are deleted.
+    pub snapshot_room_bytes: Option<u64>,
     /// The active alarms of all members.
     pub alarms: Vec<Alarm>,
     /// What takes the most space, while there is an alarm `NOSPACE`.

@@ -41,6 +41,8 @@ pub(in crate::agent::node) struct Findings {
     pub(in crate::agent::node) backup: Option<Backup>,
     /// When a backup last had all that the store has.
     pub(in crate::agent::node) backed_up: Option<Timestamp>,
+    /// The size of the largest snapshot for which the disk has space.
+    pub(in crate::agent::node) snapshot_room_bytes: Option<u64>,
     /// When the node's certificate expires.
     pub(in crate::agent::node) certificate_ends: Option<Timestamp>,
 }

@@ -28,6 +28,7 @@ mod others;
 mod own;
 mod pages;
 mod problems;
+mod room;
 mod signal;
 mod stopped;
 mod tally;

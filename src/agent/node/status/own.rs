@@ -50,6 +50,8 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
         quota_bytes: sizes.quota,
         alarms: reader.alarms().iter().map(alarm).collect(),
         disk,
+        snapshot_bytes: sizes.in_use.unsigned_abs(),
+        snapshot_room_bytes: local.memory.findings().snapshot_room_bytes,
         large_prefixes,
         certificate_ends,
         certificate_days: spec.cert_lifetime_days,

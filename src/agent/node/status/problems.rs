@@ -9,7 +9,7 @@ use super::facts::{
     Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
 use super::units::{duration, size};
-use super::voters;
+use super::{room, voters};
 use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX};
 
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
@@ -31,6 +31,7 @@ const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed
 pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
     let mut found = voters::find(status);
     found.extend(alarms(status));
+    found.extend(room::problems(status));
     let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
         found.extend(space(facts));
