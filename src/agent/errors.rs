@@ -83,6 +83,7 @@ impl Kind {
     pub(super) const NO_MEMBER: Kind = Kind("KAT-E0505", 2);
     pub(super) const EXCLUDED: Kind = Kind("KAT-E0506", 8);
     pub(super) const REPLACED: Kind = Kind("KAT-E0509", 13);
+    pub(super) const JOIN_LATER: Kind = Kind("KAT-E0511", 7);
     pub(super) const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
     pub(super) const OTHER_AUTHORITY: Kind = Kind("KAT-E0802", 9);
     pub(super) const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
@@ -122,6 +123,11 @@ impl Report {
             code: text("code")?.into(),
             exit: error["exit"].as_u64()?.try_into().ok()?,
         })
+    }
+
+    /// Tells whether the failure is of this kind.
+    pub(super) fn is(&self, kind: Kind) -> bool {
+        self.code == kind.0
     }
 
     /// Tells whether data on disk is missing or corrupt.

@@ -54,4 +54,5 @@ pub use node::{
     join, list_snapshots, list_tokens, plan, plan_restore, remember, remove_member, run,
     run_client_only, run_or_init, save_snapshot, write_certificate,
 };
+pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};

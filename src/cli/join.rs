@@ -1,8 +1,7 @@
 //! `kat-agent join`: adds this machine to a cluster, and runs its node.
 
-use std::fs;
-use std::io::{self, IsTerminal as _, Read as _, Write as _, stdout};
-use std::path::{Path, PathBuf};
+use std::io::{IsTerminal as _, Write as _, stdout};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -10,12 +9,15 @@ use clap::Args;
 
 use super::global::{Global, block_on, print};
 use super::node_args::{Description, greet_when_ready};
-use crate::agent::{Failure, JoinRequest, News, OnNews, Report, join as join_cluster, printable};
+use crate::agent::{
+    Failure, JoinRequest, News, OnNews, join as join_cluster, join_and_exit, printable, read_token,
+};
 
 const EXAMPLES: &str = "Examples:
   kat-agent token create                 on a node of the cluster: print the command to run here
   kat-agent join https://192.0.2.10:9115 --token-file token              the same, token in a file
   kat-agent join https://192.0.2.10:9115 --token-file token --dry-run    make all checks first
+  kat-agent join https://192.0.2.10:9115 --token-file token --exit       join, and do not stay
 ";
 
 /// How often progress is printed if standard output is not a terminal.
@@ -33,7 +35,8 @@ pub(super) struct JoinArgs {
     /// The token; other users of this machine can see it while the command runs
     #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
     token: Option<String>,
-    /// The file with the token, `-` for standard input
+    /// The file with the token or with the output of `token create`, up to 64 KiB; `-` for
+    /// standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -48,15 +51,19 @@ pub(super) struct JoinArgs {
     /// Make all checks, and change nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
+    /// Exit once the node is a voter (or a learner, if the token says so), so that the service
+    /// can run it; succeeds again if it is repeated with the same token
+    #[arg(long)]
+    exit: bool,
 }
 
-/// Joins a cluster, and runs the node until the process is asked to stop.
+/// Joins a cluster, and runs the node until the process is asked to stop, or until it has joined.
 pub(super) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
     let mut inputs = args.node.inputs(global)?;
     inputs.port_offset = args.port_offset;
     let token = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
-        (None, Some(file)) => read(file)?,
+        (None, Some(file)) => read_token(file)?,
         (None, None) => String::new(),
     };
     let request = JoinRequest {
@@ -65,20 +72,10 @@ pub(super) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
         allow_degraded: args.allow_degraded,
         is_dry_run: args.dry_run,
     };
-    block_on(join_cluster(inputs, request, tell(), greet_when_ready()))?
-}
-
-fn read(file: &Path) -> Result<String, Failure> {
-    let mut text = String::new();
-    let read = match file == Path::new("-") {
-        true => io::stdin().read_to_string(&mut text).map(drop),
-        false => fs::read_to_string(file).map(|read| text = read),
-    };
-    read.map_err(|why| {
-        let what = format!("cannot read the token from {}: {why}", file.display());
-        Report::usage(what, "correct --token-file")
-    })?;
-    Ok(text)
+    match args.exit && !args.dry_run {
+        true => block_on(join_and_exit(inputs, request, tell()))?,
+        false => block_on(join_cluster(inputs, request, tell(), greet_when_ready()))?,
+    }
 }
 
 /// Prints the steps of the join. On a terminal, progress replaces itself.

@@ -72,6 +72,7 @@ pub use join::{
     ClientFiles, JoinRequest, NewToken, News, OnNews, Removal, TokenRow, create_token,
     delete_token, join, list_tokens, remove_member, write_certificate,
 };
+pub(crate) use join::{join_and_exit, read_token};
 pub use lifecycle::{OnReady, Ready};
 pub use paths::{Paths, choose as choose_paths};
 pub use recover::{StoppedNode, examine};

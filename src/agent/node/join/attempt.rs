@@ -55,7 +55,7 @@ pub struct JoinRequest {
 }
 
 /// A join whose checks have passed.
-struct Attempt {
+pub(super) struct Attempt {
     inputs: Inputs,
     config: Config,
     paths: Paths,
@@ -96,7 +96,7 @@ pub async fn join(
 
 impl Attempt {
     /// Makes all checks, and changes nothing.
-    async fn prepare(
+    pub(super) async fn prepare(
         inputs: Inputs,
         request: &JoinRequest,
         news: &OnNews,
@@ -171,7 +171,12 @@ impl Attempt {
     }
 
     /// Adds the node to the cluster, and runs it.
-    async fn carry_out(self, stop: &Stop, news: OnNews, on_ready: OnReady) -> Result<(), Failure> {
+    pub(super) async fn carry_out(
+        self,
+        stop: &Stop,
+        news: OnNews,
+        on_ready: OnReady,
+    ) -> Result<(), Failure> {
         start_log(&self.config, &self.paths);
         self.paths.create()?;
         self.paths.create_agent_dir()?;

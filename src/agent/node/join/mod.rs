@@ -16,6 +16,7 @@
 //! - No change is made that could cost the cluster its quorum, unless the operator insists.
 //! - Only agents write tokens: a client of the store could otherwise use an old one again.
 //!
+//! `unattended.rs` joins for scripts and for the service; `token_file.rs` reads their tokens.
 //! `absent.rs` removes learners that never came. `admin.rs` serves the commands on this machine,
 //! which `commands.rs` sends. `removal.rs` decides which members may be removed.
 
@@ -30,7 +31,9 @@ mod joining;
 mod pages;
 mod removal;
 mod token;
+mod token_file;
 mod tokens;
+mod unattended;
 mod wire;
 
 pub(super) use absent::run;
@@ -44,5 +47,8 @@ pub(super) use joining::Joining;
 pub use joining::{News, OnNews};
 pub(super) use pages::serve;
 pub use removal::Removal;
+pub(crate) use token_file::read_token;
 pub(super) use tokens::KEYS;
+pub(super) use unattended::ConfiguredJoin;
+pub(crate) use unattended::join_and_exit;
 pub use wire::{NewToken, TokenRow};

@@ -34,27 +34,59 @@ impl Token {
         Ok(Token { id: hex(id), secret: hex(secret), authority })
     }
 
-    /// Reads a token. Its text is not repeated in the error.
+    /// Finds the token in a text, such as the output of `token create`. Lines that begin with `#`
+    /// are ignored. An error does not repeat the text.
     pub(super) fn parse(text: &str) -> Result<Token, Report> {
-        let parts: Vec<&str> = text.trim().split('.').collect();
+        let text = text.to_ascii_lowercase();
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '.'));
+        let prefix = format!("{VERSION}.");
+        let words =
+            words.filter_map(|word| Some(word[word.find(&prefix)?..].trim_end_matches('.')));
+        // A host may be called `kat1.example`, so only whole tokens count.
+        let (mut whole, mut has_fragment) = (Vec::new(), false);
+        for word in words {
+            match Token::of_word(word) {
+                Some(token) if !whole.contains(&token) => whole.push(token),
+                Some(_) => {}
+                None => has_fragment = true,
+            }
+        }
+        let form = "a token is one word with four parts: kat1.<id>.<secret>.<hash of the CA>";
+        let fix = "copy the whole command that kat-agent token create   prints";
+        match &whole[..] {
+            [token] => Ok(token.clone()),
+            [] if has_fragment => {
+                Err(Kind::TOKEN.report("the token is incomplete", fix).because(form))
+            }
+            [] => {
+                let what = "the token is incomplete or missing";
+                let why = format!("no word outside of comments begins with kat1; {form}");
+                Err(Kind::TOKEN.report(what, fix).because(why))
+            }
+            several => {
+                let ids: Vec<_> = several.iter().map(|token| token.id.as_str()).collect();
+                let what = format!("there are {} tokens, and a node needs one", ids.len());
+                let fix = "keep one of them: kat-agent token list   shows which are unused";
+                Err(Kind::TOKEN.report(what, fix).because(format!("their ids: {}", ids.join(", "))))
+            }
+        }
+    }
+
+    fn of_word(word: &str) -> Option<Token> {
         let is_hex = |part: &str, digits: usize| {
             part.len() == digits && part.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
-        match parts[..] {
-            [VERSION, id, secret, authority]
-                if is_hex(id, 2 * ID_BYTES)
-                    && is_hex(secret, 2 * SECRET_BYTES)
-                    && is_hex(authority, HASH_DIGITS) =>
-            {
-                let lower = str::to_ascii_lowercase;
-                Ok(Token { id: lower(id), secret: lower(secret), authority: lower(authority) })
-            }
-            _ => {
-                let fix = "copy the whole command that kat-agent token create   prints";
-                let why = "it has four parts: kat1.<id>.<secret>.<hash of the CA>";
-                Err(Kind::TOKEN.report("the token is incomplete", fix).because(why))
-            }
-        }
+        let parts: Vec<&str> = word.split('.').collect();
+        let [VERSION, id, secret, authority] = parts[..] else { return None };
+        let is_whole = is_hex(id, 2 * ID_BYTES)
+            && is_hex(secret, 2 * SECRET_BYTES)
+            && is_hex(authority, HASH_DIGITS);
+        is_whole.then(|| Token {
+            id: id.into(),
+            secret: secret.into(),
+            authority: authority.into(),
+        })
     }
 }
 
@@ -86,5 +118,35 @@ mod tests {
         assert!(Token::parse(&text[1..]).is_err() && Token::parse(&text[..90]).is_err());
         let refused = Token::parse(&text.replace("kat1", "kat2")).err().unwrap();
         assert!(refused.exit == 9 && !refused.to_string().contains(&token.secret));
+    }
+
+    #[test]
+    fn a_token_is_found_in_whatever_token_create_prints() {
+        let [token, other] = [(); 2].map(|()| Token::create("a".repeat(HASH_DIGITS)).unwrap());
+        let command = format!("kat-agent join https://kat1.example:9115 --token {token}");
+        for text in [
+            format!("Run this on the new node; it works once, until 2030:\n{command}\n"),
+            format!(r#"{{"command":"{command}","token":"{token}"}}"#),
+            format!("# --token {other}\nTOKEN='{token}'"),
+            format!("\u{feff}\u{201c}{token}\u{201d}"),
+            format!("\x1b[1m{token}.\x1b[0m"),
+            command.to_uppercase(),
+        ] {
+            assert!(Token::parse(&text).is_ok_and(|read| read == token), "{text}");
+        }
+        let refused = Token::parse(&format!("{token}\n{other}")).err().unwrap().to_string();
+        assert!(refused.contains("2 tokens") && !refused.contains(&token.secret), "{refused}");
+    }
+
+    #[test]
+    fn no_edit_of_one_character_gives_a_token_of_another_form() {
+        let text = Token::create("a".repeat(HASH_DIGITS)).unwrap().to_string();
+        for at in 0..text.len() {
+            for put in ["", "g", ".", " ", "\n", "é", "00", "kat1."] {
+                let edited = format!("{}{put}{}", &text[..at], &text[at + 1..]);
+                let read = Token::parse(&edited).map(|token| token.to_string());
+                assert!(read.ok().is_none_or(|read| read == text), "{edited}");
+            }
+        }
     }
 }
