@@ -9,7 +9,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
 use super::diagnose::Place;
 use super::value::{Body, Entry, Meaning, Value};
-use super::yaml::{DEPTH_MAX, with_spaces_after_colons};
+use super::yaml::{DEPTH_MAX, likely_cause, with_spaces_after_colons};
 
 /// How many bytes all aliases of a file may stand for.
 const ALIASED_BYTES_MAX: usize = 4 << 20;
@@ -56,7 +56,10 @@ pub(in crate::agent) fn parse_lenient(text: &str) -> Result<Document, String> {
         let at_line = |why: String| format!("line {line}: {why}");
         let event = event.map(|(event, _)| event);
         let Some(root) = &builder.root else {
-            let invalid = |info: &str| at_line(format!("the file is not valid YAML: {info}"));
+            let invalid = |info: &str| {
+                let cause = likely_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
+                at_line(format!("the file is not valid YAML: {info}{cause}"))
+            };
             builder.take(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
             continue;
         };

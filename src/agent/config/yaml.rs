@@ -25,7 +25,8 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
             let place = place_of(*error.marker(), *error.marker(), &lines);
-            syntax(place, "the file is not valid YAML", error.info())
+            let problem = syntax(place, "the file is not valid YAML", error.info());
+            Problem { why: likely_cause(text), ..problem }
         })?;
         let place = place_of(span.start, span.end, &lines);
         let begun = match event {
@@ -75,6 +76,22 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     }
     let empty = || syntax(Place { line: 1, column: 1, width: 1 }, "the file is empty", "");
     document.ok_or_else(empty)
+}
+
+/// Looks for what copying from a web page or a chat leaves in a file, and the parser cannot name.
+pub(super) fn likely_cause(text: &str) -> Option<String> {
+    text.lines().zip(1..).find_map(|(line, number)| {
+        let content = line.trim_start();
+        let indentation = &line[..line.len() - content.len()];
+        let cause = match content {
+            _ if content.is_empty() || content.starts_with('#') => return None,
+            _ if content.starts_with("```") => "is a Markdown code fence: remove it",
+            _ if indentation.contains('\t') => "is indented with a tab: use spaces",
+            _ if line.contains('\u{a0}') => "has a no-break space (U+00A0): type a plain space",
+            _ => return None,
+        };
+        Some(format!("line {number} {cause}"))
+    })
 }
 
 /// Replaces a tab after a colon by a space, except inside quotes and block scalars. YAML allows
@@ -188,6 +205,17 @@ mod tests {
             let Place { line, column, .. } = problem.labels[0].0;
             let found = format!("{line}:{column}: {}", problem.what);
             assert_eq!(found, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_copying_leaves_in_a_file_is_named() {
+        for (text, cause) in [
+            ("```yaml\na: 1\n```\n", "line 1 is a Markdown code fence"),
+            ("a: 1\nb:\u{a0}2\nc: 3\n", "line 2 has a no-break space"),
+            ("a:\n\tb: 1\n", "line 2 is indented with a tab"),
+        ] {
+            assert!(parse(text).unwrap_err().why.unwrap().starts_with(cause), "{text}");
         }
     }
 

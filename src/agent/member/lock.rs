@@ -8,7 +8,7 @@
 //! start it again.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::data_dir::LOCK;
 use crate::agent::errors::{Kind, Report, disk};
+use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// How often a waiting process tries to take the lock.
 const RETRY_EVERY: Duration = Duration::from_millis(50);
@@ -122,9 +123,8 @@ fn write_process(mut file: File, path: &Path) -> Result<Lock, Report> {
 }
 
 fn holder(path: &Path) -> String {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|mut file| file.read_to_string(&mut text));
-    let number = read.ok().and_then(|_| text.trim().parse::<u32>().ok());
+    let text = small_file::read_text(path, CONFIG_BYTES_MAX);
+    let number = text.ok().and_then(|text| text.trim().parse::<u32>().ok());
     // The file may have the number of an earlier process.
     match number.filter(|number| Path::new(&format!("/proc/{number}")).exists()) {
         Some(process) => format!("process {process}"),

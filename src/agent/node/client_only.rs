@@ -119,6 +119,9 @@ fn connect(config: &Config, remote: RemoteStore) -> Result<(Arc<EtcdStore>, Stop
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
     let tls = uses_tls.then(|| load_tls(&remote)).transpose()?;
+    if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| oddity(password)) {
+        tracing::warn!("the password in --password-file {oddity}; it is used as it is");
+    }
     let credentials = remote.user.map(|(user, password)| Credentials { user, password });
     let options = Options { credentials, ..Options::default() };
     let state = match tls {
@@ -137,8 +140,24 @@ fn connect(config: &Config, remote: RemoteStore) -> Result<(Arc<EtcdStore>, Stop
     Ok((Arc::new(state), Stop::listen(SecondSignal::Exits)?))
 }
 
+/// Describes what is probably a mistake in a password that was read from a file.
+fn oddity(password: &str) -> Option<&'static str> {
+    match password {
+        "" => Some("is empty"),
+        _ if password.contains('\n') => Some("has several lines"),
+        _ if password.trim() != password => Some("begins or ends with white space"),
+        _ if password.contains(char::is_control) => Some("has a control character"),
+        _ => None,
+    }
+}
+
 /// Parses an endpoint. As with etcdctl, one without a scheme uses TLS if there are files for TLS.
 fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
+    if endpoint.contains('@') && !endpoint.starts_with("unix") {
+        // The endpoint is not shown: it may hold a password.
+        let fix = "give the user with --user, and the password with --password-file";
+        return Err(Report::usage("an endpoint must not contain a user or a password", fix));
+    }
     let url = match (endpoint.contains("://"), has_files) {
         (true, _) => endpoint.to_owned(),
         (false, true) => format!("https://{endpoint}"),

@@ -24,6 +24,7 @@ use crate::agent::member::{
     LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
 };
 use crate::api::Exclusion;
+use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The next version of the file, until it is renamed.
 const NEW_RECORD: &str = "kat-state.json.new";
@@ -190,9 +191,10 @@ fn read(data_dir: &Path) -> Result<Record, Report> {
 
 /// Reads one of the two files. The inner error says how it is damaged.
 fn parse(path: &Path) -> Result<Result<Record, String>, Report> {
-    match fs::read(path) {
+    match small_file::read(path, CONFIG_BYTES_MAX) {
         Ok(text) => Ok(decode(&text)),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Err(why.to_string())),
+        Err(why) if why.kind() == io::ErrorKind::FileTooLarge => Ok(Err(why.to_string())),
         // The disk has lost the block.
         Err(why) if Errno::from_io_error(&why) == Some(Errno::IO) => Ok(Err(why.to_string())),
         Err(why) => Err(disk("read", path, &why)),

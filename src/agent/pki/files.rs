@@ -5,6 +5,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use crate::small_file;
+
+/// The size limit of a file of the directory.
+const BYTES_MAX: u64 = 16 << 20;
+
 /// The mode of a certificate.
 pub(super) const PUBLIC: u32 = 0o644;
 /// The mode of a key.
@@ -29,7 +34,7 @@ pub(super) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
 
 /// Reads a file; `None` if it does not exist.
 pub(super) fn read(path: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match small_file::read_text(path, BYTES_MAX) {
         Ok(text) => Ok(Some(text)),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(why) => Err(why),
