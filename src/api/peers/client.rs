@@ -136,9 +136,11 @@ async fn read(
     bytes_max: usize,
     patience: Duration,
 ) -> io::Result<Answer> {
-    let deadline = tokio::time::Instant::now() + patience;
+    let began = tokio::time::Instant::now();
     let (head, body) = response.await?.into_parts();
-    let body = tokio::time::timeout_at(deadline, axum::body::to_bytes(body, bytes_max)).await;
+    // Not a deadline: the time for a snapshot is `Duration::MAX`, which no instant can hold.
+    let left = patience.saturating_sub(began.elapsed());
+    let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;
     let body = body.map_err(|_elapsed| timed_out("no whole response from", peer_url, patience))?;
     Ok(Answer { status: head.status, headers: head.headers, body: body.map_err(|why| of(&why))? })
 }
