@@ -27,7 +27,7 @@ use super::refusals::{refused, removed, repair, with_repair};
 use super::remember::unusual_data_dir;
 use super::state_file::{Record, State, Step};
 use super::web_pages::web_pages;
-use super::{certificates, space, tasks};
+use super::{certificates, fence, lineage, space, tasks};
 use crate::agent::config::{Config, Difference, Effect, Inputs, Spec, Stored, differences};
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
@@ -106,6 +106,7 @@ impl Node {
     pub(super) async fn run(self, stop: &Stop, on_ready: OnReady) -> Result<(), Report> {
         let begin = Instant::now();
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
+        lineage::check_not_replaced(&paths.data_dir)?;
         let tls = certificates::prepare(&config, &paths, &record);
         let member = open(&config, &paths, tls.as_ref()).await?;
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
@@ -144,7 +145,6 @@ impl Node {
             background.spawn(join::serve(local.clone(), listener));
         }
         let state = Arc::clone(&local.state);
-        drop(local);
         let (member_here, seen) = (&member, None);
         let serving = Serving {
             environment,
@@ -157,7 +157,7 @@ impl Node {
             begin,
             seen,
         };
-        let outcome = serving.run(on_ready).await;
+        let outcome = fence::unless_replaced(local, serving.run(on_ready)).await;
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
         services.stop().await;
         background.shutdown().await;

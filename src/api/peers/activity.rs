@@ -1,8 +1,5 @@
 //! [`Activity`]: whether another member is connected, and since when.
 
-#[path = "survey.rs"]
-mod survey;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -46,6 +46,7 @@ mod raft_pages;
 mod refused;
 mod removal;
 mod room;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod transport;

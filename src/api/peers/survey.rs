@@ -11,9 +11,9 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::peers::client::{Answer, request};
-use crate::api::peers::identity::{APPLIED, CLUSTER, FROM, member_id, text};
-use crate::api::peers::transport::Transport;
+use super::client::{Answer, request};
+use super::identity::{APPLIED, CLUSTER, FROM, member_id, text};
+use super::transport::Transport;
 use crate::ids::{ClusterId, LogIndex};
 use crate::replica::Identity;
 

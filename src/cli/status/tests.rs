@@ -236,11 +236,15 @@ fn stalled(id: &str, seconds: u64) -> NodeStatus {
 fn a_voter_that_does_not_replicate_does_not_count() {
     let mut stuck = stalled("c", 70);
     let facts = stuck.facts.as_mut().unwrap();
-    facts.disk = Some(DiskSpace { free_bytes: 30_000_000, is_short: false });
+    (facts.snapshot_room_bytes, facts.snapshot_bytes) = (Some(30_000_000), 41_000_000);
     facts.applied_index -= 48;
     let nodes = vec![checked("a", &[]), checked("b", &[]), stuck.clone()];
     assert_eq!((of(nodes.clone()).voters_up, of(nodes.clone()).tolerates), (2, 0));
-    check(nodes, Health::Degraded, &["for 1m: its disk has 30MB free for a store of 41MB"]);
+    check(
+        nodes,
+        Health::Degraded,
+        &["for 1m: its disk has room for a snapshot of 30MB, not of 41MB"],
+    );
     // It confirms the reads of the leader, but acknowledges no write.
     for leader in [checked("b", &["a"]), stalled("b", 9)] {
         let status = of(vec![down(voter("a")), leader, stuck.clone()]);

@@ -160,16 +160,15 @@ fn behind(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
     let stalled = checks(node).and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
     let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
     let text = format!("{} runs, but has not caught up with the raft log{time}", node.name);
-    let stores = status.nodes.iter().filter_map(fresh).map(|facts| facts.store_bytes);
-    let store = stores.max().unwrap_or(0).max(0).unsigned_abs();
-    let disk = fresh(node).and_then(|facts| facts.disk);
-    let (cause, fix) = match disk {
+    let store =
+        status.nodes.iter().filter_map(fresh).map(|it| it.snapshot_bytes).max().unwrap_or(0);
+    let (cause, fix) = match fresh(node).and_then(|facts| facts.snapshot_room_bytes) {
         _ if checks(node).is_some_and(|it| it.is_importing) => {
             (": it is receiving a snapshot".to_owned(), "wait".to_owned())
         }
-        Some(disk) if stalled.is_some() && (disk.is_short || disk.free_bytes / 2 < store) => (
-            format!(": its disk has {} free for a store of {}", size(disk.free_bytes), size(store)),
-            format!("make room on its disk; for the space that it needs, {READ_LOG}"),
+        Some(room) if room < store => (
+            format!(": its disk has room for a snapshot of {}, not of {}", size(room), size(store)),
+            "free space on its disk; it then catches up by itself".to_owned(),
         ),
         _ => (String::new(), format!("if it lasts, check its disk and its load, and {READ_LOG}")),
     };
