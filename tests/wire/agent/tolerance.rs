@@ -1,0 +1,212 @@
+//! The number of failures that `kat-agent status` promises, and its advice, after faults that leave
+//! a node's port open.
+//!
+//! The tests with a network or a small disk need root; without it they are skipped, with a message.
+#![allow(clippy::print_stderr, reason = "a skipped test is no secret")]
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, thread};
+
+use rustix::process::Signal;
+
+use super::access::must;
+use super::invariant::{Running, check_invariant};
+use super::joining::{B, C, node};
+use super::{Host, Process, until};
+use crate::disk::{SlowDisk, SmallDisk};
+use crate::network::{Network, PROGRAMS};
+use crate::process::peer;
+
+const HEALTHY: &str = "OK: 3 of 3 voters up, tolerates 1 more failure";
+
+/// The nodes `a`, `b` and `c` on loopback, as far as their processes are given.
+pub(super) fn running<'a>(host: &'a Host, processes: &[&'a Process]) -> Vec<Running<'a>> {
+    let places = [("kat-agent/etcd", 0), ("node-b", 4), ("node-c", 8)];
+    let nodes = processes.iter().zip(places);
+    nodes.map(|(process, (data, offset))| Running::on(host, process, data, offset)).collect()
+}
+
+fn metrics(host: &Host) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", host.client_port)).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).unwrap();
+    text
+}
+
+#[test]
+fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
+    let (host, disk) = (Host::for_nodes("home"), SlowDisk::new());
+    let (a, b, mut c) = (host.init(), node(&host, B).join(), node(&host, C).join());
+    c.stop();
+    assert!(running(&host, &[&a])[0].takes_write());
+    // The disk of node-c hangs after its start, and before it gets the entries that it lacks.
+    [&a, &b].iter().for_each(|process| process.signal(Signal::STOP));
+    let manager = UnixDatagram::bind(host.path("notify")).unwrap();
+    manager.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+    let mut command = host.command(&["run", "--data-dir", "node-c"]);
+    command.envs(disk.variables("hangs")).env("NOTIFY_SOCKET", host.path("notify"));
+    let c = host.start_command("node-c.log", &mut command);
+    let nodes = running(&host, &[&a, &b, &c]);
+    until("node-c runs", || host.path("node-c/agent.sock").exists().then_some(()));
+    fs::write(host.path("hangs"), "yes").unwrap();
+    [&a, &b].iter().for_each(|process| process.signal(Signal::CONT));
+
+    let text =
+        nodes[0].await_status("DEGRADED: 2 of 3 voters up, tolerates 0 more failures; node-c");
+    assert!(text.contains("BEHIND") && !text.to_lowercase().contains("start it"), "{text}");
+    assert_eq!(check_invariant(&nodes), 0);
+    assert!(metrics(&host).contains("\nkat_cluster_failures_tolerated 0\n"));
+    let receive = || {
+        let mut state = [0; 1024];
+        let length = manager.recv(&mut state).unwrap();
+        String::from_utf8_lossy(&state[..length]).into_owned()
+    };
+    assert_eq!(receive(), "READY=1\n");
+    let state = receive();
+    assert!(state.starts_with("STATUS=") && state.contains("tolerates 0"), "{state}");
+
+    fs::remove_file(host.path("hangs")).unwrap();
+    nodes[0].await_status("3 of 3 voters up, tolerates 1 more failure");
+    assert!(check_invariant(&nodes) <= 1);
+}
+
+/// Passes the connections to one port on to another, until the test process ends.
+fn forward(from: u16, to: u16) {
+    let listener = TcpListener::bind(("127.0.0.1", from)).unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(("127.0.0.1", to)) else { return };
+            for (source, sink) in [(&client, &server), (&server, &client)] {
+                let (mut source, mut sink) =
+                    (source.try_clone().unwrap(), sink.try_clone().unwrap());
+                thread::spawn(move || {
+                    io::copy(&mut source, &mut sink).ok();
+                    sink.shutdown(std::net::Shutdown::Both).ok();
+                });
+            }
+        }
+    });
+}
+
+#[test]
+fn another_cluster_or_member_at_the_address_of_a_voter_does_not_count() {
+    let host = Host::for_nodes("home");
+    let (a, b, mut c) = (host.init(), node(&host, B).join(), node(&host, C).join());
+    let nodes = running(&host, &[&a, &b]);
+    let peer_port = |offset: u16| host.client_port + 1 + offset;
+    let text = nodes[0].await_status(HEALTHY);
+    assert!(text.contains("ADDRESS") && text.contains(&format!(" 127.0.0.1:{}\n", peer_port(8))));
+    c.stop();
+    let check = |cause: &str| {
+        let text = nodes[0].await_status(cause);
+        assert!(
+            text.contains("tolerates 0") && !text.to_lowercase().contains("start it"),
+            "{text}"
+        );
+        assert_eq!(check_invariant(&nodes), 0);
+    };
+
+    // A machine that was set up anew, with the same names.
+    let init = ["init", "--node-name", "node-c", "--data-dir", "anew", "--port-offset", "8"];
+    let mut stranger = host.start("anew.log", &init);
+    stranger.wait_for("Became leader: node-c");
+    check("a node of another cluster answers there");
+    stranger.stop();
+
+    forward(peer_port(8), peer_port(4));
+    check("node-b answers there");
+}
+
+#[test]
+fn a_voter_with_a_full_disk_is_not_relied_on() {
+    let host = Host::for_nodes("home");
+    let Some(disk) = SmallDisk::mount(host.path("node-c")) else {
+        return eprintln!("SKIPPED: this user may not mount a small disk");
+    };
+    let (a, b, c) = (host.init(), node(&host, B).join(), node(&host, C).join());
+    let nodes = running(&host, &[&a, &b, &c]);
+    nodes[0].await_status("tolerates 1 more failure");
+    until("the status names the disk, and no alarm", || {
+        disk.fill_up_to(16 << 20);
+        let status = nodes[0].status();
+        let is_named = status.to_string().contains("the disk of node-c is nearly full");
+        (is_named && status["health"] == "degraded").then_some(())
+    });
+    assert_eq!(check_invariant(&nodes), 0);
+}
+
+#[test]
+fn voters_that_cannot_reach_each_other_count_as_one() {
+    let network = match Network::new(3) {
+        Ok(network) => network,
+        Err(why) => return eprintln!("SKIPPED: nodes on a network: {why}"),
+    };
+    let host = Host::new("home");
+    let names = ["node-a", "node-b", "node-c"];
+    let command = |at: usize, program: &Path, words: &[&str]| -> Command {
+        let (mut command, state) = (network.hosts()[at].command(program), host.path(names[at]));
+        command.args(words).env_clear().env("PATH", PROGRAMS).current_dir(host.path(""));
+        command.envs(["STATE_DIRECTORY", "RUNTIME_DIRECTORY", "HOME"].map(|name| (name, &state)));
+        command.env("ETCDCTL_ENDPOINTS", host.endpoint());
+        command
+    };
+    let agent = |at, words: &[&str]| command(at, Path::new(env!("CARGO_BIN_EXE_kat-agent")), words);
+    let start = |at: usize, words: &[&str], ready: &str| {
+        let address = network.hosts()[at].address.to_string();
+        let words = [words, &["--node-name", names[at], "--advertise-address", &address]].concat();
+        let mut process = host.start_command(&format!("{at}.log"), &mut agent(at, &words));
+        process.wait_for(ready);
+        process
+    };
+    let mut processes = vec![start(0, &["init"], "Became leader")];
+    for at in 1..3 {
+        let invitation = agent(0, &["token", "create"]).output().unwrap();
+        must(&invitation);
+        let invitation = String::from_utf8(invitation.stdout).unwrap();
+        let words: Vec<_> = invitation.split_whitespace().skip(1).collect();
+        processes.push(start(at, &words, "observing leader"));
+    }
+    let (agent, command) = (&agent, &command);
+    let nodes = [0, 1, 2].map(|at| Running {
+        process: &processes[at],
+        agent: Box::new(move |words| agent(at, words).output().unwrap()),
+        etcdctl: Box::new(move |words| command(at, &peer("etcdctl"), words).output().unwrap()),
+    });
+    nodes[0].await_status(HEALTHY);
+
+    // The first node still reaches both, and no connection has timed out yet.
+    network.lose(1, 2);
+    assert_eq!(check_invariant(&nodes), 0);
+    let text = nodes[0].await_status("node-b cannot connect to node-c at https://");
+    assert!(text.contains("PARTITIONED") && !text.to_lowercase().contains("start it"), "{text}");
+    nodes[1].await_status("node-c runs, and node-a reaches it, but node-b cannot connect");
+
+    network.heal();
+    nodes[0].await_status(HEALTHY);
+}
+
+#[test]
+fn text_from_the_store_stays_text() {
+    let host = Host::new("home");
+    let a = host.init();
+    let nodes = running(&host, &[&a]);
+    let keys = (nodes[0].etcdctl)(&["get", "/kat/leader_election/", "--prefix", "--keys-only"]);
+    let key = String::from_utf8(keys.stdout).unwrap();
+    let forged = "x\u{1b}[31m\u{9b}\nOK: all is well";
+    must(&(nodes[0].etcdctl)(&["put", "/kat/leader_election/rival", forged]));
+    must(&(nodes[0].etcdctl)(&["del", key.trim()]));
+    let text = nodes[0].await_status(r"KAT Leader   x\u001b[31m\u009b\nOK: all is well");
+    assert_eq!(nodes[0].status()["katLeader"]["name"], forged);
+    let json = (nodes[0].agent)(&["status", "-o", "json"]).stdout;
+    let error = (nodes[0].agent)(&["member", "remove", "x\u{1b}[2J", "--dry-run"]).stderr;
+    assert!(String::from_utf8_lossy(&error).contains(r"x\u001b[2J"));
+    for output in [text, String::from_utf8(json).unwrap(), a.log()] {
+        assert!(!output.contains(|c: char| c.is_control() && c != '\n'), "{output:?}");
+    }
+}
