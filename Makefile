@@ -14,6 +14,10 @@ export ROCKSDB_STATIC := 1
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
+# The last release. With KAT_SLOW=1, the tests upgrade clusters from its program.
+RELEASE := fe73450
+PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
+
 help:
 	@echo 'make deps    install what a bare Debian lacks, if it lacks it'
 	@echo 'make run     build kat-agent, start a node in the foreground'
@@ -54,13 +58,24 @@ TOOLS := systemd-analyze:systemd promtool:prometheus dpkg-deb:dpkg chromium:chro
 TEST_THREADS := 6
 
 # The stock programs first: a missing Go should not be found after RocksDB.
-test: deps peers clients lint
+test: deps peers clients lint $(if $(KAT_SLOW),$(PREVIOUS))
 	@echo '==> tests: house rules, scripts, simulation, real processes'
+	$(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
 	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) cargo test --release
 	@sed 's/^/SKIPPED: /' '$(CLIENTS)/skipped' >&2
 	@for tool in $(TOOLS); do command -v $${tool%:*} >/dev/null || \
 		echo "SKIPPED: tests with $${tool%:*}: install the Debian package $${tool#*:}" >&2; done
 	@echo '==> all tests passed'
+
+# Built from the history of this repository. A profile of its own keeps it apart from the current
+# sources in the build directory, and reuses the dependencies.
+$(PREVIOUS): | rocksdb
+	@echo '==> building release $(RELEASE)'
+	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
+	git archive $(RELEASE) | tar -x -C '$(@D)/source'
+	cd '$(@D)/source' && cargo build --locked --release --bins --test tidy \
+		--config profile.release.package.kat.opt-level=0 --config profile.release.package.kat.strip=true
+	cp '$(TARGET)/release/kat-agent' '$@' && rm -rf '$(@D)/source'
 
 # With a test beside it, the program is the one that `make test` has built.
 suites: rocksdb peers
@@ -125,6 +140,7 @@ deps:
 	need 'C++ compiler' g++ sh -c 'command -v c++'; \
 	need libclang libclang-dev any /usr/lib/llvm-*/lib/libclang.so \
 		/usr/lib/*/libclang.so /usr/lib*/libclang.so "$$LIBCLANG_PATH"/libclang.*; \
+	need curl curl sh -c 'command -v curl'; \
 	need protoc protobuf-compiler sh -c 'command -v "$${PROTOC:-protoc}"'; \
 	need 'proto files' libprotobuf-dev any /usr/include/google/protobuf/descriptor.proto \
 		/usr/local/include/google/protobuf/descriptor.proto "$$PROTOC_INCLUDE"/google; \

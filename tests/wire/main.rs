@@ -8,6 +8,7 @@
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | metrics | `metrics.rs` |
+//! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
 //! | clusters of several members | `cluster/` |
 //! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
@@ -36,6 +37,7 @@ mod metrics;
 mod network;
 mod pages;
 mod process;
+mod released;
 mod rows;
 mod server;
 mod simulator;

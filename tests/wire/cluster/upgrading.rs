@@ -1,23 +1,24 @@
-//! Members that get another version one after the other, while clients write.
+//! Members that are upgraded one after the other, and rolled back, while clients write.
 //!
 //! `KAT_PREVIOUS` is the path of the `kat-agent` that the members have before; without it, the
-//! program does not change.
+//! program does not change. `KAT_SLOW=1 make test` builds the last release and sets it.
 
 use super::founding::{check_all, followers, write_while};
 use super::{Cluster, READY};
-use crate::server::Program;
-use crate::wait::block_on;
+use crate::server::{Program, connect};
+use crate::wait::{block_on, until, until_async};
 
 #[test]
 fn no_write_fails_while_members_get_another_version() {
     let mut cluster = Cluster::start(Program::Previous, 3, &[]);
     let mut written = Vec::new();
-    for at in 0..3 {
+    let upgrades = (0..3).map(|at| (at, Program::Kat));
+    for (at, program) in upgrades.chain([(0, Program::Previous)]) {
         // A client of the member that stops has to go to another one.
         let others = followers(&cluster, at);
         written.extend(write_while(&others, || {
             cluster[at].terminate();
-            cluster[at].start_again_as(Program::Kat);
+            cluster[at].start_again_as(program);
         }));
     }
     for client in &written {
@@ -26,9 +27,27 @@ fn no_write_fails_while_members_get_another_version() {
     block_on(check_all(&cluster[0].endpoint(), &written));
 }
 
+/// A new member has no log, so the raft leader sends it a snapshot.
 #[test]
-fn a_learner_of_another_version_joins() {
-    let cluster = Cluster::start(Program::Kat, 1, &[]);
-    let (_, builder) = cluster.add(true);
-    builder.program(Program::Previous).spawn().wait_for(READY);
+fn snapshots_pass_between_versions_in_both_directions() {
+    for [sender, receiver] in [[Program::Previous, Program::Kat], [Program::Kat, Program::Previous]]
+    {
+        let cluster = Cluster::start(sender, 1, &[]);
+        let written = write_while(&[cluster[0].endpoint()], || {});
+        let (id, builder) = cluster.add(true);
+        let mut learner = builder.program(receiver).spawn();
+        learner.wait_for(READY);
+        until("the snapshot is logged", || {
+            cluster[0].log().contains("sent database snapshot").then_some(())
+        });
+        block_on(async {
+            let voter = connect(&cluster[0].endpoint()).await;
+            let promote = async || voter.clone().member_promote(id).await.ok();
+            until_async("the learner is promoted", promote).await;
+            let client = connect(&learner.endpoint()).await;
+            let read = async || client.clone().get("key", None).await.ok();
+            until_async("the new voter serves", read).await;
+            check_all(&learner.endpoint(), &written).await;
+        });
+    }
 }

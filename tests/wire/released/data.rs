@@ -1,0 +1,151 @@
+//! Opens what a release has stored, and compares the answers with those that it gave.
+//!
+//! Members store their addresses, so these tests use the fixed loopback addresses and ports of
+//! `tests/released/record.sh`.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::{command, kat, printed, recorded};
+use crate::cluster::READY;
+use crate::process::{Folder, Process, peer};
+use crate::server::{Program, Server};
+
+/// Fields that depend on the member that answers, and on its restarts.
+const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];
+
+fn unpacked(archive: &str) -> Folder {
+    let folder = Folder::new();
+    let mut tar = Command::new("tar");
+    printed(
+        tar.args(["--no-same-owner", "-xzf"]).arg(recorded(archive)).current_dir(folder.path("")),
+    );
+    folder
+}
+
+fn etcdctl(endpoint: &str, arguments: &str) -> String {
+    let mut etcdctl = Command::new(peer("etcdctl"));
+    etcdctl.args(["--endpoints", endpoint, "--user=root:secret", "--command-timeout=30s"]);
+    printed(etcdctl.arg("--dial-timeout=30s").args(arguments.split(' ')))
+}
+
+/// Repeats the recorded commands that `is_asked` selects. Fields in `ignored` may differ.
+fn check_answers(file: &str, endpoint: &str, ignored: &[&str], is_asked: fn(&str) -> bool) {
+    let stable = |text: &str| -> Vec<String> {
+        let is_field = |line: &str, name: &&str| line.starts_with(&format!("\"{name}\" "));
+        let varies = |line: &str| VARYING.iter().chain(ignored).any(|name| is_field(line, name));
+        text.lines().filter(|line| !line.is_empty() && !varies(line)).map(str::to_owned).collect()
+    };
+    let text = format!("\n{}", fs::read_to_string(recorded(file)).unwrap());
+    let parts = text.split("\n$ ").skip(1).map(|part| part.split_once('\n').unwrap());
+    let asked: Vec<_> = parts.filter(|(question, _)| is_asked(question)).collect();
+    assert!(asked.len() > 5, "{file} has too few commands");
+    for (question, answer) in asked {
+        assert_eq!(stable(&etcdctl(endpoint, question)), stable(answer), "{endpoint}: {question}");
+    }
+    let large: String = (1..=20_000).map(|number| format!("{number}\n")).collect();
+    assert!(etcdctl(endpoint, "get /large --print-value-only").trim_end() == large.trim_end());
+}
+
+/// Starts a member of `kat-agent etcd` on its recorded directory and address.
+fn member(folder: &Folder, name: &str, number: u8) -> (Process, String) {
+    let url = |port: u16| format!("http://127.73.45.{number}:{port}");
+    let mut member = command(kat(), folder, &["etcd", "--name", name, "--data-dir", name]);
+    member.args(["--listen-client-urls", &url(7379), "--advertise-client-urls", &url(7379)]);
+    member.args(["--listen-peer-urls", &url(7380), "--initial-advertise-peer-urls", &url(7380)]);
+    (Process::start(&mut member, folder.path(&format!("{name}.log"))), url(7379))
+}
+
+#[test]
+fn a_killed_node_of_the_release_runs_with_all_its_data() {
+    let folder = unpacked("agent.tar.gz");
+    let backups = printed(&mut command(kat(), &folder, &["snapshot", "list", "--json"]));
+    assert!(backups.contains(".db\""), "{backups}");
+    // The second start opens what the first one has left.
+    for _ in 0..2 {
+        let mut node = Process::start(&mut command(kat(), &folder, &["run"]), folder.path("log"));
+        node.wait_for("Became leader: node-a");
+        check_answers("agent.txt", "http://127.0.0.1:7470", &[], |_| true);
+        node.stop();
+    }
+}
+
+#[test]
+fn a_killed_member_of_the_release_serves_all_its_data() {
+    let folder = unpacked("member.tar.gz");
+    for _ in 0..2 {
+        let (mut process, endpoint) = member(&folder, "alone", 9);
+        process.wait_for(READY);
+        check_answers("member.txt", &endpoint, &[], |_| true);
+    }
+}
+
+#[test]
+fn three_killed_members_of_the_release_agree_on_all_their_data() {
+    let folder = unpacked("three.tar.gz");
+    let mut members = [1, 2, 3].map(|number| member(&folder, &format!("m{number}"), number));
+    for (process, endpoint) in &mut members {
+        process.wait_for(READY);
+        check_answers("three.txt", endpoint, &[], |_| true);
+    }
+    assert_eq!(etcdctl(&members[2].1, "put after upgrade"), "OK\n");
+}
+
+#[test]
+fn a_node_is_restored_from_a_snapshot_of_the_release() {
+    let folder = unpacked("snapshot.tar.gz");
+    let restore = ["snapshot", "restore", "snapshot.db", "--confirm", "released"];
+    printed(&mut command(kat(), &folder, &restore));
+    // The node would listen on the ports of the test above: its store is served elsewhere.
+    let saved = ["snapshot", "save", "again.db"];
+    printed(&mut command(kat(), &folder, &saved));
+    let server = serve_snapshot(&folder, "again.db");
+    // A restore begins a new cluster, without history.
+    let is_current = |question: &str| !question.contains("--rev") && is_of_data(question);
+    check_answers("agent.txt", &server.endpoint(), &["ClusterID"], is_current);
+}
+
+#[test]
+fn a_snapshot_of_the_release_keeps_its_history() {
+    let server = serve_snapshot(&unpacked("snapshot.tar.gz"), "snapshot.db");
+    check_answers("agent.txt", &server.endpoint(), &["ClusterID"], is_of_data);
+}
+
+fn is_of_data(question: &str) -> bool {
+    !question.starts_with("member") && !question.contains("/kat/")
+}
+
+/// Restores a file with `etcdutl`, and serves the result.
+fn serve_snapshot(folder: &Folder, file: &str) -> Server {
+    let mut restore = Command::new(peer("etcdutl"));
+    restore.args(["snapshot", "restore", file, "--data-dir=data"]).current_dir(folder.path(""));
+    printed(&mut restore);
+    Server::quiet(Program::Kat).folder(folder).start()
+}
+
+#[test]
+fn the_configuration_files_of_the_release_mean_the_same() {
+    let folder = Folder::new();
+    for name in ["cluster", "example"] {
+        let file = recorded(&format!("{name}.kat"));
+        let print = ["config", "print", "--json", "--config", file.to_str().unwrap()];
+        let now: Value =
+            serde_json::from_str(&printed(&mut command(kat(), &folder, &print))).unwrap();
+        let before = fs::read(recorded(&format!("{name}.json"))).unwrap();
+        assert_includes(&now, &serde_json::from_slice(&before).unwrap(), name);
+    }
+}
+
+/// Checks that a JSON value has all fields of an earlier one, with the same values.
+fn assert_includes(now: &Value, before: &Value, path: &str) {
+    match before.as_object() {
+        Some(fields) => {
+            for (name, value) in fields {
+                assert_includes(&now[name], value, &format!("{path}.{name}"));
+            }
+        }
+        None => assert_eq!(now, before, "{path}"),
+    }
+}
