@@ -64,7 +64,7 @@ pub(super) const FLAGS: &[Flag] = &[
     // The member.
     flag("name", Text, "default", Works, "Name of this member."),
     flag("data-dir", Text, "", Works, "Data directory; ${name}.etcd if empty."),
-    flag("wal-dir", Text, "", HasNone, "Directory of the write-ahead log."),
+    flag("wal-dir", Text, "", HasNone, "Where etcdutl has restored the write-ahead log."),
     flag("snapshot-count", Uint, "10000", Works, "Entries between two snapshots to disk."),
     flag("snapshot-catchup-entries", Uint, "5000", Works, "Entries kept for a slow follower."),
     flag("heartbeat-interval", Uint, "100", Works, "Milliseconds between two heartbeats."),

@@ -46,10 +46,20 @@ pub(super) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
         // The marker of an interrupted attempt.
         fs::remove_file(&aside)?;
     }
-    write(&aside)?;
-    if renameat_with(CWD, &aside, CWD, &snap, RenameFlags::EXCHANGE).is_err() {
+    if !aside.exists() {
+        write(&aside)?;
+        if renameat_with(CWD, &aside, CWD, &snap, RenameFlags::EXCHANGE).is_ok() {
+            return File::open(member_dir)?.sync_all();
+        }
         fs::remove_file(&aside)?;
-        fs::rename(&snap, &aside)?;
+    }
+    if fs::rename(&snap, &aside).is_err() {
+        // overlayfs renames the files of a lower layer, but not its directories.
+        fs::create_dir_all(&aside)?;
+        for entry in fs::read_dir(&snap)?.collect::<io::Result<Vec<_>>>()? {
+            fs::rename(entry.path(), aside.join(entry.file_name()))?;
+        }
+        fs::remove_dir(&snap)?;
     }
     File::open(member_dir)?.sync_all()
 }

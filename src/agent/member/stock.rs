@@ -97,6 +97,7 @@ pub(crate) fn import_restored(data_dir: &Path, wal_dir: Option<&Path>) -> Result
     if !is_renamed {
         rename_wal_files(wal_dir).map_err(|why| disk("rename the files in", wal_dir, &why))?;
     }
+    marker::ensure(&member_dir);
     staging::remove(&import)?;
     File::open(&member_dir).and_then(|it| it.sync_all()).map_err(cannot_rename)?;
     let directory = member_dir.display().to_string();

@@ -98,7 +98,13 @@ pub(super) fn without_vote(data_dir: &Path) -> Report {
 pub(super) fn removed(record: &Record, data_dir: &Path) -> Report {
     let Record { cluster_name, node_name, .. } = record;
     let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
-    let fix = format!("to come back, {}", join_again(data_dir));
+    let fix = format!(
+        "to come back, {}\n\
+         if this is the last copy of the cluster's data, save it for a restore:\n\
+         kat-agent snapshot save FILE --data-dir {}",
+        join_again(data_dir),
+        quoted(data_dir)
+    );
     Kind::REMOVED.report(what, fix).because("a removed member never makes a cluster of its own")
 }
 
