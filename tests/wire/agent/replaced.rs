@@ -34,7 +34,8 @@ fn assert_stops(node: &mut Process) {
 }
 
 fn status(host: &Host, data: &str) -> String {
-    String::from_utf8(host.output(&["status", "--data-dir", data]).stdout).unwrap()
+    let data = host.path(data).display().to_string();
+    String::from_utf8(host.output(&["status", "--data-dir", &data]).stdout).unwrap()
 }
 
 #[test]
@@ -78,7 +79,8 @@ fn a_majority_of_a_restored_cluster_stops_and_can_be_recovered() {
     [b.run(), c.run()].iter_mut().for_each(assert_stops);
 
     // The restore was a mistake.
-    let recover = ["recover", "--confirm", "home", "--data-dir", "node-b"];
+    let data = b.data_dir().display().to_string();
+    let recover = ["recover", "--confirm", "home", "--data-dir", &data];
     let (exit, said) = host.refused(&recover);
     assert!(exit == 12 && said.contains("node-a was recovered or restored already"), "{said}");
     first.stop();

@@ -49,11 +49,12 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     [&a, &b].iter().for_each(|process| process.signal(Signal::STOP));
     let manager = UnixDatagram::bind(host.path("notify")).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-    let mut command = host.command(&["run", "--data-dir", "node-c"]);
+    let data = host.path("node-c").display().to_string();
+    let mut command = host.command(&["run", "--data-dir", &data]);
     command.envs(disk.variables("hangs")).env("NOTIFY_SOCKET", host.path("notify"));
     let c = host.start_command("node-c.log", &mut command);
     let nodes = running(&host, &[&a, &b, &c]);
-    until("node-c runs", || host.path("node-c/agent.sock").exists().then_some(()));
+    nodes[2].await_status("NO QUORUM");
     fs::write(host.path("hangs"), "yes").unwrap();
     [&a, &b].iter().for_each(|process| process.signal(Signal::CONT));
 
@@ -113,7 +114,8 @@ fn another_cluster_or_member_at_the_address_of_a_voter_does_not_count() {
     };
 
     // A machine that was set up anew, with the same names.
-    let init = ["init", "--node-name", "node-c", "--data-dir", "anew", "--port-offset", "8"];
+    let data = host.path("anew").display().to_string();
+    let init = ["init", "--node-name", "node-c", "--data-dir", &data, "--port-offset", "8"];
     let mut stranger = host.start("anew.log", &init);
     stranger.wait_for("Became leader: node-c");
     check("a node of another cluster answers there");
