@@ -167,6 +167,9 @@ impl Applier {
         if applied.compacted {
             self.compactor.on_compacted(now);
         }
+        if entry.term != shared.progress.term() {
+            shared.lessor.on_term(shared.progress.term(), entry.term);
+        }
         if !applied.leases.is_empty() {
             shared.lessor.on_applied(&applied.leases, now);
         }

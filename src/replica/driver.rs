@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::applier::{BACKLOG_BYTES_MAX, weight};
 use super::changes::Changes;
+use super::checkpoints::Checkpoints;
 use super::failure::Unavailable;
 use super::forwarded::Forwarded;
 use super::inbox::{Input, PROPOSAL_BYTES_MAX, Proposal};
@@ -79,6 +80,7 @@ pub struct Driver {
     next_expiry: Duration,
     /// The last entry that ends leases. The next one is proposed when it is applied.
     expiry: LogIndex,
+    checkpoints: Checkpoints,
     /// The term in which it leads, and an index at or behind the first entry of
     /// that term.
     leads_since: Option<(Term, LogIndex)>,
@@ -109,6 +111,7 @@ impl Driver {
             next_tick,
             next_expiry: now,
             expiry: LogIndex::default(),
+            checkpoints: Checkpoints::default(),
             leads_since: None,
             alone_since: None,
             stop_by: None,
@@ -450,10 +453,12 @@ impl Driver {
             self.shared.progress.notify_all();
             // One of an earlier term may never be applied.
             self.expiry = LogIndex::default();
+            self.checkpoints = Checkpoints::default();
         }
         if now >= self.next_expiry && self.shared.progress.applied() >= self.expiry {
             self.expire_leases(now);
         }
+        self.checkpoints.propose(&mut self.core, &self.shared, now);
     }
 
     /// Proposes the end of leases whose time is up: of many with few keys, or of one with any

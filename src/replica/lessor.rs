@@ -4,7 +4,7 @@
 //! left is known only here, in the memory of the raft leader. Deadlines are in
 //! one ordered set, so that a renewal moves one of them, and many leases that
 //! expire at once are returned in portions. One mutex guards it all. What is not
-//! here: revoking, which is a command in the log, and checkpoints.
+//! here: proposing the commands that revoke leases and record checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +13,19 @@ use ahash::AHashMap;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::ids::LeaseId;
-use crate::store::LeaseChange;
+use crate::ids::{LeaseId, Term};
+use crate::store::{Checkpoint, LeaseChange};
 
 /// When an expired lease that still exists is handed out again: its revocation
 /// may have been lost, and one too many does no harm.
 const HAND_OUT_AGAIN: Duration = Duration::from_secs(3);
+
+/// Leases with a TTL up to this get no checkpoints, and longer ones at least this often, as in
+/// etcd.
+const CHECKPOINT_EVERY_MAX: Duration = Duration::from_secs(300);
+
+/// How many checkpoints a lease gets during its TTL, unless that makes them rarer than the above.
+const CHECKPOINTS_PER_TTL: u32 = 100;
 
 /// What is left of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,28 +59,41 @@ struct Inner {
     /// Cancelled when a lease ends, or when this member stops leading. There are only
     /// those that callers have asked for.
     ends: BTreeMap<LeaseId, CancellationToken>,
+    /// The term of the last applied entry, and the term before it in the log.
+    term: Term,
+    previous_term: Term,
+    makes_checkpoints: bool,
+    /// When leases get their next checkpoint; empty unless this member leads and makes them.
+    checkpoints_due: BTreeSet<(Duration, LeaseId)>,
+    /// Leases whose checkpoint is proposed and not applied yet.
+    checkpoints_proposed: BTreeSet<LeaseId>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     /// Seconds as granted.
     ttl: i64,
-    /// Seconds that were left at the last checkpoint; 0 if there is none.
+    /// The last [`Checkpoint`], or the seconds that an imported one had left; 0 if there is none.
     recorded: i64,
     /// When its time is up; means nothing while another member leads.
     deadline: Duration,
     /// When it is to be handed out: at its deadline, and later again.
     due: Duration,
+    /// Its place in `checkpoints_due`, if it has one.
+    checkpoint_due: Duration,
 }
 
 impl Lease {
     fn new(ttl: i64, recorded: i64) -> Lease {
-        Lease { ttl, recorded, deadline: Duration::ZERO, due: Duration::ZERO }
+        let never = Duration::ZERO;
+        Lease { ttl, recorded, deadline: never, due: never, checkpoint_due: never }
     }
 
-    /// What a new leader gives it.
-    fn base(&self) -> Duration {
-        seconds(if self.recorded > 0 { self.recorded } else { self.ttl })
+    /// Returns the time that it gets from the leader that follows this term.
+    fn base(&self, after: Term) -> Duration {
+        let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_of(after));
+        let left = checkpoint.map_or(self.recorded, |checkpoint| checkpoint.seconds);
+        seconds(if left > 0 { left } else { self.ttl })
     }
 }
 
@@ -92,8 +112,11 @@ impl Lessor {
 
     /// Another store holds other leases. Only a follower's is replaced, so none is timed.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
-        let new = Inner::new(leases);
-        let old = std::mem::replace(&mut *self.inner.lock(), new);
+        let mut new = Inner::new(leases);
+        let mut inner = self.inner.lock();
+        new.makes_checkpoints = inner.makes_checkpoints;
+        let old = std::mem::replace(&mut *inner, new);
+        drop(inner);
         // Cancelled and freed after the lock is released.
         old.ends.into_values().for_each(|end| end.cancel());
     }
@@ -108,13 +131,52 @@ impl Lessor {
             match *change {
                 LeaseChange::Granted(id, ttl) => inner.grant(id, ttl, now),
                 LeaseChange::Ended(id) => inner.end(id),
-                LeaseChange::Checkpointed(id, left) => {
-                    if let Some(lease) = inner.leases.get_mut(&id) {
-                        lease.recorded = left;
-                    }
-                }
+                LeaseChange::Checkpointed(id, recorded) => inner.record(id, recorded),
             }
         }
+    }
+
+    /// Notes that the first entry of a term is applied after an entry of another one.
+    pub(super) fn on_term(&self, previous: Term, term: Term) {
+        let mut inner = self.inner.lock();
+        (inner.previous_term, inner.term) = (previous, term);
+    }
+
+    /// Schedules checkpoints from now on, whenever this member leads.
+    pub(super) fn enable_checkpoints(&self) {
+        let mut inner = self.inner.lock();
+        inner.makes_checkpoints = true;
+        inner.schedule_all();
+    }
+
+    /// Returns at most `max` checkpoints that are due, and schedules the next ones. Those of the
+    /// previous call must have been applied, or dropped.
+    pub(super) fn take_checkpoints(&self, now: Duration, max: usize) -> Vec<(LeaseId, i64)> {
+        let mut taken = Vec::new();
+        let mut inner = self.inner.lock();
+        inner.checkpoints_proposed.clear();
+        while taken.len() < max
+            && let Some((due, id)) = inner.checkpoints_due.first().copied()
+            && due <= now
+        {
+            inner.checkpoints_due.pop_first();
+            let Some(lease) = inner.leases.get(&id).copied() else { continue };
+            let left = lease.deadline.saturating_sub(now).as_nanos().div_ceil(1_000_000_000);
+            let left = i64::try_from(left).unwrap_or(i64::MAX).min(lease.ttl);
+            if left < lease.ttl || lease.recorded != 0 {
+                taken.push((id, Checkpoint::new(left, inner.term).encode()));
+                inner.checkpoints_proposed.insert(id);
+            }
+            inner.schedule_next(id, now);
+        }
+        taken
+    }
+
+    /// Tells whether the log has a checkpoint of a lease, or is about to get one.
+    pub(super) fn has_checkpoint(&self, id: LeaseId) -> bool {
+        let inner = self.inner.lock();
+        inner.checkpoints_proposed.contains(&id)
+            || inner.leases.get(&id).is_some_and(|lease| lease.recorded != 0)
     }
 
     /// This member now leads: every lease gets its remaining (or full) TTL and
@@ -126,10 +188,11 @@ impl Lessor {
         let from = now.saturating_add(extend);
         #[expect(clippy::iter_over_hash_type, reason = "the set orders them")]
         for lease in inner.leases.values_mut() {
-            lease.deadline = from.saturating_add(lease.base());
+            lease.deadline = from.saturating_add(lease.base(inner.previous_term));
             lease.due = lease.deadline;
         }
         inner.due = inner.leases.iter().map(|(id, lease)| (lease.due, *id)).collect();
+        inner.schedule_all();
     }
 
     /// This member leads no more: nothing expires here.
@@ -138,10 +201,11 @@ impl Lessor {
         inner.leads = false;
         let due = std::mem::take(&mut inner.due);
         let ends = std::mem::take(&mut inner.ends);
+        let checkpoints_due = std::mem::take(&mut inner.checkpoints_due);
         drop(inner);
         ends.into_values().for_each(|end| end.cancel());
         // Freed after the lock is released.
-        drop(due);
+        drop((due, checkpoints_due));
     }
 
     /// Whether this member keeps the clock; a renewal that came to nothing means
@@ -189,7 +253,9 @@ impl Lessor {
         lease.deadline = now.saturating_add(seconds(lease.ttl));
         lease.due = lease.deadline;
         inner.due.insert((lease.due, id));
-        Some(lease.ttl)
+        let ttl = lease.ttl;
+        inner.schedule_next(id, now);
+        Some(ttl)
     }
 
     /// What is cancelled when a lease ends, this member stops leading, or the store is replaced;
@@ -207,7 +273,7 @@ impl Lessor {
         let lease = inner.leases.get(&id)?;
         let left = match inner.leads {
             true => lease.deadline.saturating_sub(now),
-            false => lease.base(),
+            false => lease.base(inner.term),
         };
         Some(Remaining { granted: lease.ttl, left })
     }
@@ -241,11 +307,56 @@ impl Inner {
             self.due.insert((lease.due, id));
         }
         self.leases.insert(id, lease);
+        self.schedule_next(id, now);
+    }
+
+    fn record(&mut self, id: LeaseId, recorded: i64) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.recorded = recorded;
+        if recorded != 0 && !self.checkpoints_proposed.remove(&id) {
+            // It was made for an earlier lease with the same id, and must be replaced.
+            self.schedule(id, Duration::ZERO);
+        }
+    }
+
+    /// Schedules a checkpoint of every long lease at once: those of earlier terms are void for
+    /// the next leader.
+    fn schedule_all(&mut self) {
+        if self.leads && self.makes_checkpoints {
+            let is_long = |lease: &Lease| seconds(lease.ttl) > CHECKPOINT_EVERY_MAX;
+            let long = self.leases.iter().filter(|(_, lease)| is_long(lease)).map(|(id, _)| *id);
+            for id in long.collect::<Vec<_>>() {
+                self.schedule(id, Duration::ZERO);
+            }
+        }
+    }
+
+    fn schedule_next(&mut self, id: LeaseId, now: Duration) {
+        if self.makes_checkpoints
+            && let Some(ttl) = self.leases.get(&id).map(|lease| seconds(lease.ttl))
+            && ttl > CHECKPOINT_EVERY_MAX
+        {
+            let every = CHECKPOINT_EVERY_MAX.min(ttl / CHECKPOINTS_PER_TTL);
+            self.schedule(id, now.saturating_add(every));
+        }
+    }
+
+    fn schedule(&mut self, id: LeaseId, due: Duration) {
+        if self.leads
+            && self.makes_checkpoints
+            && let Some(lease) = self.leases.get_mut(&id)
+        {
+            self.checkpoints_due.remove(&(lease.checkpoint_due, id));
+            lease.checkpoint_due = due;
+            self.checkpoints_due.insert((due, id));
+        }
     }
 
     fn end(&mut self, id: LeaseId) {
         if let Some(lease) = self.leases.remove(&id) {
             self.due.remove(&(lease.due, id));
+            self.checkpoints_due.remove(&(lease.checkpoint_due, id));
+            self.checkpoints_proposed.remove(&id);
         }
         if let Some(end) = self.ends.remove(&id) {
             end.cancel();

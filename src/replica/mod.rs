@@ -13,7 +13,8 @@
 //!                                                              Watchers, Lessor
 //! ```
 //!
-//! Around them: `lessor.rs` renews and expires leases, `compactor.rs` removes compacted rows,
+//! Around them: `lessor.rs` renews and expires leases, `checkpoints.rs` records how long they
+//! have left, `compactor.rs` removes compacted rows,
 //! `flusher.rs` makes the state durable, `reads.rs` orders linearizable reads, `watchers/`
 //! sends events, and `tokens.rs` remembers logins. `open.rs` builds all parts from the disk.
 //!
@@ -35,6 +36,7 @@
 
 mod applier;
 mod changes;
+mod checkpoints;
 mod clock;
 mod compactor;
 mod counters;

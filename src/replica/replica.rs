@@ -321,12 +321,15 @@ impl Replica {
         Ok(ttl)
     }
 
-    async fn renew(&self, id: LeaseId) -> Result<i64, Unavailable> {
+    async fn renew(&self, id: LeaseId) -> Result<i64, Failure> {
         let shared = &self.shared;
         let mut renewed = shared.lessor.renew(id, shared.now());
         if renewed.is_none() {
             self.catch_up().await?;
             renewed = shared.lessor.renew(id, shared.now());
+        }
+        if renewed.is_some() {
+            self.clear_checkpoint(id).await?;
         }
         shared.counters.leases_renewed.inc_by(u64::from(renewed.is_some()));
         Ok(renewed.unwrap_or(0))

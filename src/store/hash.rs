@@ -16,7 +16,8 @@ use super::body::Body;
 use super::outcome::Hashed;
 use super::rejection::Rejection;
 use super::schema::{
-    ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, revision_start,
+    ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair, pair_row,
+    revision_start,
 };
 use super::view::{Pace, Shared, View};
 
@@ -176,7 +177,13 @@ pub(super) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
         }
         ControlFlow::Continue(())
     });
-    for family in [LEASES, AUTH, MEMBERS, ALARMS] {
+    frozen.scan(LEASES, &[], None, &mut |key, row| {
+        // Older versions, and members that have received a snapshot, lack checkpoints.
+        let plain = pair(row).map(|(ttl, remaining)| pair_row(ttl, remaining.max(0)));
+        sum = crc32c_append(crc32c_append(sum, key), plain.as_ref().map_or(row, |row| &row[..]));
+        ControlFlow::Continue(())
+    });
+    for family in [AUTH, MEMBERS, ALARMS] {
         frozen.scan(family, &[], None, &mut |key, row| {
             sum = crc32c_append(crc32c_append(sum, key), row);
             ControlFlow::Continue(())

@@ -14,11 +14,50 @@ use super::outcome::Damaged;
 use super::rejection::Rejection;
 use super::schema::{LEASES, number, pair, pair_row};
 use crate::engine::Batch;
-use crate::ids::LeaseId;
+use crate::ids::{LeaseId, Term};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 
 /// Seconds; more would overflow clocks.
 pub(super) const TTL_MAX: i64 = 9_000_000_000;
+
+/// The bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`], and the rest.
+const SECONDS_BITS: u32 = 34;
+const TERM_MASK: u64 = (1 << (63 - SECONDS_BITS)) - 1;
+
+/// The seconds that a lease had left, and the low bits of the leader's term.
+///
+/// Commands and rows hold it as one negative number in place of the remaining TTL. Versions that
+/// make no checkpoints treat a negative remaining TTL as none, so they give the lease its full TTL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    pub(crate) seconds: i64,
+    term: u64,
+}
+
+impl Checkpoint {
+    /// Makes the checkpoint of a leader.
+    pub(crate) fn new(seconds: i64, term: Term) -> Checkpoint {
+        Checkpoint { seconds: seconds.clamp(1, TTL_MAX), term: term.0 & TERM_MASK }
+    }
+
+    /// Tells whether the leader of this term made it.
+    pub(crate) fn is_of(self, term: Term) -> bool {
+        self.term == term.0 & TERM_MASK
+    }
+
+    /// Returns the number for a command or a row.
+    pub(crate) fn encode(self) -> i64 {
+        -((self.term << SECONDS_BITS).cast_signed() | self.seconds)
+    }
+
+    /// Reads the number of a command or a row; `None` if it is a plain remaining TTL.
+    pub(crate) fn decode(remaining: i64) -> Option<Checkpoint> {
+        let bits = remaining.checked_neg().filter(|bits| *bits > 0)?;
+        let seconds = bits & ((1 << SECONDS_BITS) - 1);
+        let term = (bits >> SECONDS_BITS).cast_unsigned();
+        (seconds > 0 && term > 0).then_some(Checkpoint { seconds, term })
+    }
+}
 
 /// All leases.
 #[derive(Default)]
@@ -117,7 +156,10 @@ impl Leases {
     ) -> Option<i64> {
         let id = LeaseId(checkpoint.id);
         let lease = self.0.get_mut(&id)?;
-        lease.remaining = checkpoint.remaining_ttl.clamp(0, lease.ttl);
+        lease.remaining = match Checkpoint::decode(checkpoint.remaining_ttl) {
+            Some(_) => checkpoint.remaining_ttl,
+            None => checkpoint.remaining_ttl.clamp(0, lease.ttl),
+        };
         lease.write(id, batch);
         Some(lease.remaining)
     }

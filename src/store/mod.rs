@@ -97,6 +97,7 @@ pub use command::{
 pub use examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use gate::cost;
 pub use import::{ImportAs, Imported, verify_snapshot};
+pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
 pub use open::rename_cluster;
 pub use outcome::{

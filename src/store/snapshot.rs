@@ -185,6 +185,8 @@ impl Rows<'_> {
             let (Some(id), Some((ttl, remaining_ttl))) = (number(key), pair(row)) else {
                 panic!("bad row of a lease: {key:?}");
             };
+            // A negative number is a checkpoint, which only counts in this cluster's next term.
+            let remaining_ttl = remaining_ttl.max(0);
             file.put(key, &Lease { id, ttl, remaining_ttl }.encode_to_vec())
         })
     }

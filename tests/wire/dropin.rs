@@ -1,11 +1,16 @@
 //! `kat-agent etcd` in the place of an `etcd` binary: flags, logs, signals and data, as the
 //! programs that start etcd expect them.
 
+mod checkpoints;
+mod config_forms;
 mod directories;
 mod exit_codes;
 mod logs;
+mod names;
 mod refusals;
 mod restored;
+mod sandbox;
+mod secrets;
 mod startup;
 
 use std::fs;

@@ -67,6 +67,9 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
         return Ok(last_signal(&stop));
     };
     let Opened { lock, member, peers, was_initialized } = opened?;
+    if settings.flags.is_gate_on("LeaseCheckpoint") {
+        member.replica().enable_lease_checkpoints();
+    }
     let mut background = JoinSet::new();
     background.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
     let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
