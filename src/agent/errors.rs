@@ -87,6 +87,7 @@ impl Kind {
     pub(super) const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
     pub(super) const OTHER_AUTHORITY: Kind = Kind("KAT-E0802", 9);
     pub(super) const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
+    pub(super) const INCOMPLETE: Kind = Kind("KAT-E0807", 10);
     pub(super) const USAGE: Kind = Kind("KAT-E0901", 2);
 
     /// Returns the exit code of the process.

@@ -42,9 +42,9 @@ pub(crate) use log::printable;
 #[cfg(test)]
 pub(crate) use node::combine;
 pub use node::{
-    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
-    MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration,
-    size, status,
+    Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
+    LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status,
+    StoppedStatus, duration, size, status,
 };
 pub use node::{
     ClientFiles, JoinRequest, ListedSnapshot, NewToken, News, OnNews, OnReady, Paths,
@@ -53,6 +53,10 @@ pub use node::{
     create_token, delete_token, endpoint, endpoints_of_members, examine, init, init_client_only,
     join, list_snapshots, list_tokens, plan, plan_restore, remember, remove_member, run,
     run_client_only, run_or_init, save_snapshot, write_certificate,
+};
+pub(crate) use node::{
+    Goal, RotationState, issue_certificate, list_certificates, publish_certificates,
+    revoke_certificates, rotate_ca,
 };
 pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};

@@ -12,6 +12,8 @@ use http::header::HeaderMap;
 pub(crate) struct ClientInfo {
     /// Whether the connection is encrypted.
     pub(crate) is_secured: bool,
+    /// Whether its certificate is revoked. Only the peer port keeps such a connection.
+    pub(crate) is_revoked: bool,
     /// The user that the client's certificate names.
     pub(crate) common_name: Option<Arc<str>>,
     /// The client's address, if it has one.
@@ -54,6 +56,10 @@ pub(crate) enum Credentials {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByAgent;
 
+/// Marks a request of a connection whose certificate is revoked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Revoked;
+
 /// The user that a client certificate names.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CommonName(pub(crate) Arc<str>);
@@ -67,7 +73,13 @@ const GATEWAY: &str = "grpcgateway-accept";
 
 impl Default for ClientInfo {
     fn default() -> ClientInfo {
-        ClientInfo { is_secured: false, common_name: None, remote: None, source: Source::Client }
+        ClientInfo {
+            is_secured: false,
+            is_revoked: false,
+            common_name: None,
+            remote: None,
+            source: Source::Client,
+        }
     }
 }
 

@@ -69,6 +69,7 @@ pub use self::server::Api;
 pub use self::tls::{
     BadTls, CertificateFacts, ClientTls, Tls, TlsOptions, TlsVersion, common_name,
 };
+pub(crate) use self::tls::{OnRevoked, Revocations};
 pub use self::tokens::jwt::Jwt;
 pub use self::tokens::keys::BadKeys;
 pub use self::version::Version;

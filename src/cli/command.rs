@@ -57,7 +57,7 @@ enum Command {
     Token(TokenArgs),
     /// Remove a member of the cluster
     Member(MemberArgs),
-    /// Write a certificate for a client elsewhere
+    /// Issue, list or revoke certificates of clients, or rotate the CA
     Cert(CertArgs),
     /// Run an existing node, or one that uses a store elsewhere
     Run(Box<RunArgs>),

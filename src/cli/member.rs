@@ -55,11 +55,12 @@ pub(super) fn run(args: &MemberArgs, global: &Global) -> Result<(), Failure> {
 }
 
 fn show(removal: &Removal, is_removed: bool, format: Format) {
-    let Removal { cluster, id, name, voters, tolerates } = removal;
+    let Removal { cluster, id, name, voters, tolerates, .. } = removal;
     if format == Format::Json {
         let row = json!({
             "cluster": cluster, "id": id, "name": name, "voters": voters,
-            "tolerates": tolerates, "removed": is_removed,
+            "tolerates": tolerates, "removed": is_removed, "revoked": removal.is_revoked,
+            "deletesKey": removal.deletes_key, "pending": removal.pending,
         });
         return print(row);
     }
@@ -68,9 +69,30 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
         if is_removed { "Removed " } else { "Would remove " },
         text(removal)
     ));
+    access(removal, is_removed).into_iter().for_each(print);
     if is_removed {
         print("Next      kat-agent token create   prints the command with which a node joins");
     }
+}
+
+/// The lines about the access that the machine keeps.
+fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
+    let name = removal.name.escape_debug();
+    let mut lines = Vec::new();
+    if is_removed {
+        let state = if removal.is_revoked { "is revoked" } else { "is not known to be revoked" };
+        lines.push(format!("Access    the certificate of {name} {state}"));
+        lines.extend(removal.pending.iter().map(|it| format!("Pending   {it}")));
+    }
+    let (key, advice) = match removal.deletes_key {
+        true => ("deletes its copy of the CA's key", "if the machine or a copy may be misused"),
+        false => {
+            ("is down or runs an older version, and keeps the key of the CA", "to lock it out")
+        }
+    };
+    lines.push(format!("CA        {name} {key}"));
+    lines.push(format!("          kat-agent cert rotate-ca   {advice}"));
+    lines
 }
 
 fn text(removal: &Removal) -> String {
@@ -88,7 +110,17 @@ mod tests {
     fn the_tolerance_is_always_a_number() {
         let text = |voters, tolerates| {
             let [cluster, id, name] = ["home", "c1", "node-c"].map(str::to_owned);
-            text(&Removal { cluster, id, name, voters, tolerates })
+            let (deletes_key, is_revoked, pending) = (true, true, Vec::new());
+            text(&Removal {
+                cluster,
+                id,
+                name,
+                voters,
+                tolerates,
+                deletes_key,
+                is_revoked,
+                pending,
+            })
         };
         assert_eq!(text(2, 0), "node-c: 2 voters left, tolerates 0 failures");
         assert_eq!(text(1, 0), "node-c: 1 voter left, tolerates 0 failures");

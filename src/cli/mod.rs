@@ -24,6 +24,7 @@ mod member;
 mod node_args;
 mod progress;
 mod recover;
+mod rotate_ca;
 mod run;
 mod snapshot;
 mod status;

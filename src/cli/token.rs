@@ -109,7 +109,7 @@ fn show(token: &NewToken, format: Format) {
 }
 
 /// Reads a time such as `90s`, `30m`, `1h` or `2d`.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)];
     let found = units.iter().find_map(|(unit, seconds)| {
         let count = text.strip_suffix(unit)?.parse::<u32>().ok()?;

@@ -5,6 +5,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::access;
 use super::apply;
 use super::backup;
 use super::join;
@@ -15,6 +16,7 @@ use crate::api::{ETCD_VERSION, serve_calls};
 
 fn pages() -> Router<Local> {
     let pages = Router::new().route("/version", get(version)).merge(apply::pages());
+    let pages = pages.merge(access::for_admin());
     pages.merge(backup::pages()).merge(join::pages()).merge(status::pages())
 }
 

@@ -13,9 +13,10 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::local::Local;
 use super::paths::Paths;
-use super::state_file::Record;
+use super::state_file::{Contents, Record, State, inspect};
 use crate::agent::config::Config;
-use crate::agent::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure};
+use crate::agent::errors::Report;
+use crate::agent::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, remove};
 
 /// How often a running node looks at the date of its certificate.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
@@ -51,7 +52,7 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option
     pki.and_then(load).inspect_err(log_failure).ok()
 }
 
-/// Renews the certificate in time, and at SIGHUP. It never returns.
+/// Renews the certificates in time, and at SIGHUP. It never returns.
 pub(super) async fn keep(local: Local) {
     let owner = subject(&local.config);
     // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
@@ -64,11 +65,17 @@ pub(super) async fn keep(local: Local) {
             _ = ticks.tick() => {}
             _ = hangups.recv() => {}
         }
-        let renewed = Pki::open(&local.paths.pki_dir).and_then(|mut pki| {
-            let renewed = pki.renew_if_due(&owner);
-            tell_end(&local, pki.not_after());
-            renewed
-        });
+        let renewed = local.access.renew(&owner);
+        let failure = match &renewed {
+            Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
+            Ok(()) if local.access.has_tls => None,
+            Ok(()) => {
+                let what = "it started without usable ones, and its TLS ports are closed";
+                Some((what.to_owned(), "restart that node".to_owned()))
+            }
+        };
+        local.memory.note(|findings| findings.authority.failure = failure);
+        publish_facts(&local);
         if let Err(why) = &renewed
             && !has_failed
         {
@@ -78,9 +85,36 @@ pub(super) async fn keep(local: Local) {
     }
 }
 
-/// Tells the status and Prometheus when the certificate expires.
-fn tell_end(local: &Local, end: Timestamp) {
-    local.memory.note(|findings| findings.certificate_ends = Some(end));
+/// Reports the dates of the certificates to the status and to Prometheus.
+pub(super) fn publish_facts(local: &Local) {
+    let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
+    let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
+    let is_renewed = local.access.has_renewed(&pki);
+    let is_rotating = local.access.ledger().open_rotation().is_some();
+    local.memory.note(|findings| {
+        findings.certificate_ends = Some(end);
+        findings.authority.ends = Timestamp::from_second(authority_end).ok();
+        findings.authority.is_renewed = is_renewed;
+        findings.authority.is_rotating = is_rotating;
+    });
     let name = "kat_certificate_expiration_timestamp_seconds";
     local.api.export(name, "When the certificate of the node expires.", end.as_second());
+    let name = "kat_ca_expiration_timestamp_seconds";
+    local.api.export(name, "When the CA of the cluster expires.", authority_end);
+}
+
+/// Deletes the keys and certificates of a node that was removed from its cluster.
+pub(super) fn delete_if_removed(paths: &Paths) {
+    let is_removed = |found| matches!(found, Contents::Node(it) if it.state == State::Removed);
+    if !inspect(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
+        return;
+    }
+    let path = paths.pki_dir.display().to_string();
+    match remove(&paths.pki_dir) {
+        Ok(()) => tracing::info!(event = "keys_deleted", path, "deleted the keys of this node"),
+        Err(Report { what, why, .. }) => {
+            let hint = "delete that directory: it may hold the key of the CA";
+            tracing::error!(event = "keys_kept", path, why, hint, "{what}");
+        }
+    }
 }

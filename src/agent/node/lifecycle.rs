@@ -32,7 +32,7 @@ use crate::agent::config::{Config, Difference, Effect, Inputs, Spec, Stored, dif
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
 use crate::agent::member::{Checks, Listeners, Lock, Member, Services, Upkeep, transport};
-use crate::agent::pki::NodeTls;
+use crate::agent::pki::{Access, NodeTls};
 use crate::agent::process::{Stop, notify, set_repair};
 use crate::api::Exclusion;
 use crate::endpoint::Endpoint;
@@ -118,6 +118,7 @@ impl Node {
             has_unfinished_join: joining.is_none() && record.state == State::JoinInProgress,
             peers: member.peers().clone(),
             state: Arc::new(EtcdStore::over(&member.api().agent_channel())),
+            access: Arc::new(Access::open(&paths.pki_dir, tls.as_ref())),
             memory: Arc::default(),
             samples: Arc::default(),
         };
@@ -144,7 +145,7 @@ impl Node {
         for listener in for_new_nodes {
             background.spawn(join::serve(local.clone(), listener));
         }
-        let state = Arc::clone(&local.state);
+        let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
         let (member_here, seen) = (&member, None);
         let serving = Serving {
             environment,
@@ -161,6 +162,7 @@ impl Node {
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
         services.stop().await;
         background.shutdown().await;
+        certificates::delete_if_removed(&directories);
         tracing::info!(event = "shutdown", step = "4/4", "Shutting down: syncing and closing");
         member.stop().await;
         drop(lock);

@@ -7,6 +7,7 @@ use super::state_file::{Contents, Record, inspect};
 use super::{page, status};
 use crate::agent::config::Config;
 use crate::agent::errors::{Kind, Report};
+use crate::agent::pki::Access;
 use crate::api::{Api, Transport};
 use crate::replica::Replica;
 use crate::state::EtcdStore;
@@ -26,6 +27,8 @@ pub(super) struct Local {
     pub(super) peers: Transport,
     /// The agent's client of its own store, to which users and roles do not apply.
     pub(super) state: Arc<EtcdStore>,
+    /// The issued and revoked certificates.
+    pub(super) access: Arc<Access>,
     /// What the status needs from earlier times.
     pub(super) memory: Arc<status::Memory>,
     /// The last hour, for the status page.

@@ -28,7 +28,9 @@
 //! Such a command finds its data directory with `place.rs`. `web_pages.rs` has the pages that
 //! browsers and other members read. `status/` combines what the nodes know about their cluster,
 //! and `page/` shows it in a browser, with the last hour and the keys.
+//! `access/` revokes certificates and rotates the CA.
 
+mod access;
 mod admin_pages;
 mod apply;
 mod backup;
@@ -61,6 +63,9 @@ mod systemd;
 mod tasks;
 mod web_pages;
 
+pub(crate) use access::{
+    Goal, RotationState, list_certificates, publish_certificates, revoke_certificates, rotate_ca,
+};
 pub use apply::apply_config;
 pub use backup::{
     ListedSnapshot, PlannedRestore, Progress, RestoreOptions, RestorePlan, Restored, Saved, Target,
@@ -68,6 +73,7 @@ pub use backup::{
 };
 pub use client_only::{RemoteStore, init_client_only, run_client_only};
 pub use init::{init, plan};
+pub(crate) use join::issue_certificate;
 pub use join::{
     ClientFiles, JoinRequest, NewToken, News, OnNews, Removal, TokenRow, create_token,
     delete_token, join, list_tokens, remove_member, write_certificate,
@@ -81,7 +87,7 @@ pub use run::{run, run_or_init};
 #[cfg(test)]
 pub(crate) use status::combine;
 pub use status::{
-    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
-    MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status, StoppedStatus, duration,
-    size, status,
+    Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
+    LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status,
+    StoppedStatus, duration, size, status,
 };

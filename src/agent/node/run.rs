@@ -7,11 +7,13 @@
 //! With `join.url` or `join.tokenFile` in the configuration, no start creates a cluster. A machine
 //! without a node joins one, and an existing node starts as usual.
 
+use super::certificates::delete_if_removed;
 use super::init::{init, init_requested};
 use super::join::ConfiguredJoin;
 use super::lifecycle::OnReady;
 use super::lineage::replaced_by;
 use super::paths::{Paths, choose};
+use super::place;
 use super::refusals::{check_state, etcd_store, lost_data, no_cluster};
 use super::restart::restart;
 use super::state_file::{Contents, State, inspect};
@@ -43,6 +45,10 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
     };
     if record.state == State::InitRequested {
         return init_requested(inputs, on_ready).await;
+    }
+    if record.state == State::Removed {
+        // It may have crashed before it did so, or have run an older version.
+        delete_if_removed(&place::of(inputs.clone())?.paths);
     }
     check_state(&record, &paths.data_dir)?;
     restart(inputs, Purpose::Run, &paths, record, on_ready).await

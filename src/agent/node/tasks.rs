@@ -3,7 +3,9 @@
 use tokio::task::JoinSet;
 
 use super::local::Local;
-use super::{admin_pages, backup, certificates, join, page, reload, space, status, systemd};
+use super::{
+    access, admin_pages, backup, certificates, join, page, reload, space, status, systemd,
+};
 use crate::agent::config::Inputs;
 use crate::agent::member::watch_health;
 
@@ -18,6 +20,7 @@ pub(super) fn start(local: &Local, inputs: Inputs) -> JoinSet<()> {
     tasks.spawn(backup::run(local.clone()));
     tasks.spawn(systemd::report(local.clone()));
     tasks.spawn(certificates::keep(local.clone()));
+    tasks.spawn(access::run(local.clone()));
     tasks.spawn(join::run(local.clone()));
     tasks.spawn(space::run(local.clone()));
     if local.config.metrics_address().is_some() {

@@ -4,13 +4,16 @@
 //! its own pages. They are left out if the listener can be reached from elsewhere.
 
 use super::local::Local;
-use super::{page, status, survivors};
+use super::{access, page, status, survivors};
 use crate::agent::member::Pages;
 
 /// The pages of a node.
 pub(super) fn web_pages(local: &Local) -> Pages {
     Pages {
         local: page::pages().with_state(local.clone()),
-        peers: status::for_members().merge(survivors::for_members()).with_state(local.clone()),
+        peers: status::for_members()
+            .merge(access::for_members())
+            .merge(survivors::for_members())
+            .with_state(local.clone()),
     }
 }

@@ -11,13 +11,11 @@ use rcgen::{
 use sha2::{Digest as _, Sha256};
 
 use super::files::hex;
+use super::identity::{self, BACKDATED_SECONDS};
 
 /// How long a CA is valid: ten years.
 const AUTHORITY_DAYS: u32 = 3653;
-const SECONDS_OF_DAY: u64 = 24 * 3600;
-/// How much earlier than now a certificate becomes valid: clocks differ.
-const BACKDATED_SECONDS: u64 = 3600;
-const SERIAL_BYTES: usize = 16;
+pub(super) const SECONDS_OF_DAY: i64 = 24 * 3600;
 
 /// The owner of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,15 +28,30 @@ pub(crate) struct Subject {
     pub(crate) days: u32,
 }
 
+/// The times of a certificate, in seconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    pub(super) now: i64,
+    /// The time of issue that revocations see. It may be later than now.
+    pub(super) issued: i64,
+    pub(super) lifetime: i64,
+}
+
+impl Terms {
+    pub(super) fn of(subject: &Subject, now: Timestamp) -> Terms {
+        let now = now.as_second();
+        Terms { now, issued: now, lifetime: i64::from(subject.days) * SECONDS_OF_DAY }
+    }
+}
+
 /// Signs certificates.
 pub(super) struct Authority(Issuer<'static, KeyPair>);
 
 impl Authority {
     /// Makes the certificate of a new CA, as PEM.
-    pub(super) fn create(cluster: &str, key: &KeyPair, now: Timestamp) -> Result<String, Error> {
-        let name = format!("kat cluster {cluster}");
+    pub(super) fn create(name: String, key: &KeyPair, now: Timestamp) -> Result<String, Error> {
         let subject = Subject { name, hosts: Vec::new(), days: AUTHORITY_DAYS };
-        let mut params = params(&subject, now)?;
+        let mut params = params(&subject, Terms::of(&subject, now))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages = Vec::new();
@@ -55,9 +68,9 @@ impl Authority {
         &self,
         subject: &Subject,
         key: &impl PublicKeyData,
-        now: Timestamp,
+        terms: Terms,
     ) -> Result<String, Error> {
-        Ok(params(subject, now)?.signed_by(key, &self.0)?.pem())
+        Ok(params(subject, terms)?.signed_by(key, &self.0)?.pem())
     }
 
     /// Makes a certificate for the sender of a request, as PEM. Only the key is taken from the
@@ -66,10 +79,10 @@ impl Authority {
         &self,
         request: &str,
         subject: &Subject,
-        now: Timestamp,
+        terms: Terms,
     ) -> Result<String, Error> {
         let mut request = CertificateSigningRequestParams::from_pem(request)?;
-        request.params = params(subject, now)?;
+        request.params = params(subject, terms)?;
         Ok(request.signed_by(&self.0)?.pem())
     }
 }
@@ -85,19 +98,16 @@ pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
     hex(&Sha256::digest(key.der_bytes()))
 }
 
-fn params(subject: &Subject, now: Timestamp) -> Result<CertificateParams, Error> {
+fn params(subject: &Subject, terms: Terms) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());
-    let seconds = u64::try_from(now.as_second()).unwrap_or_default();
-    let begin = Duration::from_secs(seconds.saturating_sub(BACKDATED_SECONDS));
-    let end = Duration::from_secs(seconds + u64::from(subject.days) * SECONDS_OF_DAY);
-    params.not_before = date_time_ymd(1970, 1, 1) + begin;
-    params.not_after = date_time_ymd(1970, 1, 1) + end;
-    let mut serial = [0; SERIAL_BYTES];
-    getrandom::fill(&mut serial).map_err(|_why| Error::RingUnspecified)?;
-    // The highest bit would make the number negative.
-    serial[0] &= 0x7f;
+    let at = |time: i64| {
+        date_time_ymd(1970, 1, 1) + Duration::from_secs(u64::try_from(time).unwrap_or_default())
+    };
+    params.not_before = at(terms.now - BACKDATED_SECONDS);
+    params.not_after = at(terms.now + terms.lifetime);
+    let serial = identity::serial(terms.issued).map_err(|_why| Error::RingUnspecified)?;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

@@ -1,24 +1,43 @@
-//! The certificates of a node, and the CA of its cluster.
+//! The certificates of a node, the CA of its cluster, and their revocation.
 //!
 //! ```text
-//!   pki.rs ─┬─ authority.rs    signs certificates
-//!           └─ files.rs        replaces files
+//!   access.rs ─┬─ rotation.rs ─ pki.rs ─┬─ signer.rs ─ authority.rs    sign, renew
+//!              ├─ clients.rs ───────────┤
+//!              └────────────────────────┴─ saved.rs ─ ledger.rs        issued, revoked
 //! ```
+//!
+//! `bundle.rs` and `identity.rs` read certificates; `reports.rs` and `files.rs` access files.
 //!
 //! The first node creates the CA. Every node that joins gets its key, so each node can sign for
 //! itself and for clients, and none has to be there for the others. Learners get it, too: they
 //! renew their own certificates, and after a lost quorum the cluster may go on with one of them.
+//! So a revocation does not stop a machine that has kept the key: only a new CA does.
 //!
 //! - All nodes have one name in common, [`NODE_NAME`], which no client's certificate has. So
 //!   nodes know one another by their certificates, whatever their addresses are.
 //! - A new certificate keeps its key: one file is replaced, and no handshake sees half of it.
+//! - No private key is ever in the store.
 
+mod access;
 mod authority;
+mod bundle;
+mod clients;
 mod files;
+mod identity;
+mod ledger;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod pki;
+mod reports;
+mod rotation;
+mod saved;
+mod signer;
 
+pub(super) use access::Access;
 pub(super) use authority::Subject;
-pub(super) use pki::{
-    NODE_NAME, NewNode, NodeTls, Pki, copy_certificates, hash_of, log_failure, remove,
-};
+pub(super) use bundle::Ca;
+pub(super) use clients::NewClient;
+pub(super) use identity::NODE_NAME;
+pub(super) use ledger::{Ledger, Phase, RemovedNode, Rotation, Step};
+pub(super) use pki::{NewNode, NodeTls, Pki, copy_certificates, hash_of, remove};
+pub(super) use reports::log_failure;
+pub(super) use saved::{KnownNode, Saved, read_ledger};

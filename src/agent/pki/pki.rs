@@ -2,8 +2,12 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `ca.crt`, `ca.key` | the CA of the cluster |
+//! | `ca.crt`, `ca.key` | the trusted CAs, and the key of the one that signs for this node |
+//! | `ca-next.key` | the key of the new CA, during a rotation |
+//! | `ca-expired.crt` | the original certificate of a CA that this node had to renew |
 //! | `node.crt`, `node.key` | this node |
+//! | `access.json` | the ledger: issued and revoked certificates |
+//! | `issued-*.json` | client certificates that the node has not put into the ledger yet |
 
 use std::fs;
 use std::io;
@@ -13,24 +17,36 @@ use jiff::Timestamp;
 use rcgen::KeyPair;
 use sha2::{Digest as _, Sha256};
 
-use super::authority::{Authority, Subject, key_hash, requester};
-use super::files::{PUBLIC, SECRET, hex, read, replace};
-use crate::agent::errors::{Kind, Report, disk, quoted};
+use super::authority::{Subject, Terms, key_hash, requester};
+use super::bundle::{Bundle, Ca};
+use super::files::{PUBLIC, SECRET, hex, read};
+use super::identity::{NODE_NAME, key_of};
+use super::reports::{
+    ACCESS, AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, NODE, NODE_KEY, bad_request, delete,
+    log_failure, optional, require, unusable, write,
+};
+use super::saved::{Saved, spooled};
+use super::signer::{self, key_in, signer};
+use crate::agent::errors::{Report, disk};
 use crate::api::{BadTls, CertificateFacts, ClientTls, Tls, TlsOptions};
 
-/// A name in the certificate of every node, and of no client.
-pub(crate) const NODE_NAME: &str = "node.kat.internal";
-
-const AUTHORITY: &str = "ca.crt";
-const AUTHORITY_KEY: &str = "ca.key";
-const NODE: &str = "node.crt";
-const NODE_KEY: &str = "node.key";
+/// The files of a node with their modes, the most valuable first.
+const FILES: [(&str, u32); 7] = [
+    (NEXT_KEY, SECRET),
+    (AUTHORITY_KEY, SECRET),
+    (NODE_KEY, SECRET),
+    (AUTHORITY, PUBLIC),
+    (EXPIRED, PUBLIC),
+    (NODE, PUBLIC),
+    (ACCESS, PUBLIC),
+];
 
 /// The certificates of a node. The keys stay in their files.
 #[derive(Clone, Debug)]
 pub(crate) struct Pki {
     dir: PathBuf,
-    authority: CertificateFacts,
+    /// The CA that signs for this node.
+    authority: Ca,
     node: CertificateFacts,
 }
 
@@ -49,16 +65,10 @@ pub(crate) struct NodeTls {
 impl Pki {
     /// Reads the certificates of a node.
     pub(crate) fn open(dir: &Path) -> Result<Pki, Report> {
-        let facts = |name: &str| {
-            let path = dir.join(name);
-            let text = read(&path).map_err(|why| disk("read", &path, &why))?;
-            let text = text.ok_or_else(|| missing(&path))?;
-            CertificateFacts::of_pem(text.as_bytes()).map_err(|why| match name {
-                AUTHORITY => bad_authority(dir, &why),
-                _ => unusable(&path, &why),
-            })
-        };
-        Ok(Pki { dir: dir.to_owned(), authority: facts(AUTHORITY)?, node: facts(NODE)? })
+        let (authority, path) = (signer::current(dir)?, dir.join(NODE));
+        let node = CertificateFacts::of_pem(require(&path)?.as_bytes());
+        let node = node.map_err(|why| unusable(&path, &why))?;
+        Ok(Pki { dir: dir.to_owned(), authority, node })
     }
 
     /// Makes what is missing, and renews the certificate of the node if it is due. Only a node
@@ -71,12 +81,10 @@ impl Pki {
     ) -> Result<Pki, Report> {
         let now = Timestamp::now();
         if may_create && !dir.join(AUTHORITY).exists() {
-            let key = key_in(&dir.join(AUTHORITY_KEY))?;
-            let path = dir.join(AUTHORITY);
-            let certificate = Authority::create(cluster, &key, now);
-            write(&path, &certificate.map_err(|why| unusable(&path, &why))?, PUBLIC)?;
-            let path = dir.display().to_string();
-            tracing::info!(event = "ca_created", path, "created a CA for the cluster");
+            signer::create(dir, cluster, now)?;
+        }
+        if let Err(why) = signer::keep_valid(dir, now) {
+            log_failure(&why);
         }
         let pki = Pki::open(dir);
         if pki.as_ref().is_ok_and(|pki| !pki.is_due(subject, now)) {
@@ -114,7 +122,27 @@ impl Pki {
             || is_early
             || !has_hosts
             || self.node.common_name != subject.name
-            || !self.node.is_signed_by(&self.authority)
+            || !self.node.is_signed_by(&self.authority.facts)
+    }
+
+    /// The CA that signs for this node.
+    pub(crate) fn ca(&self) -> &Ca {
+        &self.authority
+    }
+
+    /// All CAs that this node trusts.
+    pub(crate) fn trusted(&self) -> Result<Vec<Ca>, Report> {
+        Ok(Bundle::read(&self.dir)?.0)
+    }
+
+    /// The certificate of this node.
+    pub(crate) fn node(&self) -> &CertificateFacts {
+        &self.node
+    }
+
+    /// The hash of the key of this node.
+    pub(crate) fn node_key(&self) -> String {
+        key_of(&self.node)
     }
 
     /// When the certificate of the node expires.
@@ -124,12 +152,12 @@ impl Pki {
 
     /// The SHA-256 of the CA's certificate, with which a new node recognises the cluster.
     pub(crate) fn authority_hash(&self) -> String {
-        hex(&Sha256::digest(&self.authority.der))
+        hex(&Sha256::digest(&self.authority.facts.der))
     }
 
-    /// The certificate of the CA as PEM.
+    /// The certificate of the CA that signs for this node, as PEM.
     pub(crate) fn authority(&self) -> Result<String, Report> {
-        require(&self.dir.join(AUTHORITY))
+        Ok(signer::current(&self.dir)?.pem)
     }
 
     /// The key of the CA as PEM, for a node that joins.
@@ -139,21 +167,14 @@ impl Pki {
 
     /// Makes a certificate for the sender of a request, as PEM.
     pub(crate) fn sign_request(&self, request: &str, subject: &Subject) -> Result<String, Report> {
-        let certificate = signer(&self.dir)?.sign_request(request, subject, Timestamp::now());
+        let terms = terms(&self.dir, subject, Timestamp::now());
+        let certificate = signer(&self.dir)?.sign_request(request, subject, terms);
         certificate.map_err(|why| bad_request(&why))
     }
 
     /// The hash of the key in a certificate request, which its sender has signed.
     pub(crate) fn requester(request: &str) -> Result<String, Report> {
         requester(request).map_err(|why| bad_request(&why))
-    }
-
-    /// Makes a certificate for a client, and its key, both as PEM.
-    pub(crate) fn for_client(dir: &Path, subject: &Subject) -> Result<(String, String), Report> {
-        let make = |why: rcgen::Error| unusable(dir, &why);
-        let key = KeyPair::generate().map_err(make)?;
-        let certificate = signer(dir)?.sign(subject, &key, Timestamp::now()).map_err(make)?;
-        Ok((certificate, key.serialize_pem()))
     }
 
     /// TLS for a command that asks other nodes, while this one does not run. The certificate of the
@@ -167,7 +188,8 @@ impl Pki {
         let make = |why: rcgen::Error| unusable(dir, &why);
         let key_file = dir.join(NODE_KEY);
         let key = KeyPair::from_pem(&require(&key_file)?).map_err(make)?;
-        let certificate = signer(dir)?.sign(subject, &key, Timestamp::now()).map_err(make)?;
+        let terms = terms(dir, subject, Timestamp::now());
+        let certificate = signer(dir)?.sign(subject, &key, terms).map_err(make)?;
         write(file, &certificate, PUBLIC)?;
         let options = TlsOptions {
             cert_file: file.to_owned(),
@@ -250,12 +272,18 @@ impl NewNode {
     /// Writes the key, before the cluster learns of it. Files of another cluster are moved into
     /// a directory of their own.
     pub(crate) fn write_key(&self, dir: &Path, authority: &str) -> Result<(), Report> {
-        let known = read(&dir.join(AUTHORITY)).map_err(|why| disk("read", dir, &why))?;
-        if known.is_some_and(|known| known != authority) {
+        // A certificate of the same CA differs if one of the nodes has renewed it.
+        let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
+        let known = optional(&dir.join(AUTHORITY))?;
+        let is_same = signer::current(dir).is_ok_and(|ours| ours.key == theirs.key);
+        if known.is_some() && !is_same {
             set_aside(dir).map_err(|why| disk("move files in", dir, &why))?;
         }
         write(&dir.join(NODE_KEY), &self.key.serialize_pem(), SECRET)?;
-        write(&dir.join(AUTHORITY), authority, PUBLIC)
+        let kept = known.filter(|_| is_same).and_then(|text| Bundle::parse(&text).ok());
+        let others = kept.into_iter().flat_map(|it| it.0).filter(|ca| ca.key != theirs.key);
+        let bundle = Bundle(std::iter::once(theirs.clone()).chain(others).collect());
+        write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
     }
 
     /// Writes what the cluster has answered.
@@ -279,8 +307,7 @@ pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
 
 /// Copies the files of a node, as many as there are.
 pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
-    let files = [(AUTHORITY_KEY, SECRET), (AUTHORITY, PUBLIC), (NODE_KEY, SECRET), (NODE, PUBLIC)];
-    for (name, mode) in files {
+    for (name, mode) in FILES {
         let path = from.join(name);
         if let Some(text) = read(&path).map_err(|why| disk("read", &path, &why))? {
             write(&to.join(name), &text, mode)?;
@@ -289,17 +316,14 @@ pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
     Ok(())
 }
 
-/// Removes the files of a node that has not joined.
+/// Removes the files of a node that has not joined, or was removed.
 pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
-    for name in [NODE, NODE_KEY, AUTHORITY_KEY, AUTHORITY] {
-        let path = dir.join(name);
-        match fs::remove_file(&path) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => {
-                return Err(disk("remove", &path, &why));
-            }
-            Ok(()) | Err(_) => {}
-        }
+    for (name, _) in FILES {
+        delete(&dir.join(name))?;
+        // A crash may have left a copy.
+        delete(&dir.join(name).with_extension("new"))?;
     }
+    spooled(dir).iter().try_for_each(|(path, _)| delete(path))?;
     // It stays if it holds files of an earlier cluster.
     fs::remove_dir(dir).ok();
     Ok(())
@@ -308,7 +332,7 @@ pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
 fn set_aside(dir: &Path) -> io::Result<()> {
     let old = dir.join(format!("old-{}", Timestamp::now().as_second()));
     fs::create_dir_all(&old)?;
-    for name in [AUTHORITY, AUTHORITY_KEY, NODE, NODE_KEY] {
+    for (name, _) in FILES {
         match fs::rename(dir.join(name), old.join(name)) {
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
             Ok(()) | Err(_) => {}
@@ -318,76 +342,22 @@ fn set_aside(dir: &Path) -> io::Result<()> {
 }
 
 /// Signs a new certificate for the node, whose key stays.
-fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
+pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
     let authority = signer(dir)?;
     let key = key_in(&dir.join(NODE_KEY))?;
     let path = dir.join(NODE);
-    let certificate = authority.sign(subject, &key, now).map_err(|why| unusable(&path, &why))?;
+    let certificate = authority.sign(subject, &key, terms(dir, subject, now));
+    let certificate = certificate.map_err(|why| unusable(&path, &why))?;
     write(&path, &certificate, PUBLIC)?;
     let (path, days) = (path.display().to_string(), subject.days);
     tracing::info!(event = "certificate", path, days, "made a new certificate for this node");
     Ok(())
 }
 
-fn signer(dir: &Path) -> Result<Authority, Report> {
-    let (certificate, key) = (require(&dir.join(AUTHORITY))?, require(&dir.join(AUTHORITY_KEY))?);
-    Authority::read(&certificate, &key).map_err(|why| bad_authority(dir, &why))
-}
-
-/// Reads a key, or makes one if there is none.
-fn key_in(path: &Path) -> Result<KeyPair, Report> {
-    if let Some(text) = read(path).map_err(|why| disk("read", path, &why))? {
-        return KeyPair::from_pem(&text).map_err(|why| unusable(path, &why));
-    }
-    let key = KeyPair::generate().map_err(|why| unusable(path, &why))?;
-    write(path, &key.serialize_pem(), SECRET)?;
-    Ok(key)
-}
-
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
-    replace(path, text, mode).map_err(|why| disk("write", path, &why))
-}
-
-fn require(path: &Path) -> Result<String, Report> {
-    let text = read(path).map_err(|why| disk("read", path, &why))?;
-    text.ok_or_else(|| missing(path))
-}
-
-/// Logs that the certificate of this node is not renewed.
-pub(crate) fn log_failure(report: &Report) {
-    let Report { what, why, fix, .. } = report;
-    let (why, event) = (why.as_deref().unwrap_or_default(), "no_certificate");
-    tracing::error!(event, why, hint = fix, "the certificate of this node is not renewed: {what}");
-}
-
-fn missing(path: &Path) -> Report {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let what = format!("{} is missing", path.display());
-    let from = quoted(path.parent().unwrap_or(path));
-    let fix = format!("copy {name} from another node, or from a backup, into {from}, and restart");
-    Kind::CERTIFICATES.report(what, fix)
-}
-
-fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
-    let what = format!("the certificates in {} cannot be used", path.display());
-    let fix = "move node.crt and node.key away, and restart this node: it makes new ones";
-    Kind::CERTIFICATES.report(what, fix).because(why)
-}
-
-/// A node cannot make a CA that the other nodes accept.
-fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
-    let what = format!("the CA in {} cannot be used", dir.display());
-    let fix = format!(
-        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node, or from a backup, into {}, and \
-         restart",
-        quoted(dir)
-    );
-    Kind::CERTIFICATES.report(what, fix).because(why)
-}
-
-fn bad_request(why: &dyn std::fmt::Display) -> Report {
-    let fix = "run the same version of kat on all nodes";
-    Kind::CERTIFICATES.report("the certificate request cannot be used", fix).because(why)
+/// The terms of a node certificate that no earlier revocation of its name covers.
+fn terms(dir: &Path, subject: &Subject, now: Timestamp) -> Terms {
+    let ledger = Saved::read(dir).unwrap_or_default().ledger;
+    Terms { issued: ledger.issue_time(&subject.name, now.as_second()), ..Terms::of(subject, now) }
 }
 
 #[cfg(test)]
@@ -471,7 +441,7 @@ mod tests {
         assert_eq!(NewNode::begin(&second).unwrap().id(), node.id(), "it can go on");
         let joined = Pki::open(&second).unwrap();
         assert_eq!(joined.authority_hash(), pki.authority_hash());
-        assert!(joined.node.is_signed_by(&pki.authority));
+        assert!(joined.node.is_signed_by(&pki.authority.facts));
         joined.tls().unwrap();
         assert!(Pki::requester("nonsense").is_err());
         remove(&second).unwrap();

@@ -11,7 +11,7 @@ use crate::api::io::AnyIo;
 use crate::api::net::connection::{self, Shared};
 use crate::api::net::limit::ConnectionSlot;
 use crate::api::net::listener::{Accepted, ListenerConfig};
-use crate::api::tls::{Tls, is_handshake};
+use crate::api::tls::{OnRevoked, Tls, Verdict, is_handshake};
 
 /// How long a handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,5 +94,13 @@ async fn secure(
     let host = accepted.host();
     let handshake = tls.accept(accepted.into_any(), remote, host).await?;
     let client = ClientInfo { is_secured: true, common_name: handshake.common_name, ..client };
-    Some((Box::new(handshake.stream), client))
+    let stream = handshake.stream;
+    match tls.admit(&stream, remote) {
+        Verdict::Unchecked => Some((Box::new(stream), client)),
+        Verdict::Accepted(registration) => Some((Box::new(registration.guard(stream)), client)),
+        Verdict::Revoked(OnRevoked::Close) => None,
+        Verdict::Revoked(OnRevoked::Explain) => {
+            Some((Box::new(stream), ClientInfo { is_revoked: true, ..client }))
+        }
+    }
 }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use crate::api::client::ClientInfo;
+use crate::api::client::{ClientInfo, Revoked};
 use crate::api::io::AnyIo;
 use crate::api::net::connection::{self, protocol};
 use crate::api::net::handshake::identify;
@@ -97,6 +97,9 @@ async fn serve_connection(
         let open = OpenRequest::new(&counted);
         if client.is_secured {
             request.extensions_mut().insert(Secured);
+        }
+        if client.is_revoked {
+            request.extensions_mut().insert(Revoked);
         }
         let response = pages.clone().oneshot(request);
         async move {

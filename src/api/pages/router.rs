@@ -114,6 +114,7 @@ pub(crate) fn for_members(member: Arc<Member>, more: Router) -> Router {
         .route("/members/promote/{id}", post(promotion::promote))
         .with_state(Arc::clone(&member));
     let pages = member.peers.pages().merge(promotion).merge(more);
+    let pages = member.peers.refuse_revoked(pages);
     pages.layer(middleware::from_fn_with_state(member, guard::admit_member))
 }
 

@@ -5,20 +5,23 @@ use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{any, get, post};
-use http::{HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use jiff::Timestamp;
 use serde_json::json;
+use tower::ServiceExt as _;
 
 use super::calls::{Hash, HashHeader, HashRequest};
 use super::download::snapshot;
 use super::identity::history;
 use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
 use super::lease_pages::{renew, time_to_live};
+use super::local::REMOVED;
 use super::members::encode;
 use super::raft_pages::{admit, message, read, stream};
 use super::refused::Refused;
 use super::transport::Transport;
 use crate::api::blocking::run_blocking;
+use crate::api::client::Revoked;
 use crate::api::options::ETCD_VERSION;
 use crate::api::respond::{JSON, not_found, respond, version};
 use crate::api::status;
@@ -49,6 +52,34 @@ impl Transport {
             .fallback(async || not_found())
             .layer(middleware::from_fn_with_state(self.clone(), introduce))
             .with_state(self.clone())
+    }
+
+    /// Keeps requests that are marked as [`Revoked`] from all routes of a router.
+    pub(crate) fn refuse_revoked(&self, routes: Router) -> Router {
+        let refusals = Router::new()
+            .fallback(refuse)
+            .layer(middleware::from_fn_with_state(self.clone(), introduce))
+            .with_state(self.clone());
+        routes.layer(middleware::from_fn_with_state(refusals, divert))
+    }
+}
+
+async fn divert(State(refusals): State<Router>, request: Request, next: Next) -> Response {
+    if request.extensions().get::<Revoked>().is_none() {
+        return next.run(request).await;
+    }
+    let Ok(response) = refusals.oneshot(request).await;
+    response
+}
+
+/// A member that was down during its removal learns of it here, and deletes its keys.
+async fn refuse(State(transport): State<Transport>, headers: HeaderMap) -> Refused {
+    let sender = identity::text(&headers, &FROM).and_then(identity::member_id);
+    match (transport.attached(), sender) {
+        (Ok(local), Some(sender)) if local.replica.reader().was_removed(sender) => {
+            Refused::new(StatusCode::GONE, REMOVED)
+        }
+        _ => Refused::new(StatusCode::FORBIDDEN, "the certificate is revoked"),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
@@ -18,6 +18,7 @@ use super::certificate::Pair;
 use super::file::TlsFile;
 use super::names::{Allowed, Names};
 use super::options::{BadTls, TlsOptions};
+use super::revocations::{OnRevoked, Revocations, Verdict};
 use super::verifier::Verifier;
 use super::words::words;
 use super::{caller, crl};
@@ -39,6 +40,7 @@ pub struct Tls(Arc<Inside>);
 struct Inside {
     options: TlsOptions,
     pair: Arc<Pair>,
+    revocations: OnceLock<(Revocations, OnRevoked)>,
     provider: Arc<CryptoProvider>,
     /// The CAs of clients, if clients need a certificate.
     trust: Option<Trust>,
@@ -77,7 +79,8 @@ impl Tls {
         check_client_pair(&options.client_pair)?;
         let verifies = options.ca_file.is_some() || options.client_cert_auth;
         let trust = verifies.then(|| Trust::open(options.ca_file.as_deref())).transpose()?;
-        let tls = Tls(Arc::new(Inside { options, pair, provider, trust }));
+        let tls =
+            Tls(Arc::new(Inside { options, pair, revocations: OnceLock::new(), provider, trust }));
         tls.config(None, false)?;
         Ok(tls)
     }
@@ -100,6 +103,20 @@ impl Tls {
         // the list is empty.
         config.alpn_protocols = if h2 { vec![H2.to_vec()] } else { Vec::new() };
         Ok(config)
+    }
+
+    /// Applies revocations to all listeners with these settings. Only the first call counts.
+    pub(crate) fn enforce(&self, revocations: &Revocations, on_revoked: OnRevoked) {
+        self.0.revocations.get_or_init(|| (revocations.clone(), on_revoked));
+    }
+
+    /// Checks the certificate of a new connection against the revocations.
+    pub(crate) fn admit<I>(&self, stream: &TlsStream<I>, remote: &str) -> Verdict {
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        match self.0.revocations.get().zip(presented) {
+            Some(((revocations, on_revoked), der)) => revocations.admit(der, remote, *on_revoked),
+            None => Verdict::Unchecked,
+        }
     }
 
     /// Makes the handshake of a connection. If it fails, the reason is logged.

@@ -30,6 +30,12 @@ impl CertificateFacts {
     pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
         let none = || BadTls("there is no certificate in it".to_owned());
         let der = certificates(pem).next().ok_or_else(none)?;
+        CertificateFacts::of_der(&der)
+    }
+
+    /// Reads a certificate.
+    pub(super) fn of_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
+        let (der, none) = (der.to_vec(), || BadTls("there is no certificate in it".to_owned()));
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
         let validity = certificate.validity();
         let (not_before, not_after) =
@@ -38,6 +44,18 @@ impl CertificateFacts {
         let addresses = addresses.iter().map(ToString::to_string);
         let hosts = hosts.into_iter().chain(addresses).collect();
         Ok(CertificateFacts { common_name: common, hosts, not_before, not_after, der })
+    }
+
+    /// The serial number, as its bytes in the certificate.
+    pub(crate) fn serial(&self) -> Vec<u8> {
+        let parsed = X509Certificate::from_der(&self.der);
+        parsed.map(|(_, it)| it.raw_serial().to_vec()).unwrap_or_default()
+    }
+
+    /// The public key, without its algorithm.
+    pub(crate) fn public_key(&self) -> Vec<u8> {
+        let parsed = X509Certificate::from_der(&self.der);
+        parsed.map(|(_, it)| it.public_key().subject_public_key.data.to_vec()).unwrap_or_default()
     }
 
     /// Whether this certificate was signed by the owner of another one.

@@ -13,6 +13,7 @@
 //! ```
 //!
 //! `facts.rs` reads names and dates from a certificate, for the agent that renews it.
+//! `revocations.rs` enforces the revocations of that agent, on open connections too.
 //!
 //! rustls runs the protocol. Certificates are verified here, by etcd's rules.
 //!
@@ -38,6 +39,7 @@ mod pem;
 mod policies;
 mod private_key;
 mod reverse;
+mod revocations;
 mod signature;
 #[cfg(test)]
 mod testing;
@@ -52,5 +54,7 @@ pub use self::facts::CertificateFacts;
 pub use self::names::common_name;
 pub use self::options::{BadTls, TlsOptions, TlsVersion};
 pub(super) use self::pem::blocks as pem_blocks;
+pub(super) use self::revocations::Verdict;
+pub(crate) use self::revocations::{OnRevoked, Revocations};
 #[cfg(test)]
 pub(crate) use self::testing::Authority;

@@ -2,6 +2,8 @@
 //!
 //! The hosts are network namespaces. Without root the tests are skipped, with a message.
 
+mod revocation;
+
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;

@@ -6,6 +6,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use super::admin::RemovalWish;
 use super::removal::Removal;
 use super::wire::{NewToken, TokenRow, TokenWish};
@@ -13,7 +15,9 @@ use crate::agent::admin::Admin;
 use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report, disk};
 use crate::agent::node::place;
-use crate::agent::pki::{Pki, Subject};
+use crate::agent::node::refusals::removed;
+use crate::agent::node::state_file::{Contents, State};
+use crate::agent::pki::{NewClient, Subject};
 use crate::endpoint::Endpoint;
 
 fn node(inputs: Inputs) -> Result<Admin, Failure> {
@@ -89,6 +93,23 @@ pub fn write_certificate(
     name: &str,
     directory: &Path,
 ) -> Result<ClientFiles, Failure> {
+    issue_certificate(inputs, name, directory, None).map(|issued| issued.files)
+}
+
+/// A new certificate of a client.
+pub(crate) struct Issued {
+    pub(crate) files: ClientFiles,
+    pub(crate) serial: String,
+    pub(crate) expires: Option<Timestamp>,
+}
+
+/// The same as [`write_certificate`], for a lifetime other than that of the configuration.
+pub(crate) fn issue_certificate(
+    inputs: Inputs,
+    name: &str,
+    directory: &Path,
+    ttl: Option<Duration>,
+) -> Result<Issued, Failure> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.is_empty() || name.starts_with(['.', '-']) || !name.chars().all(is_plain) {
         let what = format!("\"{name}\" cannot be the name of a file");
@@ -99,10 +120,16 @@ pub fn write_certificate(
         return Err(Report::usage(what, "choose another name").into());
     }
     let place = place::of(inputs)?;
-    let pki = Pki::open(&place.paths.pki_dir)?;
+    if let Contents::Node(record) = &place.contents
+        && record.state == State::Removed
+    {
+        return Err(removed(record, &place.paths.data_dir).into());
+    }
     let days = place.config.spec.cert_lifetime_days;
     let subject = Subject { name: name.to_owned(), hosts: Vec::new(), days };
-    let (certificate, key) = Pki::for_client(&place.paths.pki_dir, &subject)?;
+    let new = NewClient::sign(&place.paths.pki_dir, &subject, ttl)?;
+    let whole_days = |ttl: Duration| u32::try_from(ttl.as_secs() / (24 * 3600)).unwrap_or(u32::MAX);
+    let days = ttl.map_or(days, whole_days);
     let urls = place.config.advertised_client_urls();
     let files = ClientFiles {
         authority: directory.join(format!("{AUTHORITY}.crt")),
@@ -111,17 +138,20 @@ pub fn write_certificate(
         endpoint: urls.first().map(Endpoint::to_string).unwrap_or_default(),
         days,
     };
-    let authority = pki.authority()?;
-    refuse_to_replace(&files, &authority)?;
+    refuse_to_replace(&files, |found| new.supersedes(found))?;
     fs::create_dir_all(directory).map_err(|why| disk("create", directory, &why))?;
-    write(&files.key, &key, 0o600)?;
-    write(&files.certificate, &certificate, 0o644)?;
-    write(&files.authority, &authority, 0o644)?;
-    Ok(files)
+    write(&files.key, &new.key, 0o600)?;
+    write(&files.certificate, &new.certificate, 0o644)?;
+    write(&files.authority, &new.authorities, 0o644)?;
+    // If the directory of the node is read-only, the record is made at the first connection.
+    new.put_on_record(&place.paths.pki_dir).ok();
+    let expires = Timestamp::from_second(new.record.expires).ok();
+    Ok(Issued { files, serial: new.serial, expires })
 }
 
-/// Refuses to replace a key or a certificate. That of the same CA may be there: each client has it.
-fn refuse_to_replace(files: &ClientFiles, authority: &str) -> Result<(), Report> {
+/// Refuses to replace a key or a certificate. A CA of this cluster may be there: each client has
+/// it.
+fn refuse_to_replace(files: &ClientFiles, is_ours: impl Fn(&str) -> bool) -> Result<(), Report> {
     let taken = |path: &Path| {
         let fix = "name another directory with --out, or move the file away";
         Kind::NAME_TAKEN.report(format!("{} exists", path.display()), fix)
@@ -130,7 +160,7 @@ fn refuse_to_replace(files: &ClientFiles, authority: &str) -> Result<(), Report>
         return Err(taken(path));
     }
     match fs::read(&files.authority) {
-        Ok(found) if found == authority.as_bytes() => Ok(()),
+        Ok(found) if is_ours(&String::from_utf8_lossy(&found)) => Ok(()),
         Ok(_) => Err(taken(&files.authority).because("it is the certificate of another CA")),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(why) => Err(disk("read", &files.authority, &why)),
@@ -164,12 +194,16 @@ mod tests {
             endpoint: String::new(),
             days: 90,
         };
-        assert_eq!(refuse_to_replace(&files, "ours"), Ok(()));
+        assert_eq!(refuse_to_replace(&files, |it| it == "ours"), Ok(()));
         fs::write(&files.authority, "ours").unwrap();
-        assert_eq!(refuse_to_replace(&files, "ours"), Ok(()), "another client has it too");
-        let refused = refuse_to_replace(&files, "other").unwrap_err();
+        assert_eq!(
+            refuse_to_replace(&files, |it| it == "ours"),
+            Ok(()),
+            "another client has it too"
+        );
+        let refused = refuse_to_replace(&files, |it| it == "other").unwrap_err();
         assert!(refused.exit == 8 && refused.what.contains("ca.crt exists"), "{refused}");
         fs::write(&files.key, "").unwrap();
-        assert!(refuse_to_replace(&files, "ours").is_err());
+        assert!(refuse_to_replace(&files, |it| it == "ours").is_err());
     }
 }

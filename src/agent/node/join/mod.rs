@@ -23,6 +23,7 @@
 mod absent;
 mod admin;
 mod admission;
+mod admitted;
 mod attempt;
 mod changes;
 mod client;
@@ -38,8 +39,10 @@ mod wire;
 
 pub(super) use absent::run;
 pub(super) use admin::pages;
+pub(super) use admitted::admitted;
 pub use attempt::{JoinRequest, join};
 pub(super) use changes::change;
+pub(crate) use commands::issue_certificate;
 pub use commands::{
     ClientFiles, create_token, delete_token, list_tokens, remove_member, write_certificate,
 };

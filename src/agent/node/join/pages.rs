@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::admission;
 use super::wire::{Admission, Application, Credentials, Greeting, Offer, Question, Standing};
 use crate::agent::admin::Refusal;
+use crate::agent::node::access;
 use crate::agent::node::local::Local;
 use crate::agent::pki::Pki;
 use crate::api::{Listener, serve_pages};
@@ -30,6 +31,7 @@ pub(crate) async fn serve(local: Local, listener: Listener) {
         .route("/join/standing", post(standing))
         .route("/join/complete", post(complete))
         .route("/join/cancel", post(cancel))
+        .merge(access::for_join_port())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(local);
     serve_pages(listener, pages, CancellationToken::new()).await;

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Voters, change, is_up, name, voters_down};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::election;
 use crate::agent::node::local::Local;
+use crate::agent::node::{access, election};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::log::MemberRemove;
 use crate::store::Request;
@@ -23,6 +23,15 @@ pub struct Removal {
     pub voters: usize,
     /// How many failures the cluster tolerates then.
     pub tolerates: usize,
+    /// Whether it runs, and so deletes its copy of the CA's key.
+    #[serde(default)]
+    pub deletes_key: bool,
+    /// Whether its certificate is revoked.
+    #[serde(default)]
+    pub is_revoked: bool,
+    /// The members that do not enforce that yet, each with the reason.
+    #[serde(default)]
+    pub pending: Vec<String>,
 }
 
 /// Removes a member, or only says what would be left.
@@ -42,7 +51,15 @@ pub(super) async fn remove(local: &Local, wanted: &str, is_plan: bool) -> Result
     };
     let down = voters_down(&local.replica, &local.peers);
     let tolerates = check(member, now, then, &down)?;
+    let deletes_key = is_up(member) && access::is_current(local, member.id).await;
+    let (mut is_revoked, mut pending) = (false, Vec::new());
     if !is_plan {
+        // The other nodes revoke this one, and cannot be asked afterwards.
+        let is_own = member.id == local.replica.identity().member.0;
+        if is_own {
+            pending = access::laggards(local).await;
+            is_revoked = pending.len() + 1 < members.len();
+        }
         // One that is out of reach keeps its lease: it may run, and believe that it leads.
         if is_up(member) {
             election::withdraw(&*local.state, &member.name).await;
@@ -50,9 +67,17 @@ pub(super) async fn remove(local: &Local, wanted: &str, is_plan: bool) -> Result
         change(&local.replica, Request::MemberRemove(MemberRemove { member: member.id })).await?;
         let (name, voters) = (name(member), then.total);
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
+        if !is_own {
+            // If this fails, the nodes repeat it. The result says how far they are.
+            access::sync(local).await.ok();
+            let ledger = local.access.ledger();
+            is_revoked = ledger.removed.get(&hex(member)).is_some_and(|it| !it.is_ambiguous);
+            pending = access::laggards(local).await;
+        }
     }
-    let id = hex(member);
-    Ok(Removal { cluster, id, name: name(member), voters: then.total, tolerates })
+    let (id, name, voters) = (hex(member), name(member), then.total);
+    let pending = pending.iter().map(ToString::to_string).collect();
+    Ok(Removal { cluster, id, name, voters, tolerates, deletes_key, is_revoked, pending })
 }
 
 fn hex(member: &Member) -> String {

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::authority::AuthorityFacts;
+
 /// What a node knows about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -64,6 +66,8 @@ pub struct NodeFacts {
     /// For how many days new certificates are valid; 0 if the node does not say it.
     #[serde(default)]
     pub certificate_days: u32,
+    /// The state of its CA.
+    pub authority: AuthorityFacts,
     /// The newest backup that this node has made.
     pub backup: Option<Backup>,
     /// When a backup last had all that the store has. A store that does not change needs no newer

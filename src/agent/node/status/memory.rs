@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::authority::AuthorityFacts;
 use super::facts::{Backup, DiskSpace, LargePrefix, NodeFacts};
 use crate::agent::node::local::Local;
 
@@ -45,6 +46,8 @@ pub(in crate::agent::node) struct Findings {
     pub(in crate::agent::node) snapshot_room_bytes: Option<u64>,
     /// When the node's certificate expires.
     pub(in crate::agent::node) certificate_ends: Option<Timestamp>,
+    /// The state of its CA.
+    pub(in crate::agent::node) authority: AuthorityFacts,
 }
 
 /// What a node remembers.

@@ -19,6 +19,7 @@
 //! the results, and `signal.rs` logs them at SIGUSR1. The command reads them, or, if the node is
 //! stopped, its data directory (`stopped.rs`). `monitor.rs` takes the status for the metrics.
 
+mod authority;
 mod checks;
 mod cluster;
 mod facts;
@@ -35,6 +36,7 @@ mod tally;
 mod units;
 mod voters;
 
+pub use authority::AuthorityFacts;
 pub(super) use checks::reason;
 #[cfg(test)]
 pub(crate) use cluster::combine;

@@ -27,7 +27,7 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
     let (sizes, is_voter) = (reader.sizes(), !reader.is_learner(me));
     let alarm =
         |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
-    let Findings { disk, large_prefixes, backup, backed_up, certificate_ends, .. } =
+    let Findings { disk, large_prefixes, backup, backed_up, certificate_ends, authority, .. } =
         local.memory.findings();
     NodeFacts {
         name: local.config.node_name.clone(),
@@ -54,6 +54,7 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
         snapshot_room_bytes: local.memory.findings().snapshot_room_bytes,
         large_prefixes,
         certificate_ends,
+        authority,
         certificate_days: spec.cert_lifetime_days,
         backup,
         backed_up,

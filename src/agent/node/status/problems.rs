@@ -5,6 +5,7 @@
 
 use jiff::Timestamp;
 
+use super::authority::{self, Urgency};
 use super::facts::{
     Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
@@ -31,6 +32,7 @@ const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed
 pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
     let mut found = voters::find(status);
     found.extend(alarms(status));
+    found.extend(of_authority(status));
     found.extend(room::problems(status));
     let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
@@ -141,6 +143,20 @@ fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
     };
     let fix = "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent";
     Some(Problem::new(health, text, fix))
+}
+
+fn of_authority(status: &ClusterStatus) -> Vec<Problem> {
+    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+    let facts = up.filter_map(|node| Some((node.name.as_str(), &node.facts.as_ref()?.authority)));
+    let problem = |(urgency, text, fix)| {
+        let health = match urgency {
+            Urgency::Notice => Health::Ok,
+            Urgency::Fault => Health::Degraded,
+            Urgency::Outage => Health::Critical,
+        };
+        Problem { health, text, fix }
+    };
+    authority::findings(&facts.collect::<Vec<_>>(), status.now).into_iter().map(problem).collect()
 }
 
 fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
