@@ -284,7 +284,8 @@ fn a_rotation_waits_for_clients_and_for_nodes_that_are_down() {
     must_write(&host, 2, "new/alice");
 
     third.kill();
-    let from_b = ["cert", "rotate-ca", "--data-dir", "node-b"];
+    let of_b = b.data_dir().display().to_string();
+    let from_b = ["cert", "rotate-ca", "--data-dir", &of_b];
     let (exit, said) = until("node-c is all that is missing", || {
         Some(host.refused(&from_b)).filter(|(_, said)| said.contains("node-c does not answer"))
     });
@@ -310,8 +311,9 @@ fn a_ca_that_ends_is_reported_and_an_expired_one_is_renewed() {
         fs::write(host.data_dir().join("pki/ca.crt"), ca.pem()).unwrap();
     };
     let status = |text: &str| {
-        let said = |output: &Output| String::from_utf8_lossy(&output.stdout).contains(text);
-        until(text, || Some(host.output(&["status", "--check"])).filter(said)).status.code()
+        let says = |output: Output| String::from_utf8_lossy(&output.stdout).contains(text);
+        until(text, || says(host.output(&["status", "--json"])).then_some(()));
+        host.output(&["status", "--check"]).status.code()
     };
     ends_in(30);
     let mut agent = restart(&host, "soon.log");
