@@ -112,6 +112,9 @@ impl From<io::Error> for Unreached {
 /// The part of an error that is of use to the operator.
 pub(in crate::agent::node) fn reason(message: &str) -> String {
     let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
+    // The operator sees the address beside the reason.
+    let of_address = text.split_once(": connect to ").and_then(|(_, rest)| rest.split_once(": "));
+    let text = of_address.map_or(text, |(_, why)| why);
     text.split(" (os error").next().unwrap_or(text).to_lowercase()
 }
 
@@ -124,6 +127,8 @@ mod tests {
         let text = "no member answers: http://127.0.0.1:1/kat/node: client error (Connect): \
                     Connection refused (os error 111)";
         assert_eq!(reason(text), "connection refused");
+        let dialled = "dial tcp [::1]:1: connect to ::1: Connection refused (os error 111)";
+        assert_eq!(reason(dialled), "connection refused");
         assert_eq!(reason("a member refuses: 503: not ready"), "a member refuses: 503: not ready");
     }
 
