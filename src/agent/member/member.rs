@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::data_dir::{LOG, MEMBER, STATE};
+use super::file_system::engine_failure;
 use super::origin::Origin;
 use super::{marker, staging, stock, versions};
-use crate::agent::errors::{Kind, Report, damage, damaged, disk, newer};
+use crate::agent::errors::{Kind, Report, damaged, disk, newer};
 use crate::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
 use crate::engine::{self, Damage, Rocks, RocksGenerations};
 use crate::ids::{ClusterId, MemberId};
@@ -46,7 +47,7 @@ pub(crate) struct Member {
 pub(crate) fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     staging::create(data_dir, |directory| {
         let engines = engines(directory)?;
-        found(&engines, origin.identity, &origin.genesis).map_err(|why| damage(&why))?;
+        found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
         randomize_boot(&engines);
         Ok(())
     })
@@ -74,7 +75,7 @@ pub(crate) fn create_from(
 impl From<FoundError> for Report {
     fn from(why: FoundError) -> Report {
         match why {
-            FoundError::Engine(why) => damage(&why),
+            FoundError::Engine(why) => engine_failure(&why),
             FoundError::Snapshot(ImportError::Newer(version)) => newer("the snapshot", &version),
             FoundError::Snapshot(ImportError::Damaged(why)) => {
                 let fix = "use another snapshot: nothing was changed";
@@ -100,7 +101,7 @@ pub(crate) fn transport(
 
 /// Opens the storage engines below a directory, and creates them if they do not exist.
 pub(super) fn engines(place: &Path) -> Result<Engines, Report> {
-    let log = Rocks::open(&place.join(LOG), LOG_ENGINE).map_err(|why| damage(&why))?;
+    let log = Rocks::open(&place.join(LOG), LOG_ENGINE).map_err(|why| engine_failure(&why))?;
     let states = RocksGenerations::new(place.to_owned(), STATE, store::ENGINE);
     Ok(Engines { log: Arc::new(log), states: Arc::new(states) })
 }
@@ -265,7 +266,9 @@ impl Member {
 
 pub(super) fn unusable(place: &Path, why: &Unusable) -> Report {
     match why {
-        Unusable::Damaged(why) => damage(&Damage::Io(format!("{}: {why}", place.display()))),
+        Unusable::Damaged(why) => {
+            engine_failure(&Damage::Io(format!("{}: {why}", place.display())))
+        }
         Unusable::Newer(version) => newer(place.display(), version),
     }
 }

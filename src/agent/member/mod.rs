@@ -13,6 +13,7 @@
 //! - `origin.rs`: the ids and first members with which a member begins.
 //! - `member.rs`: creates a member, opens it, publishes its name and URLs.
 //! - `staging.rs`: writes a new member so that a crash leaves none or a whole one.
+//! - `file_system.rs`: errors of a volume, which are no damage of the store.
 //! - `marker.rs`: the file that keeps stock etcd out.
 //! - `stock.rs`: takes over what `etcdutl snapshot restore` has made; `etcd_wal.rs` reads its log.
 //! - `services.rs`: serves the listeners, and runs the periodic tasks.
@@ -28,6 +29,7 @@ mod compaction;
 mod corruption;
 mod data_dir;
 mod etcd_wal;
+mod file_system;
 mod lock;
 mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
