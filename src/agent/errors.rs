@@ -18,8 +18,9 @@ use crate::engine::Damage;
 use crate::state::{Denial, Error, Fault, Obstacle};
 
 /// How a member gets its data back. For a node there is better advice (`node/refusals.rs`).
-pub(super) const REPAIR: &str = "remove this member from the cluster, and add it again without its \
-                                 data; if it is the only one, restore a snapshot";
+pub(super) const REPAIR: &str = "keep the data directory. If the other members have a quorum, \
+                                 remove this one from the cluster, and add it again with a new \
+                                 directory; if no member has the data, restore a snapshot";
 
 /// Why a command ends.
 #[derive(Debug)]

@@ -117,7 +117,9 @@ fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<
         let what = format!("without {leaving} the cluster would lose its quorum: {names} is down");
         // A dead voter can always go: the others are as many as before.
         let first = down.first().map(name).unwrap_or_default();
-        let fix = format!("first start {first}, or remove it: kat-agent member remove {first}");
+        let fix = format!(
+            "first start {first}; only if it is lost for good: kat-agent member remove {first}"
+        );
         Kind::UNSAFE.report(what, fix).because("the members were not changed")
     })
 }
