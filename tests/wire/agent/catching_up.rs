@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use etcd_client::{DeleteOptions, PutOptions};
 use serde_json::Value;
 
 use super::access::{etcdctl, must};
@@ -29,7 +30,7 @@ fn join_on(host: &Host, disk: &SmallDisk, which: (&'static str, u16)) -> Process
     std::os::unix::fs::symlink(disk.path("etcd"), node.data_dir()).unwrap();
     let arguments = node.arguments(&super::joining::token(host, &[]));
     let mut agent = start_on(host, disk, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
-    agent.wait_for("observing leader");
+    agent.wait_for("Successfully initialized etcd");
     agent
 }
 
@@ -50,9 +51,10 @@ fn backups(disk: &SmallDisk) -> Vec<PathBuf> {
 fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     let host = Host::for_nodes("home");
     let mount = |name| SmallDisk::mount(host.path(name));
-    let (Some(first), Some(disk)) = (mount("kat-agent"), mount("disk-c")) else { return };
-    let _agents = [host.init(), node(&host, B).join()];
-    let mut follower = join_on(&host, &disk, C);
+    let disks = ["kat-agent", "disk-b", "disk-c"].map(mount);
+    let [Some(first), Some(second), Some(disk)] = &disks else { return };
+    let _agents = [host.init(), join_on(&host, second, B)];
+    let mut follower = join_on(&host, disk, C);
     let quota = until("the quota leaves room for three copies", || {
         facts(&status(&host), C.0)["quotaBytes"].as_u64().filter(|quota| *quota < (200 << 20) / 3)
     });
@@ -78,7 +80,7 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     disk.make_room();
     follower.stop();
     must(&host.output(&["snapshot", "save", "--data-dir", &data_dir]));
-    let newest = backups(&disk).pop().unwrap();
+    let newest = backups(disk).pop().unwrap();
     let name = newest.file_name().unwrap().to_str().unwrap();
     let prefix = name.split("_node-c_").next().unwrap();
     // The reserve alone would make enough room.
@@ -88,21 +90,20 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
         let bytes = disk.free().saturating_sub(36 << 20).min(8 << 20);
         fs::write(old, vec![1; usize::try_from(bytes).unwrap()]).unwrap();
     }
-    let before = backups(&disk).len();
+    let before = backups(disk).len();
 
     // Refused puts lengthen the log and not the store, until the leader cuts the log.
     block_on(async {
-        let (mut client, lease) =
-            (host.client().await, etcd_client::PutOptions::new().with_lease(1));
+        let (mut client, lease) = (host.client().await, PutOptions::new().with_lease(1));
         for _ in 0..first.free() / 2 / VALUE_BYTES as u64 + 64 {
             client.put("a", vec![b'v'; VALUE_BYTES], Some(lease.clone())).await.unwrap_err();
         }
     });
     put("last");
-    let mut follower = start_on(&host, &disk, &["run", "--data-dir", &data_dir]);
+    let mut follower = start_on(&host, disk, &["run", "--data-dir", &data_dir]);
     follower.wait_for("applied snapshot");
     until("the follower has caught up", || has("last"));
-    assert!(newest.exists() && backups(&disk).len() < before, "{:?}", backups(&disk));
+    assert!(newest.exists() && backups(disk).len() < before, "{:?}", backups(disk));
     follower.stop();
 }
 
@@ -144,12 +145,11 @@ fn a_store_that_is_too_large_for_the_default_quota_keeps_that_of_earlier_version
     let quota = || facts(&status(&host), "node-a")["quotaBytes"].as_u64();
     let mut agent = host.init();
     let lowered = until("the quota is lowered", || quota().filter(|quota| *quota < 100 << 20));
-    let revision = block_on(async {
+    block_on(async {
         let mut client = host.client().await;
         for count in 0..lowered * 85 / 100 / VALUE_BYTES as u64 {
             client.put(format!("k{count}"), vec![b'v'; VALUE_BYTES], None).await.unwrap();
         }
-        client.get("a", None).await.unwrap().header().unwrap().revision()
     });
     let restart = |agent: &mut Process| {
         agent.stop();
@@ -163,7 +163,10 @@ fn a_store_that_is_too_large_for_the_default_quota_keeps_that_of_earlier_version
     fs::remove_file(disk.path("etcd/member/quota-copies")).unwrap();
     let _agent = restart(&mut agent);
     assert_eq!(quota(), Some(160 << 20));
-    must(&etcdctl(&host.endpoint(), &["del", "k", "--prefix"]));
-    must(&etcdctl(&host.endpoint(), &["compact", &(revision + 1).to_string()]));
+    block_on(async {
+        let (mut client, all) = (host.client().await, DeleteOptions::new().with_prefix());
+        let deleted = client.delete("k", Some(all)).await.unwrap();
+        client.compact(deleted.header().unwrap().revision(), None).await.unwrap();
+    });
     until("the quota is lowered again", || quota().filter(|quota| *quota == lowered));
 }

@@ -173,7 +173,8 @@ fn only_the_name_of_a_backup_dates_it_and_all_text_is_escaped() {
     let mut agent = host.init();
     must(&etcdctl(&host.endpoint(), &["user", "add", "u\x1b[31m\nOK", "--no-password"]));
     agent.stop();
-    let saved = json(&host.output(&["snapshot", "save", "--json"]));
+    // Two backups of one revision, which may begin in the same second.
+    let [_, saved] = [0; 2].map(|_| json(&host.output(&["snapshot", "save", "--json"])));
     let (file, revision) = (saved["file"].as_str().unwrap(), &saved["revision"]);
     let old = format!("home_12345678_node-a_20200102T030405Z_r{revision}.db");
     must(&shell(

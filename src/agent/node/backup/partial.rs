@@ -7,15 +7,22 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
+use super::names::Owner;
 use crate::agent::errors::{Kind, Report};
 
 /// Without locks, a file that was not written for this long counts as left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+/// How often, and after which pause, a backup tries another name.
+const NAME_ATTEMPTS_MAX: usize = 50;
+const NAME_PAUSE: Duration = Duration::from_millis(200);
 
 /// A file that is being written; it is removed with the value.
 pub(super) struct Partial {
@@ -34,6 +41,26 @@ impl Partial {
             Err(why) if !is_unsupported(why) => Err(why.into()),
             _ => Ok(partial),
         }
+    }
+
+    /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
+    /// so this blocks until the next one if the node or a command has used the present one.
+    pub(super) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
+        for _ in 0..NAME_ATTEMPTS_MAX {
+            let time = Timestamp::now();
+            match Partial::create(directory.join(owner.partial_file(time))) {
+                Ok(partial) => {
+                    let backups = owner.backups(directory, time)?;
+                    if backups.iter().all(|it| it.time.as_second() != time.as_second()) {
+                        return Ok((partial, time));
+                    }
+                }
+                Err(why) if why.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(why) => return Err(why),
+            }
+            thread::sleep(NAME_PAUSE);
+        }
+        Err(io::ErrorKind::AlreadyExists.into())
     }
 
     pub(super) fn file(&self) -> &File {

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
-use jiff::Timestamp;
 
 use super::check::{Hash, check};
 use super::directory::of_node;
@@ -73,7 +72,6 @@ pub async fn save(
         Target::File(path) => Some(path),
         Target::Backups => None,
     };
-    let time = Timestamp::now();
     let (partial, owner) = match (&named, &place.contents) {
         (Some(path), _) if path.exists() => {
             return Err(cannot_write(path, &io::ErrorKind::AlreadyExists.into()).into());
@@ -81,20 +79,22 @@ pub async fn save(
         (Some(path), _) => {
             let mut name = path.clone().into_os_string();
             name.push(".part");
-            (PathBuf::from(name), None)
+            let part = PathBuf::from(name);
+            (Partial::create(part.clone()).map_err(|why| cannot_write(&part, &why))?, None)
         }
         (None, Contents::Node(record)) => {
             let (owner, directory) = (Owner::of(record), &place.paths.backup_path);
             let created = User::of(&place.paths.data_dir).and_then(|user| user.create(directory));
-            created.map_err(|why| cannot_write(directory, &why))?;
-            (directory.join(owner.partial_file(time)), Some(owner))
+            let begin = || Partial::of_backup(directory, &owner);
+            let begun = created.and_then(|()| tokio::task::block_in_place(begin));
+            let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
+            (partial, Some((owner, time)))
         }
         (None, _) => {
             let fix = "name a file:   kat-agent snapshot save FILE";
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    let partial = Partial::create(partial.clone()).map_err(|why| cannot_write(&partial, &why))?;
     copy(&place, Eager::new(partial.file()), partial.path(), &progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let model = named.as_deref().map_or(Some(place.paths.data_dir.as_path()), Path::parent);
@@ -104,7 +104,7 @@ pub async fn save(
     }
     let name = |revision| match (named, owner) {
         (Some(path), _) => path,
-        (None, Some(owner)) => place.paths.backup_path.join(owner.file(time, revision)),
+        (None, Some((owner, time))) => place.paths.backup_path.join(owner.file(time, revision)),
         (None, None) => unreachable!("a file without a name was refused"),
     };
     Ok(Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?))

@@ -333,9 +333,7 @@ impl Attempt {
     /// Writes the store into a new file, and reads it back.
     fn save(&self) -> Result<Checked, Report> {
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
-        let time = Timestamp::now();
-        let partial = Partial::create(self.directory.join(self.owner.partial_file(time)));
-        let partial = partial.map_err(failed)?;
+        let (partial, time) = Partial::of_backup(&self.directory, &self.owner).map_err(failed)?;
         let file = partial.file();
         write_store(self.replica.reader(), Paced::new(file), &self.progress)
             .and_then(|()| file.sync_all())

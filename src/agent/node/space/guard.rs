@@ -152,6 +152,8 @@ async fn keep_alarm(local: &Local) {
     let mut settled = None;
     let mut handed_over: Option<Instant> = None;
     let mut short_others = BTreeSet::new();
+    // The most that the store has held since its files were rewritten.
+    let mut peak = 0;
     loop {
         sleep(CHECK_EVERY).await;
         let is_short = local.memory.findings().disk.is_some_and(|disk| disk.is_short);
@@ -170,10 +172,21 @@ async fn keep_alarm(local: &Local) {
             local.replica.hand_over().await;
         }
         let purged = Some(reader.purged_revision());
-        if purged != settled && (!is_short || local.replica.defragment().await) {
+        peak = peak.max(sizes.in_use);
+        let must_defragment = is_short || crowds_out_snapshots(local, peak);
+        if purged != settled && (!must_defragment || local.replica.defragment().await) {
             settled = purged;
+            peak = if must_defragment { 0 } else { peak };
         }
     }
+}
+
+/// Tells whether the files may hold many purged rows, on a disk that needs their space for a
+/// snapshot. The engine alone would keep them until it rewrites those files.
+fn crowds_out_snapshots(local: &Local, peak: i64) -> bool {
+    let Sizes { in_use, quota, .. } = local.replica.reader().sizes();
+    let room = local.memory.findings().snapshot_room_bytes;
+    peak - in_use >= quota / 4 && room.is_some_and(|room| room / 2 < quota.unsigned_abs())
 }
 
 /// Whether an alarm or a warning has no reason any more but the size that was needed once.
