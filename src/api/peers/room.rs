@@ -67,7 +67,8 @@ impl Room {
             tokio::time::timeout(FREE_WITHIN, freeing).await.ok();
         }
         let free = free();
-        if free >= least {
+        // A file system without a size reports the largest number, too.
+        if free >= least && least < u64::MAX {
             return Ok(());
         }
         let (size, needed, free) = (size >> 20, least.div_ceil(1 << 20), free >> 20);

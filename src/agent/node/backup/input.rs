@@ -137,6 +137,7 @@ fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
     }
 }
 
+/// Reports a file that may be intact, in a form that cannot be read here.
 fn other_form(what: String, fix: impl Into<String>) -> Report {
     Report { code: "KAT-E0404".into(), ..Kind::BAD_SNAPSHOT.report(what, fix) }
 }
