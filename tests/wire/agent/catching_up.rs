@@ -74,7 +74,9 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     put("full");
     until("the follower has the store", || has("full"));
     until("the status warns of a disk without room for a snapshot", || {
-        disk.fill_up_to(quota / 2);
+        // Without the reserve, and with too much left for the disk to count as short.
+        fs::remove_file(disk.path("etcd/reserve")).ok();
+        disk.fill_up_to(44 << 20);
         status(&host).to_string().contains("cannot catch up after an outage").then_some(())
     });
     disk.make_room();
