@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use x509_parser::asn1_rs::Any;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
 use x509_parser::prelude::FromDer as _;
@@ -29,9 +30,9 @@ impl<'a> Certificate<'a> {
     /// Parses DER. The error has etcd's text.
     pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
         let x509 = match X509Certificate::from_der(der) {
-            Ok(([], x509)) => x509,
-            Ok(_) => return Err("x509: trailing data".to_owned()),
-            Err(_) => return Err("x509: malformed certificate".to_owned()),
+            Ok(([], x509)) if has_exact_envelope(der, x509.tbs_certificate.as_ref()) => x509,
+            Ok(([_, ..], _)) => return Err("x509: trailing data".to_owned()),
+            Ok(_) | Err(_) => return Err("x509: malformed certificate".to_owned()),
         };
         check_fields(&x509).map_err(|why| format!("x509: {why}"))?;
         let mut seen = BTreeSet::new();
@@ -100,6 +101,19 @@ impl<'a> Certificate<'a> {
         let mut extensions = self.x509.extensions().iter();
         extensions.find(|it| it.critical && !is_handled(it)).map(|it| it.oid.to_string())
     }
+}
+
+/// Checks the tags outside the signed part, whose class `x509-parser` ignores. Otherwise the owner
+/// of a certificate could change its bytes and keep it valid.
+fn has_exact_envelope(der: &[u8], signed: &[u8]) -> bool {
+    let rest = Any::from_der(der).ok().and_then(|(_, outer)| outer.data.strip_prefix(signed));
+    let Some(rest) = rest else { return false };
+    let Ok((signature, _)) = Any::from_der(rest) else { return false };
+    let algorithm = &rest[..rest.len() - signature.len()];
+    // A SEQUENCE that ends with a BIT STRING; the signed part repeats the algorithm.
+    der.starts_with(&[0x30])
+        && signature.starts_with(&[0x03])
+        && signed.windows(algorithm.len()).any(|window| window == algorithm)
 }
 
 fn check_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
