@@ -58,5 +58,6 @@ pub(crate) use node::{
     Goal, RotationState, issue_certificate, list_certificates, publish_certificates,
     revoke_certificates, rotate_ca,
 };
+pub(crate) use node::{Reconnection, reconnect};
 pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};

@@ -14,6 +14,7 @@ use super::global::{Format, Global, print_error};
 use super::init::{self, InitArgs};
 use super::join::{self, JoinArgs};
 use super::member::{self, MemberArgs};
+use super::reconnect::{self, ReconnectArgs};
 use super::recover::{self, RecoverArgs};
 use super::run::{self, RunArgs};
 use super::snapshot::{self, SnapshotArgs};
@@ -65,6 +66,8 @@ enum Command {
     Snapshot(SnapshotArgs),
     /// Show the state of the cluster, or why this node does not run
     Status(StatusArgs),
+    /// Give this node the new address of another one, after all addresses have changed
+    Reconnect(ReconnectArgs),
     /// Make a cluster of one member after a quorum is lost for good
     Recover(RecoverArgs),
     /// Check, print or change the configuration
@@ -120,6 +123,7 @@ pub fn main() -> ExitCode {
             Ok(exit) => return exit,
             Err(failure) => Err(failure),
         },
+        Command::Reconnect(args) => reconnect::run(&args, &global),
         Command::Recover(args) => recover::run(&args, &global),
         Command::Config(args) => return config::run(&args, &global),
         Command::Env(args) => env::run(&args, &global),

@@ -23,6 +23,7 @@ mod join;
 mod member;
 mod node_args;
 mod progress;
+mod reconnect;
 mod recover;
 mod rotate_ca;
 mod run;

@@ -16,6 +16,7 @@ mod invariant;
 mod joining;
 mod keys;
 mod machine;
+mod moves;
 mod operations;
 mod packages;
 mod page;
@@ -30,6 +31,7 @@ mod snapshots;
 mod space;
 mod status;
 mod tolerance;
+mod unattended;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -10,12 +10,14 @@ use super::apply;
 use super::backup;
 use super::join;
 use super::local::Local;
+use super::moves;
 use super::status;
 use crate::agent::admin::listener;
 use crate::api::{ETCD_VERSION, serve_calls};
 
 fn pages() -> Router<Local> {
     let pages = Router::new().route("/version", get(version)).merge(apply::pages());
+    let pages = pages.merge(moves::for_commands());
     let pages = pages.merge(access::for_admin());
     pages.merge(backup::pages()).merge(join::pages()).merge(status::pages())
 }

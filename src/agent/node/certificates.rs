@@ -54,7 +54,6 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option
 
 /// Renews the certificates in time, and at SIGHUP. It never returns.
 pub(super) async fn keep(local: Local) {
-    let owner = subject(&local.config);
     // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     let mut ticks = interval(CHECK_EVERY);
@@ -65,7 +64,7 @@ pub(super) async fn keep(local: Local) {
             _ = ticks.tick() => {}
             _ = hangups.recv() => {}
         }
-        let renewed = local.access.renew(&owner);
+        let renewed = local.access.renew(&subject(&local.location.config()));
         let failure = match &renewed {
             Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
             Ok(()) if local.access.has_tls => None,

@@ -163,7 +163,7 @@ async fn create_and_run(
         record.write(&paths.data_dir)?;
     }
     let node = Node { inputs, config, paths, record, ports, lock, joining: None };
-    Ok(node.run(&stop, on_ready).await?)
+    Ok(Box::pin(node.run(&stop, on_ready)).await?)
 }
 
 fn describe(config: &Config, paths: &Paths, task: &Task) -> String {

@@ -20,6 +20,7 @@ use super::election::{self, Election, Role};
 use super::join::{self, Joining};
 use super::keys::{self, Cluster};
 use super::local::Local;
+use super::moves::{self, Location};
 use super::options::{api_options, history, quota, replica_options};
 use super::paths::Paths;
 use super::ports::{Ports, Served};
@@ -37,10 +38,8 @@ use crate::agent::process::{Stop, notify, set_repair};
 use crate::api::Exclusion;
 use crate::endpoint::Endpoint;
 use crate::ids::Revision;
-use crate::proto::kat::log::MemberUpdate;
 use crate::replica::Replica;
 use crate::state::{EtcdStore, StateStore};
-use crate::store::Request;
 
 /// How long another member may take to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
@@ -112,6 +111,7 @@ impl Node {
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
         let local = Local {
             config: Arc::new(config.clone()),
+            location: Arc::new(Location::new(&config)),
             paths: Arc::new(paths.clone()),
             replica: member.replica().clone(),
             api: member.api().clone(),
@@ -141,7 +141,9 @@ impl Node {
         }
         services.serve(&member, clients);
         let environment = inputs.environment.clone();
+        let follow = moves::follow(local.clone(), inputs.last_address, tls);
         let mut background = tasks::start(&local, inputs);
+        background.spawn(follow);
         for listener in for_new_nodes {
             background.spawn(join::serve(local.clone(), listener));
         }
@@ -150,6 +152,7 @@ impl Node {
         let serving = Serving {
             environment,
             config,
+            location: Arc::clone(&local.location),
             paths,
             record,
             member: member_here,
@@ -191,6 +194,7 @@ async fn open(config: &Config, paths: &Paths, tls: Option<&NodeTls>) -> Result<M
 struct Serving<'a> {
     environment: BTreeMap<String, String>,
     config: Config,
+    location: Arc<Location>,
     paths: Paths,
     record: Record,
     member: &'a Member,
@@ -250,8 +254,8 @@ impl Serving<'_> {
         self.member.publish(&self.config.node_name, &client_urls).await?;
         self.record.member_id = self.member.id().to_string();
         self.record.refused = None;
-        let peer_urls = urls(self.config.advertised_peer_urls());
-        self.update_peer_urls(&peer_urls).await;
+        let peer_urls = self.location.peer_urls();
+        moves::publish_peer_urls(self.member.replica(), &peer_urls).await;
         self.record.members = self.member.replica().reader().members().len();
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
         if let Some(held) = self.record.election_key.take() {
@@ -276,24 +280,6 @@ impl Serving<'_> {
         }
         self.record.step = self.record.step.max(Step::Keys);
         self.record.write(&self.paths.data_dir)
-    }
-
-    /// Tells the cluster where other members reach this one, if that has changed.
-    async fn update_peer_urls(&self, peer_urls: &[String]) {
-        let (replica, id) = (self.member.replica(), self.member.id().0);
-        let members = replica.reader().members();
-        let own = members.into_iter().find(|member| member.id == id);
-        let Some(own) = own.filter(|own| own.peer_ur_ls != peer_urls) else { return };
-        let (event, old, new) = ("address", own.peer_ur_ls.join(","), peer_urls.join(","));
-        let update = MemberUpdate { member: id, peer_urls: peer_urls.to_vec() };
-        match join::change(replica, Request::MemberUpdate(update)).await {
-            Ok(()) => tracing::info!(event, old, new, "other members reach this one at {new}"),
-            Err(Report { what, why, .. }) => {
-                let why = why.unwrap_or_default();
-                let text = "the other members do not learn the new address of this one";
-                tracing::warn!(event, old, new, what, why, "{text}");
-            }
-        }
     }
 
     /// The keys of the cluster, as the record has them.
@@ -376,6 +362,8 @@ impl Serving<'_> {
         let mut on_ready = Some(on_ready);
         let replica = self.member.replica();
         let mut members = replica.reader().members();
+        let mut moves = self.location.subscribe();
+        moves.mark_changed();
         loop {
             let now = role.borrow_and_update().clone();
             let key = match &now {
@@ -401,6 +389,12 @@ impl Serving<'_> {
                 },
                 () = keys::changed(state, self.seen) => if self.sync_keys(state).await {
                     self.record.write(&self.paths.data_dir)?;
+                },
+                Ok(()) = moves.changed() => {
+                    let ip = self.location.config().address.ip;
+                    if self.record.address.replace(ip) != Some(ip) {
+                        self.record.write(&self.paths.data_dir)?;
+                    }
                 },
                 now = replica.members_changed(&members) => {
                     let Some(now) = now else {

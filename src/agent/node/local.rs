@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::moves::Location;
 use super::paths::Paths;
 use super::state_file::{Contents, Record, inspect};
 use super::{page, status};
@@ -17,6 +18,8 @@ use crate::state::EtcdStore;
 pub(super) struct Local {
     /// The configuration with which it started.
     pub(super) config: Arc<Config>,
+    /// Its address, which may change while it runs.
+    pub(super) location: Arc<Location>,
     pub(super) paths: Arc<Paths>,
     pub(super) replica: Replica,
     pub(super) api: Api,

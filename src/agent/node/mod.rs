@@ -21,7 +21,7 @@
 //! `kat-state.json` adds to the configuration (`remember.rs`). `reload.rs` handles SIGHUP;
 //! `systemd.rs` reports to systemd. `apply.rs` changes the
 //! configuration, and `space` watches the quota and the disk. The failures that `init` and `run`
-//! share are in `refusals.rs`.
+//! share are in `refusals.rs`. `moves/` keeps the nodes connected when their addresses change.
 //!
 //! While the node runs, its parts share a [`local::Local`]: the periodic tasks (`tasks.rs`), and
 //! the pages that commands on the same machine read (`admin_pages.rs`, over `crate::agent::admin`).
@@ -44,6 +44,7 @@ mod keys;
 mod lifecycle;
 mod lineage;
 mod local;
+mod moves;
 mod options;
 mod page;
 mod paths;
@@ -80,6 +81,7 @@ pub use join::{
 };
 pub(crate) use join::{join_and_exit, read_token};
 pub use lifecycle::{OnReady, Ready};
+pub(crate) use moves::{Reconnection, reconnect};
 pub use paths::{Paths, choose as choose_paths};
 pub use recover::{StoppedNode, examine};
 pub use remember::{client_certificate, endpoint, endpoints_of_members, remember};

@@ -46,6 +46,25 @@ impl Ports {
     /// Binds every port of a configuration.
     pub(super) async fn bind(config: &Config) -> Result<Ports, Report> {
         check_open_files()?;
+        Ports::bind_new(config, None).await
+    }
+
+    /// Binds the ports of a node that has moved, except those that it has had since its start.
+    pub(super) async fn bind_moved(config: &Config, start: &Config) -> Result<Ports, Report> {
+        Ports::bind_new(config, Some(start)).await
+    }
+
+    async fn bind_new(config: &Config, start: Option<&Config>) -> Result<Ports, Report> {
+        let mut bound = Vec::new();
+        if let Some(start) = start {
+            let urls = start.client_urls().into_iter().chain(start.peer_urls());
+            bound.extend(urls.filter_map(|url| url.socket_addr()));
+            bound.extend(start.metrics_address().into_iter().chain([start.api_address()]));
+        }
+        let new = |mut places: Vec<(SocketAddr, bool)>| {
+            places.retain(|(address, _)| !bound.contains(address));
+            places
+        };
         let tcp = |urls: Vec<Endpoint>| -> Result<Vec<(SocketAddr, bool)>, Report> {
             let address = |url: &Endpoint| {
                 let address = url.socket_addr().ok_or_else(|| {
@@ -58,10 +77,10 @@ impl Ports {
         };
         let metrics = config.metrics_address().map(|address| (address, false));
         Ok(Ports {
-            clients: bind_all(&tcp(config.client_urls())?, config).await?,
-            peers: bind_all(&tcp(config.peer_urls())?, config).await?,
-            joining: bind_all(&[(config.api_address(), true)], config).await?,
-            metrics: bind_all(metrics.as_slice(), config).await?,
+            clients: bind_all(&new(tcp(config.client_urls())?), config).await?,
+            peers: bind_all(&new(tcp(config.peer_urls())?), config).await?,
+            joining: bind_all(&new(vec![(config.api_address(), true)]), config).await?,
+            metrics: bind_all(&new(Vec::from_iter(metrics)), config).await?,
         })
     }
 

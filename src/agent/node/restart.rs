@@ -120,5 +120,5 @@ pub(super) async fn restart(
         ..record
     };
     let node = Node { inputs, config, paths: paths.clone(), record, ports, lock, joining: None };
-    node.run(&stop, on_ready).await.map_err(Failure::from)
+    Box::pin(node.run(&stop, on_ready)).await.map_err(Failure::from)
 }

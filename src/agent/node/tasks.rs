@@ -4,7 +4,7 @@ use tokio::task::JoinSet;
 
 use super::local::Local;
 use super::{
-    access, admin_pages, backup, certificates, join, page, reload, space, status, systemd,
+    access, admin_pages, backup, certificates, join, moves, page, reload, space, status, systemd,
 };
 use crate::agent::config::Inputs;
 use crate::agent::member::watch_health;
@@ -12,6 +12,8 @@ use crate::agent::member::watch_health;
 /// Starts the tasks. They end when the set is shut down.
 pub(super) fn start(local: &Local, inputs: Inputs) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
+    tasks.spawn(moves::search(local.clone()));
+    tasks.spawn(moves::publish(local.clone()));
     tasks.spawn(reload::reload_on_signal(inputs));
     tasks.spawn(watch_health(local.replica.clone(), space::FULL_STORE_HINT));
     tasks.spawn(status::log_on_signal(local.clone()));

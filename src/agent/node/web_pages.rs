@@ -4,7 +4,7 @@
 //! its own pages. They are left out if the listener can be reached from elsewhere.
 
 use super::local::Local;
-use super::{access, page, status, survivors};
+use super::{access, moves, page, status, survivors};
 use crate::agent::member::Pages;
 
 /// The pages of a node.
@@ -12,6 +12,7 @@ pub(super) fn web_pages(local: &Local) -> Pages {
     Pages {
         local: page::pages().with_state(local.clone()),
         peers: status::for_members()
+            .merge(moves::for_members())
             .merge(access::for_members())
             .merge(survivors::for_members())
             .with_state(local.clone()),

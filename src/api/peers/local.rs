@@ -1,11 +1,13 @@
 //! [`Local`]: this member, as its connections to others use it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use http::request::Builder;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::arrivals::Arrivals;
@@ -30,6 +32,8 @@ pub(super) struct Local {
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// Set once it was logged that the cluster was recovered without this member.
     pub(super) is_recovery_logged: AtomicBool,
+    /// The URLs to which members were last found to have moved.
+    pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
     pub(super) refusals: RefusalLog,
     /// The same for processes that must end. They ask only once or twice.
     pub(super) exclusions: RefusalLog,
@@ -151,7 +155,10 @@ impl Local {
     /// list yet, has to believe it.
     fn believes(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
-        members.is_empty() || members.iter().flat_map(|it| &it.peer_ur_ls).any(|one| one == url)
+        let relocated = self.relocated.lock();
+        let moved = members.iter().filter_map(|it| relocated.get(&MemberId(it.id))).flatten();
+        let mut urls = members.iter().flat_map(|it| &it.peer_ur_ls).chain(moved);
+        members.is_empty() || urls.any(|one| one == url)
     }
 
     /// Ends this member. The first reason counts.

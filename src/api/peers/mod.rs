@@ -16,7 +16,8 @@
 //! - Every queue is bounded in bytes.
 //! - A message is never sent twice: it may hold a proposal, which the store would carry out
 //!   again.
-//! - The peer URLs are those in the list of members, as it is now.
+//! - The peer URLs are those in the list of members, as it is now, unless the member has moved
+//!   (`relocation.rs`).
 
 mod activity;
 mod arrivals;
@@ -44,6 +45,7 @@ mod probe;
 mod queue;
 mod raft_pages;
 mod refused;
+mod relocation;
 mod removal;
 mod room;
 mod survey;

@@ -147,6 +147,7 @@ impl Transport {
             metrics: Arc::clone(&shared.metrics),
             excluded: shared.excluded.clone(),
             is_recovery_logged: AtomicBool::new(false),
+            relocated: parking_lot::Mutex::default(),
             refusals: RefusalLog::default(),
             exclusions: RefusalLog::default(),
             differing: Differing::default(),
@@ -367,6 +368,12 @@ impl Transport {
         let members = self.shared.members.read();
         let peer = members.as_ref().and_then(|members| members.peers.get(&member));
         Ok(peer.ok_or(status::NO_LEADER)?.urls().all())
+    }
+
+    /// The URLs that the connections to a member share, if it is in the list.
+    pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<Urls>> {
+        let members = self.shared.members.read();
+        Some(Arc::clone(members.as_ref()?.peers.get(&member)?.urls()))
     }
 
     /// Sends requests to members, before it is attached too.

@@ -8,13 +8,16 @@ pub(super) struct Urls(Mutex<List>);
 
 #[derive(Debug, Default)]
 struct List {
+    /// The URLs in the list of members.
+    listed: Vec<String>,
+    /// The same, or those to which the member has moved since.
     urls: Vec<String>,
     used: usize,
 }
 
 impl From<Vec<String>> for Urls {
     fn from(urls: Vec<String>) -> Urls {
-        Urls(Mutex::new(List { urls, used: 0 }))
+        Urls(Mutex::new(List { listed: urls.clone(), urls, used: 0 }))
     }
 }
 
@@ -22,9 +25,20 @@ impl Urls {
     /// Takes the URLs from the list of members.
     pub(super) fn update(&self, urls: &[String]) {
         let mut list = self.0.lock();
-        if list.urls != urls {
-            *list = List { urls: urls.to_vec(), used: 0 };
+        if list.listed != urls {
+            *list = List { listed: urls.to_vec(), urls: urls.to_vec(), used: 0 };
         }
+    }
+
+    /// Uses other URLs until the list of members changes. Returns false, and changes nothing, if
+    /// the URLs are no longer the `old` ones.
+    pub(super) fn relocate(&self, old: &[String], new: &[String]) -> bool {
+        let mut list = self.0.lock();
+        let is_unchanged = list.urls.iter().all(|url| old.contains(url));
+        if is_unchanged {
+            (list.urls, list.used) = (new.to_vec(), 0);
+        }
+        is_unchanged
     }
 
     /// All of them, the one that is used first.

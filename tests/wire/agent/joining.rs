@@ -26,7 +26,7 @@ impl Node<'_> {
         self.host.path(self.name)
     }
 
-    fn endpoint(&self) -> String {
+    pub(super) fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.host.client_port + STEP * self.number)
     }
 

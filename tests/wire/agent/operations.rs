@@ -1,14 +1,13 @@
 //! Executes every command line of `OPERATIONS.md`, in its order, with the Debian package.
 //!
 //! Behind `sh`, the first line of a block names the machines on which an operator types the
-//! lines of the block.
+//! lines of the block. A variable that a line exports lasts to the end of its block, so the
+//! sections after "Enable authentication" run with authentication, and without a password.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use rustix::process::Signal;
 
 use super::machine::Machine;
 use super::packages::{pack, run};
@@ -19,6 +18,10 @@ use crate::process::Folder;
 const APT: &str = "#!/bin/sh\nexec apt-get --yes --no-install-recommends \"$@\"\n";
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
+
+/// The placeholders of the page for the address of the first node, and for a new token.
+const ADDRESS: &str = "192.0.2.10";
+const TOKEN: &str = "kat1.…";
 
 /// Lines for the shell, and the machines on which they are typed.
 struct Block<'a> {
@@ -110,20 +113,35 @@ impl Site {
         }
     }
 
-    /// Types a line on a machine.
-    fn run(&mut self, name: &str, line: &str) {
-        if !line.starts_with("kat-agent join ") {
-            self.machines[name].run(line);
-            return;
+    /// Types the lines of a block on a machine.
+    fn type_lines(&self, name: &str, lines: &[&str]) {
+        let (machine, mut exports) = (&self.machines[name], String::new());
+        let address = self.network.hosts()[0].address.to_string();
+        for line in lines {
+            if line.starts_with("export ") {
+                exports += &format!("{line} && ");
+                continue;
+            }
+            if line.starts_with("kat-agent join ") {
+                // A machine that boots before it joins must not start a node of an old cluster.
+                machine.run("systemctl default; ! systemctl is-active");
+            }
+            let mut line = line.replace(ADDRESS, &address);
+            if line.contains(TOKEN) {
+                let command = self.machines[NAMES[0]].run("kat-agent token create");
+                line = line.replace(TOKEN, command.split_whitespace().last().unwrap());
+            }
+            machine.run(&format!("{exports}{line}"));
         }
-        // A machine that boots before it joins must not start a node of an old cluster.
-        self.machines[name].run("systemctl default; ! systemctl is-active");
-        // The operator copies the command that the first node prints, and presses Ctrl-C later.
-        let command = self.machines[NAMES[0]].run("kat-agent token create");
-        let machine = self.machines.get_mut(name).expect("the page names machines");
-        let mut node = machine.start(&format!("{} >&2", command.trim()), "observing leader");
-        node.signal(Signal::INT);
-        assert_eq!(node.end().code(), Some(0), "{}", node.log());
+    }
+
+    /// Checks that the data is there, and that a client needs a password once the page says so.
+    fn check_data(&self, has_auth: bool) {
+        let get = "etcdctl get greeting | grep hello";
+        self.machines[NAMES[0]].run(&match has_auth {
+            true => format!("! {get} && ETCDCTL_USER=root:change-me {get}"),
+            false => get.to_owned(),
+        });
     }
 }
 
@@ -142,20 +160,23 @@ fn every_line_of_the_operations_page_works() {
     let page = fs::read_to_string(page).unwrap();
     let mut site = Site { network, folder, package, machines: BTreeMap::new() };
     (0..NAMES.len()).for_each(|number| site.set_up(number));
-    let mut section = "Install";
+    let (mut section, mut has_auth) = ("Install", false);
     for block in blocks(&page) {
         if block.section != section {
             if section == "Install" {
-                site.run(NAMES[0], "etcdctl put greeting hello");
+                site.machines[NAMES[0]].run("etcdctl put greeting hello");
+                site.machines[NAMES[2]].run("kat-agent status | grep '3 of 3 voters'");
             }
-            site.run(NAMES[0], "etcdctl get greeting | grep hello");
+            has_auth |= section == "Enable authentication";
+            site.check_data(has_auth);
             section = block.section;
             site.begin(section, &newer);
         }
         for name in &block.machines {
-            block.lines.iter().for_each(|line| site.run(name, line));
+            site.type_lines(name, &block.lines);
         }
     }
     assert_eq!(section, "Remove", "the last section");
-    site.run(NAMES[0], "ls /var/lib/kat-agent/etcd/kat-state.json");
+    assert!(has_auth, "the page enables authentication");
+    site.machines[NAMES[0]].run("ls /var/lib/kat-agent/etcd/kat-state.json");
 }

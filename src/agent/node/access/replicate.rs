@@ -99,7 +99,8 @@ pub(in crate::agent::node) async fn sync(local: &Local) -> Result<(), Report> {
     if !member_ids(local).contains(&own) {
         return recorded;
     }
-    let (node, url) = (subject(&local.config), local.config.api_url().to_string());
+    let config = local.location.config();
+    let (node, url) = (subject(&config), config.api_url().to_string());
     let renewed = local.access.renew_if_revoked(&node);
     let followed = local.access.follow_rotation(&node, &own, &url);
     publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)

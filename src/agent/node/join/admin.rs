@@ -39,7 +39,7 @@ async fn create(State(local): State<Local>, Json(wish): Json<TokenWish>) -> Answ
     let token = Token::create(Pki::open(&local.paths.pki_dir)?.authority_hash())?;
     let stored = Token { secret: sealed(&local, &token.secret)?, ..token.clone() };
     let expires = tokens::create(&*local.state, &stored, wish.is_learner, wish.seconds).await?;
-    let url = local.config.api_url().to_string();
+    let url = local.location.config().api_url().to_string();
     Ok(Json(NewToken { token: token.to_string(), url, expires }))
 }
 

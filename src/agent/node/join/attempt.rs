@@ -201,7 +201,7 @@ impl Attempt {
         if is_member {
             let (paths, joining) = (paths.clone(), Some(Arc::clone(&joining)));
             let node = Node { inputs, config, paths, record, ports, lock, joining };
-            outcome = node.run(stop, on_ready).await;
+            outcome = Box::pin(node.run(stop, on_ready)).await;
         }
         let end = *joining.end.lock();
         if let (Err(report), None) = (&outcome, end) {

@@ -5,6 +5,7 @@
 //! that is not known is ignored. Ids are text, because JSON's numbers are too short for them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -77,6 +78,14 @@ pub struct NodeFacts {
     pub backup_interval_minutes: Option<u32>,
     /// The KAT Leader, if there is one.
     pub kat_leader: Option<KatLeader>,
+    /// The peer URLs that it has now. The list of members gets them once there is a quorum.
+    pub peer_urls: Vec<String>,
+    /// The address on which it listens for other nodes.
+    pub listen_address: Option<IpAddr>,
+    /// The address of its peer listener, if its machine does not have it.
+    pub lost_address: Option<IpAddr>,
+    /// Whether the nodes that it reaches all say that they cannot connect to it.
+    pub is_unreached: bool,
     /// The results of its checks; older versions run none.
     pub checks: Option<Checks>,
 }

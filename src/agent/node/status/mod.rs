@@ -25,6 +25,7 @@ mod cluster;
 mod facts;
 mod memory;
 mod monitor;
+mod moved;
 mod others;
 mod own;
 mod pages;

@@ -60,6 +60,10 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
         backed_up,
         backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
         kat_leader: kat_leader(local),
+        peer_urls: local.location.peer_urls(),
+        listen_address: Some(local.location.config().address.ip),
+        lost_address: local.location.lost(),
+        is_unreached: local.location.is_unreached(),
         checks: None,
     }
 }

@@ -9,6 +9,7 @@ use super::authority::{self, Urgency};
 use super::facts::{
     Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
+use super::moved;
 use super::units::{duration, size};
 use super::{room, voters};
 use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX};
@@ -30,12 +31,13 @@ const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed
 
 /// Finds all problems, the worst first.
 pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
-    let mut found = voters::find(status);
+    let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status));
     found.extend(alarms(status));
     found.extend(of_authority(status));
     found.extend(room::problems(status));
     let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
+        found.extend(moved::address(facts, status.has_quorum));
         found.extend(space(facts));
         found.extend(disk(facts));
         found.extend(certificate(facts, status.now));
