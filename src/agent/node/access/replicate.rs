@@ -30,6 +30,8 @@ pub(super) const NEW_KEY: &str = "/join/new-authority";
 const RETRY_EVERY: Duration = Duration::from_secs(3);
 /// The pause after each round, so that a client which keeps deleting the key causes little work.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The pause before the key is watched again, which needs a raft leader.
+const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 
 /// The value of the key.
@@ -50,13 +52,15 @@ async fn watch(local: &Local) {
     loop {
         let next = Revision(local.replica.reader().revision() + 1);
         merge_applied(local);
-        if let Ok(mut events) = local.state.watch_key(KEY, next).await {
+        if local.replica.status().leader.is_some()
+            && let Ok(mut events) = local.state.watch_key(KEY, next).await
+        {
             while let Some(Ok(event)) = events.next().await {
                 merge(local, &event.kv.value);
                 local.access.changed.notify_one();
             }
         }
-        sleep(RETRY_EVERY).await;
+        sleep(WATCH_AGAIN_AFTER).await;
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) fn findings(
     }
     if nodes.iter().any(|(_, facts)| facts.is_rotating) {
         let text = "a rotation of the CA is not complete, and the old CA is still trusted";
-        add(Urgency::Notice, text.to_owned(), "kat-agent cert rotate-ca --dry-run   shows why");
+        add(Urgency::Notice, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
     }
     for (name, facts) in nodes {
         if let Some((what, fix)) = &facts.failure {
