@@ -1,4 +1,4 @@
-//! Intended differences from stock etcd; `differences.md` gives the reasons.
+//! Intended differences from stock etcd; `docs/compatibility.md` gives the reasons.
 
 pub(crate) mod rights;
 
@@ -288,8 +288,8 @@ fn pinging_too_often() {
 
 #[test]
 fn each_row_names_a_test() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire/differences.md");
-    let text = fs::read_to_string(file).expect("differences.md can be read");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/compatibility.md");
+    let text = fs::read_to_string(file).expect("compatibility.md can be read");
     let section = text.split("\n## ").find(|part| part.starts_with("API\n")).expect("a section");
     let rows: Vec<_> = section.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
     assert!(!rows.is_empty());

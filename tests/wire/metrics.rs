@@ -1,5 +1,5 @@
 //! Metrics: names, types and labels as in stock etcd, and equal values after the same
-//! requests. `differences.md` lists the exceptions.
+//! requests. `docs/compatibility.md` lists the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -101,9 +101,9 @@ fn live(server: &Server) {
     });
 }
 
-/// The metrics that `differences.md` lists.
+/// The metrics that `docs/compatibility.md` lists.
 fn left_out() -> Vec<String> {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire/differences.md");
+    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/compatibility.md");
     let text = fs::read_to_string(table).unwrap();
     let section = text.split("\n## ").find(|part| part.starts_with("Metrics")).unwrap();
     let names = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());

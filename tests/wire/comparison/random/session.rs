@@ -351,7 +351,7 @@ impl Session {
     }
 
     /// Closes all streams after they received everything: with fewer permissions, etcd
-    /// alone would continue them (`differences.md`).
+    /// alone would continue them (`docs/compatibility.md`).
     pub(super) async fn end_streams(&mut self) {
         self.synchronize().await;
         self.close_streams();
