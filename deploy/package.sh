@@ -1,11 +1,10 @@
 #!/bin/sh
-# Makes the packages of `make dist`: a .tar.gz for Linux, and a .deb for Debian and systems that
-# descend from it.
+# Builds the packages of `make dist`: a .tar.gz for Linux, and a .deb for Debian and derivatives.
 #
-#     deploy/package.sh FOLDER PROGRAM
+#     deploy/package.sh DIRECTORY BINARY
 #
-# Equal inputs make equal packages: all files get the time SOURCE_DATE_EPOCH, which is that of
-# the last commit by default. No root is needed.
+# The packages are reproducible: every file's mtime is SOURCE_DATE_EPOCH, by default the time of
+# the last commit. The script does not need root.
 set -eu
 umask 022
 export LC_ALL=C
@@ -29,12 +28,20 @@ commit=$(git rev-parse --short HEAD 2>/dev/null || echo unknown)
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# put MODE SOURCE TARGET: installs a file, with the folders above it.
+# put MODE SOURCE TARGET: installs a file, and creates its parent directories.
 put() {
 	install -D -m "$1" "$2" "$3"
 }
 
-# libraries: the crates inside the program, with the texts of their licences, each text once.
+# put_manual DIRECTORY: installs docs/. Released units refer to OPERATIONS.md, so that is a link.
+put_manual() {
+	find docs -type f | while read -r page; do
+		put 644 "$page" "$1/$page"
+	done
+	ln -s docs/operations.md "$1/OPERATIONS.md"
+}
+
+# libraries: prints the crates in the binary with their licence texts, each text once.
 libraries() {
 	host=$(rustc -vV | sed -n 's/^host: //p')
 	registry=$(cargo metadata --format-version 1 --locked --filter-platform "$host" |
@@ -59,14 +66,15 @@ libraries() {
 			}'
 }
 
-# The .tar.gz, from which the .deb is made.
+# The .tar.gz, from which the .deb is built.
 name=kat-agent-$version-linux-$architecture
 archive=$folder/$name
 put 755 "$program" "$archive/kat-agent"
-for file in LICENSE OPERATIONS.md examples/cluster.kat deploy/kat-agent.service \
+for file in LICENSE examples/cluster.kat deploy/kat-agent.service \
 	deploy/etcd.service deploy/alerts.yml deploy/Containerfile; do
 	put 644 "$file" "$archive/$(basename "$file")"
 done
+put_manual "$archive"
 mkdir "$archive/completions"
 "$program" completion bash >"$archive/completions/kat-agent"
 "$program" completion zsh >"$archive/completions/_kat-agent"
@@ -75,22 +83,22 @@ libraries | gzip -9n >"$archive/libraries.gz"
 tar --create --directory "$folder" --sort=name --format=gnu --mtime="@$SOURCE_DATE_EPOCH" \
 	--owner=0 --group=0 --numeric-owner "$name" | gzip -9n >"$to/$name.tar.gz"
 
-# report FILE: prints where a package is, and its size.
+# report FILE: prints the path and the size of a package.
 report() {
 	echo "    $1  $(($(stat -c %s "$1") / 1000)) kB"
 }
 report "$to/$name.tar.gz"
 
 if ! command -v dpkg-deb >/dev/null || ! dpkg-query --show libc6 >/dev/null 2>&1; then
-	echo 'error: there is no .deb: it is built with dpkg-deb, on Debian or its descendants' >&2
+	echo 'error: cannot build the .deb: that needs dpkg-deb, on Debian or a derivative' >&2
 	echo '  fix: use the .tar.gz, or run make dist on Debian' >&2
 	exit 1
 fi
 
-# dependencies: the packages of the shared libraries, at least as new as on this machine.
+# dependencies: prints the shared libraries' packages, with the installed versions as minimum.
 dependencies() {
 	ldd "$program" | sed -n 's/.* => \(\/[^ ]*\) .*/\1/p' | while read -r library; do
-		# The package may know the library below /usr, or without it.
+		# dpkg may list the library with or without the /usr prefix.
 		for path in "$library" "/usr$library" "${library#/usr}"; do
 			dpkg-query --search "$path" 2>/dev/null && break
 		done
@@ -113,7 +121,7 @@ put 644 "$archive/completions/kat-agent.fish" \
 	"$root/usr/share/fish/vendor_completions.d/kat-agent.fish"
 put 644 deploy/debian/copyright "$documents/copyright"
 put 644 "$archive/libraries.gz" "$documents/libraries.gz"
-put 644 "$archive/OPERATIONS.md" "$documents/OPERATIONS.md"
+put_manual "$documents"
 for file in etcd.service alerts.yml Containerfile; do
 	put 644 "$archive/$file" "$documents/examples/$file"
 done

@@ -16,8 +16,10 @@ use super::command::CommandLine;
 use crate::agent::Flags;
 
 /// Documentation, and directories with documentation.
-const TEXTS: &[&str] =
-    &["README.md", "OPERATIONS.md", "Makefile", "examples", "deploy", "tests/wire"];
+const TEXTS: &[&str] = &["README.md", "docs", "Makefile", "examples", "deploy", "tests/wire"];
+
+/// Extensions of the files in [`TEXTS`] that are not read as documentation.
+const SKIPPED: &[&str] = &["rs", "png", "svg"];
 
 /// Texts that end a command within a line.
 const ENDS: &[&str] = &["   ", ")", "(", "`", "\"", ",", ";", "|", "&", ">"];
@@ -34,7 +36,10 @@ fn every_recommended_command_can_be_parsed() {
         literals(source.parse().unwrap(), &mut texts);
         found.extend(texts.iter().flat_map(|text| commands(text)).map(|it| (path.clone(), it)));
     }
-    for path in TEXTS.iter().flat_map(|name| files(&root.join(name))).filter(|it| !is_code(it)) {
+    let is_text = |path: &PathBuf| {
+        path.extension().is_none_or(|extension| SKIPPED.iter().all(|it| extension != *it))
+    };
+    for path in TEXTS.iter().flat_map(|name| files(&root.join(name))).filter(is_text) {
         let text = fs::read_to_string(&path).unwrap();
         found.extend(commands(&text).into_iter().map(|it| (path.clone(), it)));
     }

@@ -3,7 +3,7 @@
 //! | To test | add it to |
 //! |---|---|
 //! | that an RPC answers as in stock etcd | a file of `comparison/`, with `comparison!(name);` |
-//! | an intended difference from stock etcd | `differences.rs`, and a row in `differences.md` |
+//! | an intended difference from etcd | `differences.rs`, and a row in `docs/compatibility.md` |
 //! | TLS, certificates, listeners | `tls/` |
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
@@ -12,7 +12,7 @@
 //! | floods, slow clients, memory limits | `abuse/` |
 //! | clusters of several members | `cluster/` |
 //! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
-//! | a command line of `OPERATIONS.md`, or of a help text | nothing: they are run as they are |
+//! | a command in `docs/operations.md` or in a help text | nothing: they are run as they are |
 //! | service units, packages, alerts | `agent/service.rs`, `packages.rs`, `alerts.rs` |
 //! | the `StateStore` of the agent | `state/`, with `contract!(name);` |
 //! | a client library of another language | `clients.rs`, and a program in `tests/clients/` |

@@ -1,4 +1,4 @@
-//! Executes every command line of `OPERATIONS.md`, in its order, with the Debian package.
+//! Executes every command line of `docs/operations.md`, in its order, with the Debian package.
 //!
 //! Behind `sh`, the first line of a block names the machines on which an operator types the
 //! lines of the block. A variable that a line exports lasts to the end of its block, so the
@@ -156,7 +156,7 @@ fn every_line_of_the_operations_page_works() {
     let [package, newer] = make_packages(&folder);
     fs::write(folder.path("apt"), APT).unwrap();
     run(Command::new("chmod").arg("+x").arg(folder.path("apt")));
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("OPERATIONS.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md");
     let page = fs::read_to_string(page).unwrap();
     let mut site = Site { network, folder, package, machines: BTreeMap::new() };
     (0..NAMES.len()).for_each(|number| site.set_up(number));

@@ -56,11 +56,20 @@ fn packages_are_complete_and_equal_each_time() {
                 "./usr/share/doc/kat-agent/copyright",
                 "./usr/share/doc/kat-agent/changelog.gz",
                 "./usr/share/doc/kat-agent/examples/alerts.yml",
+                "./usr/share/doc/kat-agent/docs/operations.md",
+                "./usr/share/doc/kat-agent/docs/security.md",
             ][..],
         ),
         (
             &listing,
-            &["/kat-agent", "/LICENSE", "/kat-agent.service", "/cluster.kat", "/_kat-agent"],
+            &[
+                "/kat-agent",
+                "/LICENSE",
+                "/kat-agent.service",
+                "/cluster.kat",
+                "/_kat-agent",
+                "/docs/operations.md",
+            ],
         ),
     ] {
         // The columns of a listing are as wide as its largest file needs.
@@ -74,6 +83,8 @@ fn packages_are_complete_and_equal_each_time() {
         for file in files {
             assert!(lines.iter().any(|line| line.ends_with(file)), "{file}: {text}");
         }
+        // Released units refer to this name.
+        assert!(text.contains("/OPERATIONS.md -> docs/operations.md\n"), "{text}");
     }
     let control = run(Command::new("dpkg-deb").arg("--field").arg(package));
     assert!(control.contains("Depends: libc6 (>= "), "{control}");
