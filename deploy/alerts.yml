@@ -1,22 +1,22 @@
-# Prometheus rules for kat. Most use metrics that it shares with etcd, and so also work for
-# `kat-agent etcd`. A node also exports the verdict of `kat-agent status`.
+# Prometheus alerting rules for kat; docs/monitoring.md lists them. Most use etcd's metrics, and
+# so also work for `kat-agent etcd`. A node also exports the result of `kat-agent status`.
 #
-# kat serves them on http://127.0.0.1:2381/metrics, but only to its own machine. A Prometheus
-# elsewhere reads https://NODE:2379/metrics, with the files of `kat-agent cert prometheus`. The
-# rules expect one job for each cluster: the members of a cluster are the targets of the job.
+# A local Prometheus scrapes http://127.0.0.1:2381/metrics. A remote one scrapes
+# https://NODE:2379/metrics, with the files from `kat-agent cert prometheus`. The rules expect
+# one job per cluster, with the members as its targets.
 
 groups:
   - name: kat
     rules:
-      # A job is kat's if one of its targets has had metrics of kat in the last week.
+      # A job belongs to kat if one of its targets has exported etcd's metrics in the last week.
       - alert: KatMemberDown
         expr: up == 0 and on (job) group by (job) (present_over_time(etcd_server_has_leader[7d]))
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "See there whether it runs, or why not: kat-agent status. Do not start a node
-            of a cluster that was recovered or restored on another node."
+          summary: "{{ $labels.instance }} is unreachable"
+          description: "Run `kat-agent status` on that node to see why. Do not start it if the
+            cluster was recovered or restored on another node."
 
       - alert: KatNoQuorum
         expr: |
@@ -27,16 +27,16 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: there is no quorum, so that all writes fail"
-          description: "kat-agent status names the cause for each member. If most are lost for
-            good: kat-agent recover --dry-run"
+          summary: "{{ $labels.job }} has no quorum: all writes fail"
+          description: "`kat-agent status` shows the cause for each member. If a majority is
+            permanently lost, run `kat-agent recover --dry-run`."
 
       - alert: KatNoLeader
         expr: etcd_server_has_leader == 0 and on (job) max by (job) (etcd_server_has_leader) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no leader, and other members have one"
+          summary: "{{ $labels.instance }} has no raft leader, but other members do"
           description: "Check the network between {{ $labels.instance }} and the other members."
 
       # The member has not applied what was committed two minutes ago.
@@ -48,12 +48,12 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs, but does not catch up with the raft log"
-          description: "Check the free space on its disk, and read its log."
+          summary: "{{ $labels.instance }} is up, but does not catch up with the raft log"
+          description: "Check its free disk space and its log."
 
-      # The first part is the verdict of the nodes. The second one counts the voters that have a
-      # leader and are not behind. The number of voters is that of the members without the targets
-      # that are learners, or were when they last answered.
+      # The first part uses the nodes' own status. The second counts the voters that have a leader
+      # and are not behind. Voters are all members except the targets that were learners at their
+      # last scrape.
       - alert: KatToleratesNoFailure
         expr: |
           max by (job) (kat_cluster_failures_tolerated) == 0
@@ -79,17 +79,17 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the next failure of a member stops all writes"
-          description: "kat-agent status names the voters that do not count, and the cause."
+          summary: "{{ $labels.job }}: one more member failure stops all writes"
+          description: "`kat-agent status` shows which voters do not count, and why."
 
-      # As `kat-agent status --check`: it also covers the causes that have no rule of their own.
+      # Matches `kat-agent status --check`, and so covers causes that have no rule of their own.
       - alert: KatDegraded
         expr: max by (job) (kat_cluster_health) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: kat-agent status is not OK"
-          description: "Run it on a node: it names the cause, and what to do."
+          summary: "{{ $labels.job }}: the cluster status is not OK"
+          description: "Run `kat-agent status` on a node: it shows the cause and the fix."
 
       - alert: KatLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
@@ -105,8 +105,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: one sync in a hundred takes over 100 ms"
-          description: "Every write waits for syncs. Give the store a disk of its own, or an SSD."
+          summary: "{{ $labels.instance }}: the 99th percentile of fsync latency is over 100 ms"
+          description: "Every write waits for an fsync. Move the store to a dedicated disk or SSD."
 
       - alert: KatDatabaseNearQuota
         expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * etcd_server_quota_backend_bytes
@@ -122,14 +122,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the disk has little or no room for a snapshot"
-          description: "After an outage the member needs one beside its store. Free disk space."
+          description: "After an outage the member needs room for one beside its store. Free space."
 
       - alert: KatAlarm
         expr: etcd_debugging_server_alarms > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.alarm_type }}: {{ $labels.job }} refuses writes"
-          description: "Delete and compact after NOSPACE. After CORRUPT, replace the member
+          description: "After NOSPACE, delete keys and compact. After CORRUPT, replace the member
             {{ $labels.server_id }}."
 
       - alert: KatNoBackup
@@ -139,22 +139,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has made no backup for {{ $value | humanizeDuration }}"
-          description: "Read there why: journalctl -g 'No backup' -u kat-agent"
+          description: "Find the cause on that node: journalctl -g 'No backup' -u kat-agent"
 
-      # A certificate is renewed when a third of its life is left. If tls.certLifetimeDays is less
-      # than 21, this needs a lower number.
+      # A node renews its certificate when a third of the lifetime is left. Lower this threshold if
+      # tls.certLifetimeDays is below 21.
       - alert: KatCertificateExpires
         expr: kat_certificate_expiration_timestamp_seconds - time() < 7 * 86400
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The certificate of {{ $labels.instance }} was not renewed, and expires soon"
-          description: "Read there why: journalctl -g 'not renewed' -u kat-agent"
+          description: "Find the cause on that node: journalctl -g 'not renewed' -u kat-agent"
 
       - alert: KatOpenFiles
         expr: process_open_fds > 0.8 * process_max_fds and on (job, instance) etcd_server_id
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has opened 80% of the files that it may"
-          description: "Raise LimitNOFILE in the unit, or find the client that opens connections."
+          summary: "{{ $labels.instance }} uses over 80% of its file descriptors"
+          description: "Raise LimitNOFILE in the unit, or find the client that leaks connections."
