@@ -60,7 +60,7 @@ pub enum Damage {
 /// A row in order: visits may stop early.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Ordered bytes on disk. Methods end the process when the disk fails.
+/// Ordered bytes on disk. Methods panic when the disk fails.
 pub trait Engine: Send + Sync {
     /// The value of a key.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
@@ -100,6 +100,11 @@ pub trait Engine: Send + Sync {
 
     /// Bytes that the file system has left.
     fn free_bytes(&self) -> u64;
+
+    /// The text of the first panic that the disk has caused, on any thread.
+    fn failure(&self) -> Option<String> {
+        None
+    }
 }
 
 /// An engine as it was at some moment. What is deleted since takes space for as

@@ -4,6 +4,7 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::ops::ControlFlow;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -52,6 +53,7 @@ pub struct Rocks {
     /// The mark of the next batch; for a write-ahead log, whose writers take
     /// turns.
     mark: Mutex<Mark>,
+    failure: OnceLock<String>,
     /// Held for as long as the engine is open.
     _lock: File,
 }
@@ -83,7 +85,17 @@ impl Rocks {
         let mark = Mark { key: key(path), synced: db.latest_sequence_number() };
         let Options { families, wal } = options;
         let (mark, path) = (Mutex::new(mark), path.display().to_string());
-        Rocks { db, families, wal, path, buffered, synced, mark, _lock: lock }
+        Rocks {
+            db,
+            families,
+            wal,
+            path,
+            buffered,
+            synced,
+            mark,
+            failure: OnceLock::new(),
+            _lock: lock,
+        }
     }
 
     fn family(&self, family: Family) -> &ColumnFamily {
@@ -109,8 +121,8 @@ impl Rocks {
         self.survive(self.db.write_opt(rows, options));
     }
 
-    /// Nothing that was promised can be kept on a disk that fails, and what it
-    /// holds is unknown: the process ends, and the log supplies the rest.
+    /// Panics at an error: the contents of a failed disk are unknown, so the member must stop. The
+    /// next start replays the raft log.
     fn survive<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
             let has = |text| why.as_ref().contains(text);
@@ -124,7 +136,9 @@ impl Rocks {
             } else {
                 "disk failure in"
             };
-            panic!("{what} {}: {why}", self.path)
+            let text = format!("{what} {}: {why}", self.path);
+            self.failure.get_or_init(|| text.clone());
+            panic!("{text}")
         })
     }
 
@@ -216,6 +230,10 @@ impl Engine for Rocks {
 
     fn disk_bytes(&self) -> u64 {
         self.sum("rocksdb.total-sst-files-size") + self.sum("rocksdb.cur-size-all-mem-tables")
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.failure.get().cloned()
     }
 
     fn free_bytes(&self) -> u64 {

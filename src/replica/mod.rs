@@ -40,6 +40,7 @@ mod checkpoints;
 mod clock;
 mod compactor;
 mod counters;
+mod crash;
 mod driver;
 mod failure;
 mod flusher;

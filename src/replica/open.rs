@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::applier::Applier;
 use super::clock::Clock;
 use super::counters::Counters;
+use super::crash::Crash;
 use super::driver::Driver;
 use super::force::{force_new_cluster, replay};
 use super::history::OwnHistory;
@@ -269,6 +270,7 @@ pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Resul
         counters: Counters::new(),
         status: Mutex::new(Status { term, last, ..Status::default() }),
         only_member: OnlyMember::new(),
+        crash: Crash::default(),
         settling: Mutex::default(),
         reader,
     });

@@ -200,6 +200,21 @@ impl Replica {
         last.await.ok()
     }
 
+    /// Waits until a disk failure or a panic has stopped the member, and returns the reason.
+    pub(crate) async fn crashed(&self) -> String {
+        self.shared.crash.wait().await.to_owned()
+    }
+
+    /// Returns that reason without waiting.
+    pub(crate) fn crash_reason(&self) -> Option<String> {
+        self.shared.crash.reason().map(str::to_owned)
+    }
+
+    /// Tells whether dropping this handle closes the store.
+    pub(crate) fn is_last_handle(&self) -> bool {
+        Arc::strong_count(&self.shared) == 1
+    }
+
     /// Returns when this member was removed from its cluster.
     pub async fn removed(&self) {
         let shared = &self.shared;

@@ -48,12 +48,12 @@ use crate::proto::kat::peer::MessageType;
 /// A member with its threads.
 pub struct Running {
     shared: Arc<Shared>,
-    driver: JoinHandle<()>,
-    writer: JoinHandle<()>,
-    applier: JoinHandle<()>,
-    flusher: JoinHandle<Flusher>,
+    driver: JoinHandle<Option<()>>,
+    writer: JoinHandle<Option<()>>,
+    applier: JoinHandle<Option<()>>,
+    flusher: JoinHandle<Option<Flusher>>,
     flushes: Arc<Queue<()>>,
-    fetcher: JoinHandle<()>,
+    fetcher: JoinHandle<Option<()>>,
     fetches: Arc<Queue<Fetch>>,
 }
 
@@ -75,12 +75,11 @@ impl Running {
         // The driver runs no more turns: all committed entries are in the queue.
         shared.committed.end();
         join(applier);
-        shared.pending.abandon();
-        shared.progress.abandon();
-        shared.settling.lock().clear();
-        shared.watchers.close();
+        shared.release_callers();
         flushes.end();
-        join(flusher).turn();
+        if let Some(mut flusher) = join(flusher) {
+            shared.contain(|| flusher.turn());
+        }
     }
 }
 
@@ -113,15 +112,16 @@ pub fn start(
     let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
     let for_fetcher = member;
     let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
+    let of_flusher = shared.clone();
     Ok(Running {
-        shared,
-        driver: spawn("kat-driver", move || for_driver.drive()),
-        writer: spawn("kat-writer", move || for_writer.write(&writer)),
-        applier: spawn("kat-applier", move || for_applier.apply(&to_flusher)),
-        flusher: spawn("kat-flusher", move || flush(flusher, &for_flusher)),
+        driver: spawn("kat-driver", &shared, move || for_driver.drive()),
+        writer: spawn("kat-writer", &shared, move || for_writer.write(&writer)),
+        applier: spawn("kat-applier", &shared, move || for_applier.apply(&to_flusher)),
+        flusher: spawn("kat-flusher", &shared, move || flush(flusher, &of_flusher, &for_flusher)),
         flushes,
-        fetcher: spawn("kat-fetcher", move || for_fetcher.fetch(&*engines.log)),
+        fetcher: spawn("kat-fetcher", &shared, move || for_fetcher.fetch(&*engines.log)),
         fetches,
+        shared,
     })
 }
 
@@ -154,6 +154,16 @@ impl Threads {
     fn turn(
         &self,
         mut driver: MutexGuard<'_, Driver>,
+        inputs: impl FnOnce(&Inbox) -> Vec<Input>,
+        small: usize,
+    ) -> Turn {
+        let turn = self.shared.contain(|| self.run_driver(&mut driver, inputs, small));
+        turn.unwrap_or(Turn { idle_for: Duration::ZERO, apply_here: false })
+    }
+
+    fn run_driver(
+        &self,
+        driver: &mut Driver,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
     ) -> Turn {
@@ -198,6 +208,10 @@ impl Threads {
         let mut patience = Duration::ZERO;
         while !inbox.has_ended() {
             inbox.await_inputs(patience);
+            // A read of a client fails on a thread that does not belong to the member.
+            if let Some(reason) = self.shared.reader.disk_failure() {
+                self.shared.crash.record(&reason);
+            }
             patience = self.turn(self.driver.lock(), Inbox::take_beside_writer, 0).idle_for;
         }
     }
@@ -209,7 +223,7 @@ impl Threads {
             if waiting.is_empty() {
                 self.turn(self.driver.lock(), Inbox::take_all, 0);
             }
-            while !waiting.is_empty() {
+            while !waiting.is_empty() && self.shared.crash.reason().is_none() {
                 let persisted = Input::Persisted(writer.turn(&mut waiting));
                 let inputs = |inbox: &Inbox| {
                     let mut inputs = vec![persisted];
@@ -226,7 +240,6 @@ impl Threads {
     /// Runs a turn on the thread of the connections. That thread applies nothing: a small entry
     /// may delete a million keys, and heartbeats must not wait for it.
     fn turn_for_peers(&self) {
-        let _fatal = Fatal("kat-peers");
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
         // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
         if !inbox.has_ended() {
@@ -248,10 +261,12 @@ impl Threads {
     fn apply_committed(&self, applier: &mut Applier) {
         // In this order: entries behind a new store are queued after it.
         let entries = self.shared.committed.take();
-        if let Some(restored) = self.restored.lock().take() {
-            applier.replace(restored);
-        }
-        applier.turn(entries);
+        self.shared.contain(|| {
+            if let Some(restored) = self.restored.lock().take() {
+                applier.replace(restored);
+            }
+            applier.turn(entries);
+        });
     }
 
     fn fetch(&self, log: &dyn Engine) {
@@ -268,7 +283,7 @@ impl Threads {
         while self.shared.committed.wait(patience) {
             let mut applier = self.applier.lock();
             self.apply_committed(&mut applier);
-            patience = applier.maybe_purge();
+            patience = self.shared.contain(|| applier.maybe_purge()).flatten();
             if applier.take_flush_due() {
                 flushes.wake();
             }
@@ -292,41 +307,28 @@ async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
     }
 }
 
-fn flush(mut flusher: Flusher, flushes: &Queue<()>) -> Flusher {
+fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher {
     while flushes.wait(Some(FLUSH_EVERY)) {
-        flusher.turn();
+        shared.contain(|| flusher.turn());
     }
     flusher
 }
 
-/// Ends the process if a thread panics: the member could not keep its guarantees.
-struct Fatal(&'static str);
-
-impl Drop for Fatal {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            tracing::error!(thread = self.0, "a thread of the member panicked: the process ends");
-            std::process::abort();
-        }
-    }
-}
-
+/// Starts a thread of the member. Its result is `None` after a crash.
 fn spawn<T: Send + 'static>(
     name: &'static str,
+    shared: &Arc<Shared>,
     body: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    let guarded = move || {
-        let _fatal = Fatal(name);
-        body()
-    };
+) -> JoinHandle<Option<T>> {
+    let shared = shared.clone();
     thread::Builder::new()
         .name(name.to_owned())
-        .spawn(guarded)
+        .spawn(move || shared.contain(body))
         .unwrap_or_else(|why| panic!("the system refuses thread {name}: {why}"))
 }
 
-fn join<T>(thread: JoinHandle<T>) -> T {
-    thread.join().unwrap_or_else(|_| unreachable!("a panic of the thread ends the process"))
+fn join<T>(thread: JoinHandle<Option<T>>) -> Option<T> {
+    thread.join().ok().flatten()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::clock::{Clock, Timings};
 use super::counters::Counters;
+use super::crash::Crash;
 use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::lessor::Lessor;
@@ -58,6 +59,7 @@ pub(super) struct Shared {
     pub(super) only_member: OnlyMember,
     /// Callers that wait for the sizes to be reset after a defragmentation.
     pub(super) settling: Mutex<Vec<oneshot::Sender<()>>>,
+    pub(super) crash: Crash,
 }
 
 /// Whether this member leads, and the cluster has no other one. Then everything that
@@ -87,6 +89,27 @@ impl Shared {
     /// The time.
     pub(super) fn now(&self) -> Duration {
         self.clock.now()
+    }
+
+    /// Runs work of a thread of the member. After a crash it returns `None`, the threads end,
+    /// and all callers get an error.
+    pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let done = self.crash.contain(work);
+        if done.is_none() {
+            self.only_member.set(None);
+            self.inbox.end();
+            self.committed.end();
+            self.release_callers();
+        }
+        done
+    }
+
+    /// Fails all calls that wait for the member, and ends all watches.
+    pub(super) fn release_callers(&self) {
+        self.pending.abandon();
+        self.progress.abandon();
+        self.settling.lock().clear();
+        self.watchers.close();
     }
 
     /// The raft state of the member.

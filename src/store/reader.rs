@@ -457,6 +457,11 @@ impl Reader {
         self.shared().quota.store(bytes, Ordering::Relaxed);
     }
 
+    /// Returns the first failure of the store's disk.
+    pub(crate) fn disk_failure(&self) -> Option<String> {
+        self.shared().engine.failure()
+    }
+
     /// Makes everything durable that is applied.
     pub fn flush(&self) {
         self.shared().engine.flush();
