@@ -81,4 +81,12 @@ impl Api {
         // channel.
         connection::channel(Arc::clone(&self.shared), Source::Agent, CancellationToken::new())
     }
+
+    /// The same for a host program, whose clients may outlive the member: after `stop` the channel
+    /// refuses connections, and does not keep the store open.
+    pub(crate) fn host_channel(&self, stop: CancellationToken) -> Channel {
+        let (shared, stopped) = (Arc::downgrade(&self.shared), stop.clone());
+        let find = move || shared.upgrade().filter(|_| !stopped.is_cancelled());
+        connection::channel_to(find, Source::Agent, stop)
+    }
 }

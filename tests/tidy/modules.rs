@@ -7,7 +7,10 @@ use super::scanner::{File, Finding};
 /// The modules of a floor in their order: each may import only those behind it. Modules in one
 /// entry do not import each other.
 const ORDER: &[(&str, &[&str])] = &[
-    ("agent", &["node etcd embed", "admin", "member", "pki", "process", "log", "errors", "config"]),
+    (
+        "agent",
+        &["node embed", "etcd", "admin", "member", "pki", "process", "log", "errors", "config"],
+    ),
     (
         "api",
         &[

@@ -1,5 +1,7 @@
 //! The store inside another program (`kat::embed`).
 
+mod replicated;
+
 use std::path::Path;
 use std::process::Command;
 

@@ -46,9 +46,12 @@ mod value;
 
 pub use self::flag_error::FlagError;
 pub use self::flags::help;
+#[cfg(test)]
+pub(crate) use self::flags::{flag_rows, gate_rows};
 pub use self::log_output::start_log;
 pub use self::messages::log_refusal;
 pub use self::parse::Flags;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};
+pub(super) use self::serve::{Stage, run_member};
 pub use self::settings::Settings;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::bootstrap::named_urls;
 use super::listeners::{ClientListeners, bind_for_clients, bind_for_peers, log_ready};
@@ -19,7 +20,7 @@ use crate::agent::member::{
     Lock, Member, Pages, Services, check_at_start, create, import_restored, member_exists,
     refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
-use crate::agent::process::{SecondSignal, Stop, notify};
+use crate::agent::process::{SecondSignal, Stop, crash_report, notify};
 use crate::api::Listener;
 
 /// How long another member may take to take over the raft leadership.
@@ -58,13 +59,40 @@ pub async fn serve(settings: Settings) -> Ended {
 async fn run(settings: &Settings) -> Result<Ended, Report> {
     log_flags(settings);
     let stop = Stop::listen(SecondSignal::IsIgnored)?;
+    let on_stage = |stage: Stage<'_>| match stage {
+        Stage::Opened(_) => {}
+        Stage::Serving => notify(&[NotifyState::Ready]),
+        Stage::Stopping => notify(&[NotifyState::Stopping]),
+    };
+    let was_removed = run_member(settings, &stop.token, FLUSH_WITHIN, on_stage).await?;
+    Ok(if was_removed { Ended::Removed } else { last_signal(&stop) })
+}
+
+/// A step in the life of a member.
+pub(in crate::agent) enum Stage<'a> {
+    /// Its ports are bound, and its store is open.
+    Opened(&'a Member),
+    /// It has joined a quorum, and serves clients.
+    Serving,
+    /// It begins to stop.
+    Stopping,
+}
+
+/// Runs a member until `stop`, and returns whether it was removed from its cluster before. It
+/// changes nothing that belongs to the process, so embedded members use it too.
+pub(in crate::agent) async fn run_member(
+    settings: &Settings,
+    stop: &CancellationToken,
+    flush_within: Duration,
+    mut on_stage: impl FnMut(Stage<'_>),
+) -> Result<bool, Report> {
     let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {
         tracing::warn!("{warning}");
     }
-    let Some(opened) = stop.token.run_until_cancelled(open(settings)).await else {
-        return Ok(last_signal(&stop));
+    let Some(opened) = stop.run_until_cancelled(open(settings)).await else {
+        return Ok(false);
     };
     let Opened { lock, member, peers, was_initialized } = opened?;
     if settings.flags.is_gate_on("LeaseCheckpoint") {
@@ -79,14 +107,20 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
         member.connect();
     }
     let mut services = Services::start(&member, peers, metrics, &Pages::default(), settings.upkeep);
+    on_stage(Stage::Opened(&member));
+    let serve = async {
+        serve_clients(settings, &member, &mut services, clients, checks_store).await?;
+        on_stage(Stage::Serving);
+        std::future::pending::<Result<Infallible, Report>>().await
+    };
     let outcome = tokio::select! {
-        Err(failed) = serve_clients(settings, &member, &mut services, clients, checks_store) => {
-            Err(failed)
-        }
+        biased;
+        reason = member.replica().crashed() => Err(crash_report(&reason)),
+        Err(failed) = serve => Err(failed),
         removed = member.removed() => match removed {
             Ok(()) => {
                 log_removal();
-                Ok(Ended::Removed)
+                Ok(true)
             }
             Err(why) => {
                 let report = Kind::EXCLUDED.report("other members refuse this one", why.fix());
@@ -94,16 +128,16 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
             }
         },
         report = member.diverged() => Err(report),
-        () = stop.token.cancelled() => Ok(last_signal(&stop)),
+        () = stop.cancelled() => Ok(false),
     };
-    notify(&[NotifyState::Stopping]);
+    on_stage(Stage::Stopping);
     log_end(settings, "closing etcd server");
     if timeout(HAND_OVER_WITHIN, member.replica().hand_over()).await.is_err() {
         tracing::warn!("no other member has taken over the raft leadership in time");
     }
     services.stop().await;
     background.shutdown().await;
-    if timeout(FLUSH_WITHIN, member.stop()).await.is_err() {
+    if timeout(flush_within, member.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start reads more of the raft log");
     }
     log_end(settings, "closed etcd server");
@@ -111,14 +145,14 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
     outcome
 }
 
-/// Serves clients once the cluster knows the member. Returns only with an error.
+/// Serves clients once the cluster knows the member.
 async fn serve_clients(
     settings: &Settings,
     member: &Member,
     services: &mut Services,
     listeners: Vec<Listener>,
     checks_store: bool,
-) -> Result<Infallible, Report> {
+) -> Result<(), Report> {
     if checks_store {
         check_at_start(member.replica(), member.peers()).await.map_err(|why| {
             let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
@@ -135,8 +169,7 @@ async fn serve_clients(
     log_published(settings, member);
     log_ready(&listeners);
     services.serve(member, listeners);
-    notify(&[NotifyState::Ready]);
-    std::future::pending().await
+    Ok(())
 }
 
 /// Defragments the store before it serves, if as much space is unused as the operator says.

@@ -18,7 +18,7 @@ pub(super) use notify::notify;
 pub(super) use open_files::check_open_files;
 pub use open_files::raise_open_files;
 pub use panic::exit_on_panic;
-pub(super) use panic::set_repair;
+pub(super) use panic::{crash_report, set_repair};
 pub use priority::yield_to_others;
 pub(super) use service::{START, is_of_service, start_command};
 pub(super) use signals::{SecondSignal, Stop};

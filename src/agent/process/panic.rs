@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::agent::errors::REPAIR;
+use crate::agent::errors::{Kind, REPAIR, Report};
 use crate::agent::log::FATAL;
 
 /// A failure of a disk, after which a supervisor restarts the process unless the disk is broken
@@ -73,6 +73,18 @@ static IS_ENDING: AtomicBool = AtomicBool::new(false);
 /// call has an effect.
 pub(in crate::agent) fn set_repair(text: String) {
     KNOWN_REPAIR.get_or_init(|| text);
+}
+
+/// Turns the text of a panic into the error that an embedded member reports to its host.
+pub(in crate::agent) fn crash_report(text: &str) -> Report {
+    let failure = DISK_FAILURES.iter().find(|failure| text.starts_with(failure.text));
+    let kind = match failure.map(|failure| failure.exit) {
+        Some(14) => Kind::NO_SPACE,
+        Some(11) => Kind::DAMAGED,
+        _ => Kind::IO,
+    };
+    let fix = failure.map_or("start the member again", |failure| failure.hint);
+    kind.report("the member has crashed", fix).because(text)
 }
 
 /// Ends the process at any panic from now on.

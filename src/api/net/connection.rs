@@ -289,12 +289,25 @@ pub(crate) async fn run<C, E: fmt::Display>(
 /// created and used inside a tokio runtime. Its connections end when it is dropped, or with
 /// `stop`.
 pub(crate) fn channel(shared: Arc<Shared>, source: Source, stop: CancellationToken) -> Channel {
+    channel_to(move || Some(Arc::clone(&shared)), source, stop)
+}
+
+/// The same for a member that `find` returns at each connection, unless it has stopped.
+pub(crate) fn channel_to(
+    find: impl Fn() -> Option<Arc<Shared>> + Send + 'static,
+    source: Source,
+    stop: CancellationToken,
+) -> Channel {
     let connector = tower::service_fn(move |_uri: http::Uri| {
+        let Some(shared) = find() else {
+            let stopped =
+                io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
+            return std::future::ready(Err(stopped));
+        };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
         let client = ClientInfo { source, ..ClientInfo::default() };
-        let shared = Arc::clone(&shared);
         tokio::spawn(serve(shared, ours, None, client, Protocols::All, stop.clone()));
-        std::future::ready(Ok::<_, Infallible>(TokioIo::new(theirs)))
+        std::future::ready(Ok(TokioIo::new(theirs)))
     });
     Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)
 }

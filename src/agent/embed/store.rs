@@ -1,19 +1,4 @@
-//! The store inside another Rust program: one member, without a process or a port of its own.
-//!
-//! ```no_run
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use kat::state::StateStore as _;
-//!
-//! let store = kat::embed::start("/var/lib/app/store", kat::embed::Options::default()).await?;
-//! store.state().put("greeting", b"hello").await?;
-//! store.stop().await;
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! Calls go through memory to the same API that serves clients over the network, and a write
-//! returns once it is synced to disk. `kat-agent etcd --data-dir` can serve the directory
-//! later; a directory is used by one process at a time.
+//! [`Store`]: a single member inside another program, which needs no port.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,11 +6,12 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use super::errors::{Failure, Kind, Report};
-use super::member::{
+use crate::agent::errors::{Failure, Kind, Report};
+use crate::agent::member::{
     Checks, History, Lock, Member, Origin, Pages, Services, Upkeep, create, lease_ttl_min,
     make_private, member_exists, refuse_node, transport,
 };
+use crate::agent::process::crash_report;
 use crate::api::{self, Listener, request_timeout};
 use crate::replica::{self, Timings};
 use crate::state::{EtcdClient, EtcdStore, client};
@@ -34,7 +20,7 @@ use crate::store;
 /// The election timeout of a member that is always alone: it elects itself at once.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a program may choose.
+/// The options of [`start`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The name that the member list shows.
@@ -65,6 +51,17 @@ pub struct Store {
 
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
 /// inside a tokio runtime with more than one thread.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use kat::state::StateStore as _;
+///
+/// let store = kat::embed::start("/var/lib/app/store", kat::embed::Options::default()).await?;
+/// store.state().put("greeting", b"hello").await?;
+/// store.stop().await;
+/// # Ok(())
+/// # }
+/// ```
 ///
 /// # Errors
 /// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
@@ -150,7 +147,12 @@ impl Store {
         self.address
     }
 
-    /// Lets open calls finish, as long as a second, and writes everything to disk.
+    /// Waits until a disk failure has stopped the store, and returns it. All writes fail then.
+    pub async fn stopped(&self) -> Failure {
+        crash_report(&self.member.replica().crashed().await).into()
+    }
+
+    /// Gives open calls a second to finish, and flushes the store.
     pub async fn stop(self) {
         self.services.stop().await;
         self.member.stop().await;

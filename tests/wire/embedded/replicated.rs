@@ -1,0 +1,190 @@
+//! Replicated members inside this process (`kat::embed::Server`).
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use kat::embed::{Builder, Failure, Server as Embedded, Tls};
+use kat::state::StateStore as _;
+
+use crate::cluster::READY;
+use crate::disk::SmallDisk;
+use crate::process::{Folder, free_ports, peer};
+use crate::server::{PEER, Program, Server};
+use crate::wait::{block_on, in_time, until_async};
+
+/// A member on free ports, and its peer URL.
+fn member(name: &str, data_dir: &Path, scheme: &str) -> (Builder, String) {
+    let [client_url, peer_url] = free_ports().map(|port| format!("{scheme}://127.0.0.1:{port}"));
+    let builder = Embedded::builder(name, data_dir).client_urls([client_url]);
+    (builder.peer_urls([&peer_url]), peer_url)
+}
+
+async fn serving(builder: Builder) -> Embedded {
+    let server = builder.start().await.unwrap();
+    in_time("the member serves", server.ready()).await.unwrap();
+    server
+}
+
+fn code(failure: &Failure) -> String {
+    failure.to_json()["error"]["code"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn the_cluster_example_fails_over_and_leaves_signals_alone() {
+    let kat = Path::new(env!("CARGO_BIN_EXE_kat-agent"));
+    let mut example = Command::new(kat.with_file_name("examples/embedded_cluster"));
+    let mut example = example.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(example.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "a leads");
+    let status = fs::read_to_string(format!("/proc/{}/status", example.id())).unwrap();
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    let caught = u64::from_str_radix(caught.trim(), 16).unwrap();
+    // Rust's runtime catches SIGBUS and SIGSEGV, and the C library the signals from 32 on.
+    assert_eq!(caught & 0x7fff_ffff & !(1 << 6 | 1 << 10), 0, "{status}");
+    assert_eq!(lines.next().unwrap().unwrap(), "b leads, and reads hello");
+    assert!(example.wait().unwrap().success());
+}
+
+#[test]
+fn an_embedded_member_and_two_processes_fail_over_with_tls() {
+    let folder = Folder::new();
+    let processes = [(); 2].map(|()| Server::builder(Program::Kat).folder(&folder));
+    processes[0].certificates().server(1);
+    let (builder, own_url) = member("own", &folder.path("own"), "https");
+    let url = |at: usize| format!("https://127.0.0.1:{}", processes[at].port(PEER));
+    let members = [("own", own_url), ("p0", url(0)), ("p1", url(1))];
+    let list = members.clone().map(|(name, url)| format!("{name}={url}")).join(",");
+    let tls = Tls::new(folder.path("server.pem"), folder.path("server.key"));
+    let tls = tls.trusted_ca(folder.path("ca.pem"));
+    let builder = builder.initial_cluster(members).peer_tls(tls.clone()).client_tls(tls);
+    let mut running = [0, 1].map(|at| {
+        let flags = format!(
+            "--name=p{at} --data-dir=p{at} --initial-cluster={list} --listen-peer-urls={0} \
+             --initial-advertise-peer-urls={0} --peer-cert-file=server.pem --peer-client-cert-auth \
+             --peer-key-file=server.key --peer-trusted-ca-file=ca.pem",
+            url(at)
+        );
+        processes[at].clone().flags(&flags.split(' ').collect::<Vec<_>>()).spawn()
+    });
+    block_on(async {
+        let server = serving(builder.clone()).await;
+        running.iter_mut().for_each(|process| drop(process.wait_for(READY)));
+        let mut first = crate::server::connect(&running[0].endpoint()).await;
+        let first_id = first.status().await.unwrap().header().unwrap().member_id();
+        let second = crate::server::connect(&running[1].endpoint()).await;
+        let clients = [server.client(), first, second];
+        let lead = async |id: u64| {
+            until_async("raft leadership is transferred", async || {
+                for mut client in clients.clone() {
+                    client.move_leader(id).await.ok();
+                }
+                (clients[2].clone().status().await.ok()?.leader() == id).then_some(())
+            })
+            .await;
+        };
+
+        // The embedded leader stops, and the processes continue.
+        lead(server.member_id()).await;
+        server.state().put("before", b"1").await.unwrap();
+        server.stop().await.unwrap();
+        let put = async || clients[2].clone().put("between", "2", None).await.ok();
+        until_async("the processes take a write", put).await;
+
+        // It catches up, although a client of its last run still exists.
+        let server = serving(builder).await;
+        assert!(clients[0].clone().get("before", None).await.is_err());
+        assert_eq!(server.state().get("between").await.unwrap().unwrap().value, b"2");
+
+        // A leading process crashes, and the embedded member is part of the quorum.
+        server.client().move_leader(first_id).await.ok();
+        lead(first_id).await;
+        running[0].kill();
+        let state = server.state();
+        until_async("a write succeeds", async || state.put("after", b"3").await.ok()).await;
+        assert_eq!(state.list("").await.unwrap().items.len(), 3);
+
+        let listed = server.client().member_list().await.unwrap();
+        let own = listed.members().iter().find(|member| member.name() == "own").unwrap();
+        let get = |flags: &[&str]| {
+            let mut etcdctl = Command::new(peer("etcdctl"));
+            etcdctl.args(["--endpoints", &own.client_urls()[0], "--cacert=ca.pem", "get", "after"]);
+            etcdctl.args(flags).current_dir(folder.path("")).output().unwrap().stdout
+        };
+        assert_eq!(get(&["--cert=server.pem", "--key=server.key"]), b"after\n3\n");
+        assert_eq!(get(&["--dial-timeout=1s", "--command-timeout=1s"]), b"");
+        server.stop().await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_joins_and_its_removal_is_reported_to_the_host() {
+    let folder = Folder::new();
+    let (first, first_url) = member("a", &folder.path("a"), "http");
+    let (second, second_url) = member("b", &folder.path("b"), "http");
+    block_on(async {
+        let first = serving(first).await;
+        first.state().put("key", b"value").await.unwrap();
+        let second = second.existing_cluster([("a", &first_url), ("b", &second_url)]);
+        let unknown = second.clone().start().await.err().expect("the cluster has not added it");
+        assert!(unknown.to_string().contains("cannot join the cluster"), "{unknown}");
+
+        first.client().member_add([&second_url], None).await.unwrap();
+        let second = serving(second).await;
+        assert_eq!(second.cluster_id(), first.cluster_id());
+        assert_eq!(second.state().get("key").await.unwrap().unwrap().value, b"value");
+
+        let remove = async || first.client().member_remove(second.member_id()).await.ok();
+        until_async("the member is removed", remove).await;
+        assert_eq!(code(&in_time("the host is notified", second.stopped()).await), "KAT-E0106");
+        assert_eq!(code(&second.ready().await.unwrap_err()), "KAT-E0106");
+        assert_eq!(code(&second.stop().await.unwrap_err()), "KAT-E0106");
+        first.stop().await.unwrap();
+    });
+}
+
+#[test]
+#[allow(clippy::print_stderr, reason = "a skipped test says so")]
+fn a_full_disk_stops_the_member_and_not_the_host() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount(folder.path("disk")) else {
+        return eprintln!("SKIPPED: this user cannot mount a file system");
+    };
+    let (builder, _) = member("a", &disk.path("data"), "http");
+    block_on(async {
+        let server = serving(builder.clone()).await;
+        let (state, value) = (server.state(), vec![7; 1 << 20]);
+        state.put("before", &value).await.unwrap();
+        disk.fill();
+        let mut acknowledged = 0;
+        while state.put(&format!("key/{acknowledged}"), &value).await.is_ok() {
+            acknowledged += 1;
+            assert!(acknowledged < 200, "the disk is smaller");
+        }
+        let failure = in_time("the host is notified", server.stopped()).await;
+        assert_eq!(code(&failure), "KAT-E0305", "{failure}");
+
+        disk.make_room();
+        let server = serving(builder).await;
+        for key in (0..acknowledged).map(|at| format!("key/{at}")).chain(["before".to_owned()]) {
+            assert!(server.state().get(&key).await.unwrap().is_some(), "{key}");
+        }
+        server.stop().await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_runs_on_a_runtime_with_one_thread() {
+    let folder = Folder::new();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (builder, _) = member("a", &folder.path("a"), "http");
+        let server = serving(builder).await;
+        let (same_directory, _) = member("a", &folder.path("a"), "http");
+        let refused = in_time("the start fails", same_directory.start()).await.err().unwrap();
+        assert_eq!(code(&refused), "KAT-E0104", "{refused}");
+        server.state().put("key", b"value").await.unwrap();
+        server.stop().await.unwrap();
+    });
+}
