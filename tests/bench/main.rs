@@ -9,10 +9,11 @@
 //! Whatever else the machine does, it does to all of them: only the ratios
 //! count. `make bench BENCH='--quick --rows puts'` passes arguments:
 //!
-//! - `--quick`: small loads, one round; `--full`: the sizes that the design names;
+//! - `--quick`: small loads, one round; `--full`: the largest, such as a store of 1 GiB;
 //! - `--rounds N`: how often each side has its turn (3);
 //! - `--rows TEXT`: only rows whose title holds the text;
-//! - `--only SIDE`: kat, etcd or floor; may be given again.
+//! - `--only SIDE`: kat, etcd or floor; may be given again;
+//! - `--report docs`: writes the results into `docs/performance.md`, with a chart.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a person reads it")]
 
@@ -22,6 +23,7 @@ mod cluster;
 mod embedded;
 mod floor;
 mod load;
+mod report;
 mod rows;
 mod servers;
 mod stalls;
@@ -29,6 +31,7 @@ mod table;
 
 use std::collections::BTreeMap;
 use std::io::{Seek, SeekFrom, Write};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -49,6 +52,7 @@ struct Options {
     rounds: usize,
     rows: String,
     sides: Vec<Side>,
+    report: Option<PathBuf>,
 }
 
 fn main() -> Result<()> {
@@ -63,18 +67,20 @@ fn main() -> Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let bench = Bench { runtime, size: options.size };
-    println!("{}\n", machine()?);
+    let machine = machine()?;
+    println!("{machine}\n");
     let mut rows = rows(&bench);
     rows.retain(|row| row.title.contains(&options.rows));
     let begin = Instant::now();
     let run_max = if options.size == Size::Full { RUN_MAX_FULL } else { RUN_MAX };
-    let mut text = table::heading() + "\n";
+    let (mut text, mut results) = (table::heading() + "\n", Vec::new());
     for (at, row) in (1..).zip(&rows) {
         // Each row may use its share of the time and what others left of theirs.
         let share = run_max * at / u32::try_from(rows.len())?;
         let deadlines = Deadlines { row: begin + share, run: begin + run_max };
         let outcome = take_turns(&bench, &options, row, &deadlines);
         text += &table::render(row, &outcome);
+        results.push((row, outcome));
     }
     println!("{text}");
     println!(
@@ -83,7 +89,7 @@ fn main() -> Result<()> {
         begin.elapsed().as_secs(),
         std::fs::read_to_string("/proc/loadavg")?.split(' ').next().unwrap_or("unknown"),
     );
-    Ok(())
+    options.report.map_or(Ok(()), |directory| report::write(&directory, &machine, &results))
 }
 
 struct Deadlines {
@@ -94,8 +100,13 @@ struct Deadlines {
 }
 
 fn options(arguments: impl Iterator<Item = String>) -> Result<Options> {
-    let mut options =
-        Options { size: Size::Usual, rounds: 0, rows: String::new(), sides: Vec::new() };
+    let mut options = Options {
+        size: Size::Usual,
+        rounds: 0,
+        rows: String::new(),
+        sides: Vec::new(),
+        report: None,
+    };
     let mut arguments = arguments;
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().with_context(|| format!("{argument} needs a value"));
@@ -106,6 +117,7 @@ fn options(arguments: impl Iterator<Item = String>) -> Result<Options> {
             "--full" => options.size = Size::Full,
             "--rounds" => options.rounds = value()?.parse().context("--rounds takes a number")?,
             "--rows" => options.rows = value()?,
+            "--report" => options.report = Some(value()?.into()),
             "--only" => {
                 let name = value()?;
                 let side = Side::ALL.into_iter().find(|side| side.name() == name);

@@ -37,7 +37,7 @@ pub(crate) enum Size {
     Quick,
     /// Large enough for figures, in minutes.
     Usual,
-    /// The sizes that the design names, however long that takes.
+    /// The largest sizes, such as a store of 1 GiB, however long that takes.
     Full,
 }
 

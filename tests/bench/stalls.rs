@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::clients::{connect, fill};
-use crate::rows::{Bench, Metric, Row, Sample, Target, restart, stores};
+use crate::rows::{Bench, MIB, Metric, Row, Sample, Target, restart, stores};
 use crate::servers::{Group, rest};
 
 /// Clients that put meanwhile, and how often each does.
@@ -60,8 +60,12 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     notified.prepare = |bench, group| fill_small(bench, group, missed_rows(bench));
     let mut start = stores(
         format!("start with {} keys", started_keys(bench)),
-        vec![(Metric::Start, TARGET)],
-        |bench, group| Ok(vec![(Metric::Start, milliseconds(restart(bench, group)?))]),
+        vec![(Metric::Start, TARGET), (Metric::After, Target::None)],
+        |bench, group| {
+            let start = milliseconds(restart(bench, group)?);
+            rest(AFTERMATH)?;
+            Ok(vec![(Metric::Start, start), (Metric::After, group.usage()?.resident_bytes / MIB)])
+        },
     );
     start.prepare = |bench, group| fill_small(bench, group, started_keys(bench));
     vec![purge, watchers, notified, start]
@@ -80,7 +84,7 @@ fn missed_rows(bench: &Bench) -> usize {
 }
 
 fn started_keys(bench: &Bench) -> usize {
-    bench.pick(100_000, 1_000_000, 1_000_000)
+    bench.pick(100_000, 1_000_000, 5_000_000)
 }
 
 fn fill_small(bench: &Bench, group: &Group, keys: usize) -> Result<()> {

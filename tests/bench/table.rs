@@ -21,13 +21,13 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    fn values(&self, side: Side, metric: Metric) -> Vec<f64> {
+    pub(crate) fn values(&self, side: Side, metric: Metric) -> Vec<f64> {
         let samples = self.samples.get(&side).map_or(&[][..], Vec::as_slice);
         samples.iter().filter_map(|sample| of(sample, metric).ok()).collect()
     }
 
     /// One value to another, round by round.
-    fn ratios(&self, to: Side, metric: Metric) -> Vec<f64> {
+    pub(crate) fn ratios(&self, to: Side, metric: Metric) -> Vec<f64> {
         let (ours, theirs) = (self.values(Side::Kat, metric), self.values(to, metric));
         ours.iter().zip(&theirs).filter(|(_, theirs)| **theirs > 0.0).map(|(a, b)| a / b).collect()
     }
@@ -71,7 +71,7 @@ pub(crate) fn progress(sample: &Sample) -> String {
     figures.collect::<Vec<_>>().join("; ")
 }
 
-fn verdict(target: Target, ours: Option<f64>, ratio: Option<f64>) -> String {
+pub(crate) fn verdict(target: Target, ours: Option<f64>, ratio: Option<f64>) -> String {
     let (aim, figure, at_least, bound) = match target {
         Target::None => return String::new(),
         Target::TimesEtcdMin(bound) => (format!("≥{bound} ×"), ratio, true, bound),
@@ -87,7 +87,7 @@ fn verdict(target: Target, ours: Option<f64>, ratio: Option<f64>) -> String {
     pad(&aim, 9) + judgement
 }
 
-fn spread(values: &[f64]) -> String {
+pub(crate) fn spread(values: &[f64]) -> String {
     let Some(middle) = middle(values) else { return "–".into() };
     if values.len() == 1 {
         return short(middle);
@@ -98,14 +98,14 @@ fn spread(values: &[f64]) -> String {
 }
 
 /// The median, of an even count the lower of the two in the middle.
-fn middle(values: &[f64]) -> Option<f64> {
+pub(crate) fn middle(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len().saturating_sub(1) / 2).copied()
 }
 
 /// Three digits are more than the machine's noise allows.
-fn short(value: f64) -> String {
+pub(crate) fn short(value: f64) -> String {
     match value.abs() {
         above if above >= 999_500.0 => format!("{:.2}M", value / 1e6),
         above if above >= 9_995.0 => format!("{:.1}k", value / 1e3),

@@ -1,0 +1,86 @@
+//! Writes the results into the manual: the table of `performance.md`, and its chart.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use crate::rows::{Metric, Row};
+use crate::servers::Side;
+use crate::table::{Outcome, middle, short, spread, verdict};
+
+const BEGIN: &str = "<!-- generated: bench -->\n";
+const END: &str = "<!-- end -->";
+
+/// The layout of the chart, in pixels.
+const LABEL_WIDTH: f64 = 500.0;
+const BARS_WIDTH: f64 = 360.0;
+const ROW_HEIGHT: f64 = 24.0;
+const TOP: f64 = 44.0;
+/// Longer bars are cut at this ratio; their label has the true one.
+const RATIO_MAX: f64 = 4.0;
+
+/// Replaces the table in `performance.md` of a directory, and `performance.svg` beside it.
+pub(crate) fn write(directory: &Path, machine: &str, results: &[(&Row, Outcome)]) -> Result<()> {
+    let path = directory.join("performance.md");
+    let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let (before, rest) = page.split_once(BEGIN).context("the page has no place for the table")?;
+    let (_, after) = rest.split_once(END).context("the place for the table has no end")?;
+    let table = table(results)?;
+    fs::write(&path, format!("{before}{BEGIN}\nMachine: {machine}.\n\n{table}\n{END}{after}"))?;
+    Ok(fs::write(directory.join("performance.svg"), chart(results)?)?)
+}
+
+fn table(results: &[(&Row, Outcome)]) -> Result<String> {
+    let mut text = "| load | figure | kat | etcd | kat : etcd | target |\n".to_owned();
+    text += "|---|---|--:|--:|--:|---|\n";
+    for (row, outcome) in results {
+        for (at, (metric, target)) in row.lines.iter().enumerate() {
+            let median = |side| middle(&outcome.values(side, *metric));
+            let shown = |side| median(side).map_or("–".into(), short);
+            let ratios = outcome.ratios(Side::Etcd, *metric);
+            let verdict = verdict(*target, median(Side::Kat), middle(&ratios));
+            let verdict = verdict.split_whitespace().collect::<Vec<_>>().join(" ");
+            let title = if at == 0 { &row.title } else { "" };
+            let (label, kat, etcd) = (metric.label(), shown(Side::Kat), shown(Side::Etcd));
+            let (ratio, verdict) = (spread(&ratios), verdict.replace("missed", "**missed**"));
+            writeln!(text, "| {title} | {label} | {kat} | {etcd} | {ratio} | {verdict} |")?;
+        }
+    }
+    Ok(text)
+}
+
+/// One bar for each row that has a rate: that of kat, divided by that of etcd.
+fn chart(results: &[(&Row, Outcome)]) -> Result<String> {
+    let ratio = |outcome: &Outcome| middle(&outcome.ratios(Side::Etcd, Metric::Rate));
+    let bars: Vec<_> =
+        results.iter().filter_map(|(row, outcome)| Some((&row.title, ratio(outcome)?))).collect();
+    let (width, bottom) = (LABEL_WIDTH + BARS_WIDTH + 70.0, TOP + ROW_HEIGHT * bars.len() as f64);
+    let (height, unit) = (bottom + 24.0, BARS_WIDTH / RATIO_MAX);
+    let mut svg = format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' \
+         font-family='sans-serif' font-size='13'>\n<rect width='100%' height='100%' \
+         fill='white'/>\n<text x='12' y='24' font-size='15' font-weight='bold'>Operations per \
+         second: kat divided by etcd (bars end at {RATIO_MAX} ×)</text>\n"
+    );
+    for (at, (title, ratio)) in bars.iter().enumerate() {
+        let (y, length) = (TOP + ROW_HEIGHT * at as f64, ratio.min(RATIO_MAX) * unit);
+        let (line, label, value) = (y + 13.0, LABEL_WIDTH - 8.0, LABEL_WIDTH + length + 6.0);
+        let colour = if *ratio < 1.0 { "#c2571a" } else { "#2b6cb0" };
+        writeln!(
+            svg,
+            "<text x='{label}' y='{line}' text-anchor='end'>{title}</text>\n<rect \
+             x='{LABEL_WIDTH}' y='{y}' width='{length:.0}' height='17' fill='{colour}'/>\n<text \
+             x='{value:.0}' y='{line}'>{} ×</text>",
+            short(*ratio)
+        )?;
+    }
+    let (x, below) = (LABEL_WIDTH + unit, bottom + 14.0);
+    writeln!(
+        svg,
+        "<line x1='{x}' x2='{x}' y1='{TOP}' y2='{bottom}' stroke='black' stroke-dasharray='3 3'/>\n\
+         <text x='{x}' y='{below}' text-anchor='middle'>etcd</text>\n</svg>"
+    )?;
+    Ok(svg)
+}
