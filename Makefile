@@ -1,10 +1,10 @@
-# kat: build it, run it, prove it, measure it.
+# Builds, runs, tests and measures kat. `make help` lists the targets.
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps rocksdb env run dist test suites bench fuzz lint peers clients
+.PHONY: help deps rocksdb env run dist quick test suites bench fuzz lint peers clients
 
-# Outside the checkout, because what is compiled should outlive it.
+# Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
 TARGET := $(abspath $(CARGO_TARGET_DIR))
 
@@ -19,19 +19,20 @@ RELEASE := fe73450
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 
 help:
-	@echo 'make deps    install what a bare Debian lacks, if it lacks it'
-	@echo 'make run     build kat-agent, start a node in the foreground'
-	@echo 'make dist    build the packages: a .deb and a .tar.gz, in dist/'
-	@echo 'make test    check and test everything (KAT_SLOW=1: the long way)'
-	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: some)"
-	@echo 'make bench   measure side by side with stock etcd (BENCH=--quick: roughly)'
-	@echo 'make fuzz    throw bytes at requests, JSON and files (FUZZ_SECONDS=60 each)'
+	@echo 'make run     build kat-agent, and start a node in the foreground'
+	@echo 'make quick   unit tests and house rules, on an incremental unoptimised build'
+	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
+	@echo 'make dist    build a .deb and a .tar.gz in dist/'
+	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
+	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
+	@echo 'make fuzz    fuzz the gRPC, JSON and bbolt parsers (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
-	@echo 'make env     print what cargo needs by hand: eval "$$(make env)"'
-	@echo 'make peers   build stock etcd and its tools, to compare with'
-	@echo "make clients install other people's clients, to be driven by"
+	@echo 'make deps    install the Debian packages that the build needs'
+	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
+	@echo 'make clients install the third-party etcd clients that the tests run'
+	@echo 'make env     print the variables for running cargo directly: eval "$$(make env)"'
 	@echo
-	@echo 'Compiled in $(TARGET) (CARGO_TARGET_DIR)'
+	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
 
 run: rocksdb
 	@echo '==> building kat-agent'
@@ -39,8 +40,8 @@ run: rocksdb
 	@echo '==> starting a node; Ctrl-C stops it'
 	exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
 
-# The program is optimised as a whole, which takes longer than `make run`. It has no paths of
-# this machine inside, so that equal sources make equal packages anywhere.
+# Link-time optimisation takes longer than `make run`. The paths of this machine are remapped, so
+# that the packages are reproducible.
 CARGO_SOURCES := $(or $(CARGO_HOME),$(HOME)/.cargo)
 
 dist: rocksdb
@@ -50,14 +51,20 @@ dist: rocksdb
 	@echo '==> packing'
 	@sh deploy/package.sh dist '$(TARGET)/dist/kat-agent'
 
-# What a few tests need, and the Debian packages that have it.
+# Optional programs of some tests, and their Debian packages.
 TOOLS := systemd-analyze:systemd promtool:prometheus dpkg-deb:dpkg chromium:chromium
 
-# Most tests wait for processes most of the time, so that there is room for more
-# at once than there are cores.
+# Tests mostly wait for processes, so more of them run at a time than there are cores.
 TEST_THREADS := 6
 
-# The stock programs first: a missing Go should not be found after RocksDB.
+# Only kat itself is unoptimised: its dependencies are those of every other target.
+OWN := --config profile.release.package.kat
+QUICK := --release $(OWN).opt-level=0 $(OWN).incremental=true $(OWN).debug=false
+
+quick: rocksdb
+	RUST_TEST_THREADS=$(TEST_THREADS) cargo test $(QUICK) --lib --test tidy
+
+# `peers` comes first, so that a missing Go is reported before RocksDB is compiled.
 test: deps peers clients lint $(if $(KAT_SLOW),$(PREVIOUS))
 	@echo '==> tests: house rules, scripts, simulation, real processes'
 	$(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
@@ -77,7 +84,7 @@ $(PREVIOUS): | rocksdb
 		--config profile.release.package.kat.opt-level=0 --config profile.release.package.kat.strip=true
 	cp '$(TARGET)/release/kat-agent' '$@' && rm -rf '$(@D)/source'
 
-# With a test beside it, the program is the one that `make test` has built.
+# `--test tidy` selects the features of `make test`, whose program is then reused.
 suites: rocksdb peers
 	cargo build --release --bins --test tidy
 	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(SUITES)'
@@ -86,18 +93,18 @@ bench: rocksdb peers
 	@echo '==> kat, stock etcd and an empty handler, in turn'
 	cargo bench --bench sidebyside -- $(BENCH)
 
-# Findings and what was learnt stay in $(FUZZ). The names of paths and fields are
-# the gateway's dictionary, for the code that compares them is not kat's.
+# Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
+# dictionary, because the code that compares them is not instrumented.
 FUZZ_SECONDS := 60
 FUZZ_TARGETS := requests json bolt
 FUZZ := $(TARGET)/fuzz
-FUZZER := $(TARGET)/release/kat-fuzz
+FUZZER := $(TARGET)/release/examples/kat-fuzz
 CORPUS := tests/fuzz/corpus
 
 fuzz: rocksdb
 	@echo '==> building the fuzzer'
 	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/fuzz/rustc.sh' \
-		cargo build --release --package kat-fuzz
+		cargo build --release --package kat-fuzz --examples
 	@mkdir -p '$(FUZZ)'
 	@{ sed -n 's/^ *[^/]* \([A-Za-z_]*\) = [0-9]*[^0-9]*$$/"\\"\1\\":"/p' proto/etcd/*.proto; \
 		sed -n 's/^    ("\([a-z/-]*\)", "\/[a-z0-9]*pb\..*/"\/v3\/\1"/p' src/api/gateway/routes.rs; \
@@ -111,9 +118,9 @@ fuzz: rocksdb
 			-print_final_stats=1 -print_funcs=0 -verbosity=0 -artifact_prefix='$(FUZZ)/found-'$$target- \
 			'$(FUZZ)'/$$target || { \
 		found=$$(ls -t '$(FUZZ)'/found-$$target-* | head -n 1); \
-		echo "error: $$target went wrong; once more:" >&2; \
+		echo "error: $$target failed; to reproduce it:" >&2; \
 		echo "  KAT_FUZZ=$$target '$(FUZZER)' '$$found'" >&2; \
-		echo "  fix: then have make test know it:" >&2; \
+		echo "  fix: correct the fault, then add the input to the corpus:" >&2; \
 		echo "  { od -An -v -tx1 '$$found' | tr -d '[:space:]'; echo; } >>$(CORPUS)/$$target.hex" >&2; \
 		exit 1; }; \
 	done
@@ -123,15 +130,16 @@ lint: rocksdb
 	@echo '==> format, lints, documentation'
 	cargo fmt --check
 	cargo clippy --release --all-targets -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc --release --no-deps --document-private-items \
+	cargo check --release --lib --no-default-features
+	RUSTDOCFLAGS='-D warnings --cfg internal_docs' cargo doc --release --no-deps --document-private-items \
 		--lib --bins --examples
 
-# g++ and libclang are RocksDB's needs, protoc and its files etcd-client's.
+# RocksDB needs g++ and libclang; etcd-client needs protoc and its .proto files.
 APT := apt-get install --yes --no-install-recommends
 RUST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 
 deps:
-	@echo '==> looking for what the build needs'
+	@echo '==> checking the build dependencies'
 	@missing=''; \
 	need() { printf '    %-14s' "$$1"; shift; pkg=$$1; shift; \
 		if "$$@" >/dev/null 2>&1; then echo found; \
@@ -151,7 +159,7 @@ deps:
 		then as=sudo; else as=; fi; \
 		if [ -n "$$as" ]; then echo "==> installing:$$missing"; \
 			$$as apt-get update && $$as $(APT) $$missing; else false; fi || { \
-		echo "error: cannot install what the build lacks" >&2; \
+		echo "error: cannot install the missing packages" >&2; \
 		echo "  fix: as root, $(APT)$$missing" >&2; exit 1; }; }
 	@have=$$(rustc --version 2>/dev/null | cut -d' ' -f2); \
 	command -v cargo >/dev/null || have=; \
@@ -168,8 +176,7 @@ rocksdb: deps
 env:
 	@echo "export CARGO_TARGET_DIR='$(TARGET)' ROCKSDB_LIB_DIR='$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC=1"
 
-# Go is needed by the tests and the bench alone. A missing program or another version is
-# (re)built; Go's own cache makes that quick. As released, etcd has no cgo.
+# Only the tests and the bench need Go. etcd is built without cgo, as its releases are.
 GO := $(shell sed -n 's/^go //p' tests/peers/go.mod)
 HAVE_GO = have=$$(cd tests/peers && go env GOVERSION 2>/dev/null); \
 	[ -n "$$have" ] && printf '%s\n' $(GO) "$${have\#go}" | sort -CV
@@ -190,7 +197,7 @@ $(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
 	cd tests/peers && CGO_ENABLED=0 GOFLAGS=-mod=mod \
 		go build -trimpath -ldflags='-s -w' -o '$@' $(PACKAGE) && touch '$@'
 
-# What cannot be installed is skipped by the tests, and named here and at their end.
+# The tests skip a client that cannot be installed, and name it at their end.
 clients:
-	@echo "==> installing other people's clients of etcd"
+	@echo "==> installing the third-party etcd clients"
 	@sh tests/clients/install.sh '$(CLIENTS)'

@@ -1,5 +1,5 @@
-//! Compiles the messages and services that stand in this folder, without a
-//! system protoc.
+//! The build script: compiles the messages and services in this folder without a system
+//! protoc, and links the allocator's settings into the program.
 
 use std::path::PathBuf;
 
@@ -30,7 +30,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_client(true)
         .build_server(true)
         .compile_fds(descriptors)?;
+    #[cfg(feature = "program")]
+    link_allocator_settings();
     Ok(())
+}
+
+/// jemalloc reads the symbol `malloc_conf`, which Rust can define only with `unsafe`.
+#[cfg(feature = "program")]
+fn link_allocator_settings() {
+    const SOURCE: &str = "src/malloc_conf.c";
+    println!("cargo::rerun-if-changed={SOURCE}");
+    for object in cc::Build::new().file(SOURCE).cargo_metadata(false).compile_intermediates() {
+        println!("cargo::rustc-link-arg-bins={}", object.display());
+    }
 }
 
 fn prost_bytes(descriptors: &impl prost::Message) -> Vec<u8> {

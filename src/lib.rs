@@ -89,24 +89,39 @@
 //! `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and stock etcd
 //! in the same run.
 
+#[doc(inline)]
+pub use agent::embed;
+pub mod state;
+
+// These are public for the program and for `tests/`, and are no part of the library's manual.
+#[cfg(feature = "program")]
+#[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod cli;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 
+#[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod agent;
-pub use agent::embed;
-
+#[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod api;
-pub mod state;
-
-pub mod replica;
-
+#[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod consensus;
+#[cfg_attr(not(internal_docs), doc(hidden))]
+pub mod endpoint;
+#[cfg_attr(not(internal_docs), doc(hidden))]
+pub mod engine;
+#[cfg_attr(not(internal_docs), doc(hidden))]
+pub mod ids;
+#[cfg_attr(not(internal_docs), doc(hidden))]
+pub mod proto;
+#[cfg_attr(not(internal_docs), doc(hidden))]
+pub mod replica;
+#[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod store;
 
-pub mod engine;
-
-pub mod endpoint;
-pub mod ids;
-pub mod proto;
 mod small_file;
+
+/// Compiles the examples of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/embedding.md")]
+struct Manual;

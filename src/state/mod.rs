@@ -46,3 +46,6 @@ pub use types::{
     Compare, EventKind, KV, LEADER_ELECTION, Listing, Op, OpResult, OpType, TxnResult, WatchEvent,
 };
 pub use watch::WatchStream;
+
+#[doc(inline)]
+pub use crate::ids::{LeaseId, Revision};

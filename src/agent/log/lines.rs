@@ -68,29 +68,30 @@ pub(crate) enum Output {
 
 /// Starts the log of a node. Only the first call has an effect.
 pub(crate) fn start(format: LogFormat, level: &str) {
-    let filter = filter(level);
     let under_journald = std::env::var_os("JOURNAL_STREAM").is_some();
     let is_terminal = io::stderr().is_terminal();
     let form = match format {
         LogFormat::Human => Form::Human(is_terminal && wants_colour()),
         LogFormat::Auto if is_terminal => Form::Human(wants_colour()),
         LogFormat::Auto if !under_journald => Form::Json,
-        LogFormat::Json => Form::Json,
-        LogFormat::Auto | LogFormat::Journald => match tracing_journald::layer() {
-            Ok(journal) => {
-                return install(filter, Printable(journal.with_field_prefix(None)));
-            }
-            Err(_) => Form::Json,
-        },
+        LogFormat::Auto | LogFormat::Journald if write_to_journal(filter(level)) => return,
+        LogFormat::Auto | LogFormat::Journald | LogFormat::Json => Form::Json,
     };
-    write_to(vec![Output::Stderr], form, filter);
+    write_to(vec![Output::Stderr], form, filter(level));
 }
 
 /// Starts logging to journald; returns false if it does not run.
+#[cfg(feature = "program")]
 pub(crate) fn write_to_journal(filter: EnvFilter) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
     install(filter, Printable(journal.with_field_prefix(None)));
     true
+}
+
+/// A build without journald behaves like a machine without it.
+#[cfg(not(feature = "program"))]
+pub(crate) fn write_to_journal(_: EnvFilter) -> bool {
+    false
 }
 
 /// Starts logging in one format to all outputs.
