@@ -38,6 +38,8 @@ pub use etcd::{
     log_refusal as log_etcd_refusal, proxy_help, run_proxy, serve as serve_etcd,
     start_log as start_etcd_log,
 };
+#[cfg(test)]
+pub(crate) use etcd::{flag_rows as etcd_flag_rows, gate_rows as etcd_gate_rows};
 pub(crate) use log::printable;
 #[cfg(test)]
 pub(crate) use node::combine;

@@ -25,6 +25,8 @@ mod node_args;
 mod progress;
 mod reconnect;
 mod recover;
+#[cfg(test)]
+mod reference;
 mod rotate_ca;
 mod run;
 mod snapshot;

@@ -50,6 +50,8 @@ pub use file::ConfigSource;
 pub use inputs::{Inputs, Override, Purpose, Stored};
 pub(super) use lenient::{Document, parse_lenient};
 pub use load::{Config, Difference, load};
+#[cfg(test)]
+pub(crate) use print::field_rows;
 pub use print::{EXAMPLE, schema};
 pub use spec::{LogFormat, Spec, StoreProfile};
 pub(super) use tracker::Tracker;

@@ -141,3 +141,20 @@ pub fn schema() -> Json {
     schema["title"] = json!("cluster.kat");
     schema
 }
+
+/// Returns the rows of the table of fields in the manual.
+#[cfg(test)]
+pub(crate) fn field_rows() -> Vec<[String; 7]> {
+    let row = |field: &super::fields::Field| {
+        let default = match field.default() {
+            Json::Null => String::new(),
+            Json::String(text) if !text.is_empty() => format!("`{text}`"),
+            other => format!("`{other}`"),
+        };
+        let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
+        let (path, variable) = (format!("`{}`", field.path), format!("`{}`", field.variable));
+        let [why, scope, change] = [field.why, scope, field.change].map(str::to_owned);
+        [path, field.shape.noun(), default, why, scope, change, variable]
+    };
+    FIELDS.iter().map(row).collect()
+}

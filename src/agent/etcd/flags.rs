@@ -324,6 +324,28 @@ pub fn help() -> String {
     page
 }
 
+/// Returns the rows of the manual for the flags that have an effect, have none, or are refused.
+#[cfg(test)]
+pub(crate) fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
+    let effect = has_effect.map_or(Refused, |has_effect| if has_effect { Works } else { HasNone });
+    let row = |Flag { name, default, help, .. }: &Flag| {
+        let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+        [format!("`--{name}`"), default, (*help).to_owned()]
+    };
+    FLAGS.iter().filter(|flag| flag.effect == effect).map(row).collect()
+}
+
+/// Returns the rows of the manual for the feature gates.
+#[cfg(test)]
+pub(crate) fn gate_rows() -> Vec<[String; 3]> {
+    let row = |Gate { name, stage }: &Gate| {
+        let default = if *stage == Stage::Beta { "on" } else { "off" };
+        let effect = if GATES_WITHOUT_EFFECT.contains(name) { "none" } else { "as in etcd" };
+        [format!("`{name}`"), default.to_owned(), effect.to_owned()]
+    };
+    GATES.iter().filter(|gate| ![ALL_ALPHA, ALL_BETA].contains(&gate.name)).map(row).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
