@@ -119,7 +119,9 @@ pub mod replica;
 #[cfg_attr(not(internal_docs), doc(hidden))]
 pub mod store;
 
+mod net;
 mod small_file;
+mod transport;
 
 /// Compiles the examples of the manual.
 #[cfg(doctest)]

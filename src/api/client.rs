@@ -56,10 +56,6 @@ pub(crate) enum Credentials {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByAgent;
 
-/// Marks a request of a connection whose certificate is revoked.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Revoked;
-
 /// The user that a client certificate names.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CommonName(pub(crate) Arc<str>);

@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::api::blocking::run_blocking;
 use crate::api::budget::{Budget, Share};
 use crate::api::client::Credentials;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
-use crate::api::peers::Transport;
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::ids::{MemberId, Term};
+use crate::net::blocking::run_blocking;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::replica::{self, Failure, Holder, Replica, Unavailable, WatchOptions};
 use crate::store::{Caller, Reader, Rejection, Reply, Request};
+use crate::transport::Transport;
 use tonic::Status;
 
 /// How much larger than the largest proposal a message may be.

@@ -28,48 +28,41 @@
 //! (`budget.rs`), small ones are counted until their client has read them (`unsent.rs`).
 
 mod access;
-mod blocking;
 mod budget;
 mod client;
-mod dial;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;
 mod grpc;
-mod io;
 mod member;
 mod methods;
 mod metrics;
 mod net;
 mod options;
 mod pages;
-mod peers;
 mod pieces;
 mod proxy;
-mod resolver;
-mod respond;
 mod server;
 mod services;
 mod status;
-mod tls;
 mod tokens;
 mod unsent;
-mod version;
 
 pub use self::access::{Access, Names};
-pub(crate) use self::dial::dial;
 pub use self::net::listener::{Listener, ListenerConfig, Protocols, probe};
 pub use self::net::page_server::{serve_calls, serve_pages};
-pub use self::options::{ETCD_VERSION, Feature, Options, TokenKind, Web, request_timeout};
-pub use self::peers::{
-    Exclusion, MemberList, PageClient, Transport, TransportOptions, Versions, connect_to,
-};
+pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::Api;
-pub use self::tls::{
-    BadTls, CertificateFacts, ClientTls, Tls, TlsOptions, TlsVersion, common_name,
-};
-pub(crate) use self::tls::{OnRevoked, Revocations};
 pub use self::tokens::jwt::Jwt;
 pub use self::tokens::keys::BadKeys;
-pub use self::version::Version;
+pub use crate::net::agent_client::PageClient;
+pub use crate::net::channel::connect_to;
+pub(crate) use crate::net::dial::dial;
+pub use crate::net::tls::{
+    BadTls, CertificateFacts, ClientTls, Tls, TlsOptions, TlsVersion, common_name,
+};
+pub(crate) use crate::net::tls::{OnRevoked, Revocations};
+pub use crate::net::version::ETCD_VERSION;
+pub use crate::net::version::Version;
+pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};

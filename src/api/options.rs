@@ -7,9 +7,6 @@ use std::time::Duration;
 use crate::api::access::Access;
 use crate::api::tokens::jwt::Jwt;
 
-/// The version of etcd whose API is served; clients are told this version.
-pub const ETCD_VERSION: &str = "3.7.4";
-
 /// How long a request may take beyond two election timeouts, as in etcd.
 const REQUEST_MARGIN: Duration = Duration::from_secs(5);
 

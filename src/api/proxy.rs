@@ -16,9 +16,9 @@ use tonic::Status;
 
 use crate::api::net::listener::Listener;
 use crate::api::net::page_server::serve_calls;
-use crate::api::peers::Forwarder;
-use crate::api::respond::{PLAIN, not_found, refuse, respond};
-use crate::api::tls::ClientTls;
+use crate::net::forwarder::Forwarder;
+use crate::net::respond::{PLAIN, not_found, refuse, respond};
+use crate::net::tls::ClientTls;
 
 /// Where a proxy finds the members.
 #[derive(Clone, Debug)]

@@ -18,8 +18,8 @@ use crate::api::net::peer_server::serve_peers;
 use crate::api::net::workers::Workers;
 use crate::api::options::Options;
 use crate::api::pages::router;
-use crate::api::peers::Transport;
 use crate::replica::Replica;
+use crate::transport::Transport;
 
 /// The API of one member; cheap to clone.
 #[derive(Clone)]

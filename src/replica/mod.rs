@@ -43,6 +43,7 @@ mod counters;
 mod crash;
 mod driver;
 mod failure;
+pub(crate) mod families;
 mod flusher;
 mod force;
 mod forwarded;

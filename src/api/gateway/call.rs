@@ -24,7 +24,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{json, requests, routes};
-use crate::api::blocking::run_blocking;
 use crate::api::budget::{Encoding, LargeBody, Share};
 use crate::api::client::Credentials;
 use crate::api::grpc::metadata::parse_timeout;
@@ -33,6 +32,7 @@ use crate::api::grpc::services::Services;
 use crate::api::methods::{Kind, Method};
 use crate::api::services::txn_size;
 use crate::api::status;
+use crate::net::blocking::run_blocking;
 
 /// How much larger JSON may be than the largest message. Base64 takes four bytes for three;
 /// the rest is for names and numbers.

@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-use crate::api::blocking::run_blocking;
 use crate::api::budget;
 use crate::api::client::{ClientInfo, ConnectionNumber, Source};
 use crate::api::grpc::metadata::{self, Metadata};
@@ -27,6 +26,7 @@ use crate::api::methods::{Direct, Kind, Service};
 use crate::api::metrics::calls::Found;
 use crate::api::status::{self, Refusal};
 use crate::api::unsent::Unsent;
+use crate::net::blocking::run_blocking;
 
 const GRPC_STATUS: &str = "grpc-status";
 

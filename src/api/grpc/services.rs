@@ -9,7 +9,6 @@ use crate::api::budget::Budget;
 use crate::api::member::Member;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::Options;
-use crate::api::peers::Transport;
 use crate::api::services::auth::AuthService;
 use crate::api::services::cluster::ClusterService;
 use crate::api::services::election::ElectionService;
@@ -30,6 +29,7 @@ use crate::proto::health::health_server::HealthServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::replica::Replica;
+use crate::transport::Transport;
 
 /// The services of one member.
 pub(crate) struct Services {

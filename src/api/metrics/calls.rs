@@ -12,7 +12,7 @@ use prometheus::{
 };
 
 use crate::api::methods::{self, Direct, Kind, METHODS, Method, Service};
-use crate::api::metrics::families::{counters, histograms};
+use crate::replica::families::{counters, histograms};
 
 /// The names of gRPC's codes in metrics, by number.
 const CODES: [&str; 17] = [

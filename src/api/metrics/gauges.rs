@@ -4,7 +4,8 @@
 use prometheus::core::Collector;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
-use crate::api::options::{ETCD_VERSION, Feature};
+use crate::api::options::Feature;
+use crate::net::version::ETCD_VERSION;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::replica::{Counters, Replica};
 

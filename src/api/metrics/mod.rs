@@ -5,7 +5,6 @@
 //! `families.rs` registers metrics. `unmeasured.rs` lists those that are always zero.
 
 pub(super) mod calls;
-pub(super) mod families;
 pub(super) mod gauges;
 pub(super) mod registry;
 mod unmeasured;

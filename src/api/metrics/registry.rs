@@ -14,10 +14,10 @@ use prometheus::{
 
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Calls;
-use crate::api::metrics::families::{counters, gauges as gauge_family, histograms};
 use crate::api::metrics::{gauges, unmeasured};
 use crate::api::options::Options;
 use crate::replica::Replica;
+use crate::replica::families::{counters, gauges as gauge_family, histograms};
 
 /// Versions of client libraries that are counted separately. Further ones count as "other",
 /// so that clients cannot fill the memory with names.

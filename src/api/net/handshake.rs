@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::client::ClientInfo;
-use crate::api::io::AnyIo;
 use crate::api::net::connection::{self, Shared};
 use crate::api::net::limit::ConnectionSlot;
 use crate::api::net::listener::{Accepted, ListenerConfig};
-use crate::api::tls::{OnRevoked, Tls, Verdict, is_handshake};
+use crate::net::io::AnyIo;
+use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 
 /// How long a handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

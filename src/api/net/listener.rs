@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::io::AnyIo;
 use crate::api::net::limit::{ConnectionLimit, ConnectionSlot};
-use crate::api::tls::Tls;
+use crate::net::io::AnyIo;
+use crate::net::tls::Tls;
 
 /// Connections that may wait to be accepted, if the kernel allows as many. The kernel drops
 /// further ones, and their clients retry after a second or more. When a member restarts,

@@ -18,8 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use crate::api::client::{ClientInfo, Revoked};
-use crate::api::io::AnyIo;
+use crate::api::client::ClientInfo;
 use crate::api::net::connection::{self, protocol};
 use crate::api::net::handshake::identify;
 use crate::api::net::limit::ConnectionLimit;
@@ -27,6 +26,8 @@ use crate::api::net::listener::{Accepted, Listener};
 use crate::api::net::usage::{Counted, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
 use crate::api::pages::guard::Secured;
+use crate::net::io::AnyIo;
+use crate::net::tls::Revoked;
 
 /// How long a connection may have no request. Members reuse theirs within three seconds.
 const UNUSED_MAX: Duration = Duration::from_secs(10);
@@ -129,7 +130,7 @@ mod tests {
 
     use super::*;
     use crate::api::net::listener::ListenerConfig;
-    use crate::api::tls::{Authority, Tls};
+    use crate::net::tls::{Authority, Tls};
 
     /// How long an answer may take on a busy machine.
     const PATIENCE: Duration = Duration::from_secs(60);

@@ -17,7 +17,7 @@ use http::{HeaderMap, Method, StatusCode};
 
 use crate::api::access::{Access, FOREIGN, without_port};
 use crate::api::member::Member;
-use crate::api::respond::refuse;
+use crate::net::respond::refuse;
 
 /// The member whose pages are read.
 pub(crate) type Here = State<Arc<Member>>;

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::api::member::Member;
 use crate::api::pages::guard::Here;
-use crate::api::respond::{PLAIN, not_allowed, not_found, refuse, respond};
+use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use crate::proto::etcdserverpb as pb;
 
 /// The page `/health`: one result for all checks.

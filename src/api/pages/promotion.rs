@@ -7,10 +7,10 @@ use tonic::Status;
 
 use crate::api::client::Credentials;
 use crate::api::pages::guard::Here;
-use crate::api::peers::encode_members;
-use crate::api::respond::{JSON, refuse, respond};
 use crate::api::services::cluster::ClusterService;
 use crate::api::status;
+use crate::net::respond::{JSON, refuse, respond};
+use crate::transport::encode_members;
 
 /// Promotes a learner for the client whose token the headers have.
 pub(crate) async fn promote(

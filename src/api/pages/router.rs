@@ -24,7 +24,8 @@ use crate::api::member::Member;
 use crate::api::pages::drain::Drained;
 use crate::api::pages::guard::{self, Here, Secured};
 use crate::api::pages::{health, promotion};
-use crate::api::respond::{self, not_allowed, not_found, refuse, respond};
+use crate::net::respond::{self, not_allowed, not_found, refuse, respond};
+use crate::transport::version_response;
 
 /// The error for a client of the gateway whose certificate names a user. The gateway makes
 /// the calls itself, so the certificate would have no effect.
@@ -132,7 +133,7 @@ async fn version(State(member): Here, method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
-    respond::version(member.reader(), None)
+    version_response(member.reader(), None)
 }
 
 /// Passes a request to the JSON gateway, over a WebSocket if the client asks for one.

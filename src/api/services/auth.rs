@@ -10,7 +10,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tonic::{Request, Response, Status};
 
-use crate::api::blocking::run_blocking;
 use crate::api::client::ConnectionNumber;
 use crate::api::client::Credentials;
 use crate::api::member::{Member, unexpected_reply};
@@ -19,6 +18,7 @@ use crate::api::services::known_passwords::KnownPasswords;
 use crate::api::services::password_queue::PasswordQueue;
 use crate::api::status::{self, Refusal};
 use crate::api::tokens::jwt::{self, TokenContent};
+use crate::net::blocking::run_blocking;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::proto::kat::log;

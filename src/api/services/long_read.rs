@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use crate::api::blocking::run_blocking;
 use crate::api::budget::Share;
+use crate::net::blocking::run_blocking;
 use crate::store::Reader;
 
 /// How long a read runs before it needs a turn, and how long a turn is.

@@ -17,7 +17,7 @@ use rsa::{PrivateKey as RsaPrivateKey, PublicKey as RsaPublicKey, pkcs1v15, pss}
 use x509_cert::Certificate;
 use x509_cert::der::{Decode as _, Encode as _};
 
-use crate::api::tls::pem_blocks;
+use crate::net::tls::pem_blocks;
 
 /// Why keys cannot be used, with etcd's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

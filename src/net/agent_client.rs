@@ -1,0 +1,42 @@
+//! [`PageClient`]: sends requests to the pages of agents, with JSON in both directions.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{Method, StatusCode};
+
+use super::client::{Client, request};
+use super::respond::JSON;
+use super::tls::ClientTls;
+
+/// Sends requests over TLS.
+pub struct PageClient(Client);
+
+impl PageClient {
+    /// A client that accepts the servers that these options accept.
+    pub fn new(tls: ClientTls) -> PageClient {
+        PageClient(Client::new(Some(tls), None))
+    }
+
+    /// Sends a body to a page, or reads the page if there is no body. The whole response must
+    /// arrive within `patience`.
+    ///
+    /// # Errors
+    /// The server cannot be reached, is refused, or does not answer.
+    pub async fn ask(
+        &self,
+        url: &str,
+        path: &str,
+        body: Option<Vec<u8>>,
+        patience: Duration,
+    ) -> io::Result<(StatusCode, Bytes)> {
+        let method = if body.is_some() { Method::POST } else { Method::GET };
+        let head = request(method).header(CONTENT_TYPE, JSON);
+        let body = Body::from(body.unwrap_or_default());
+        let answer = self.0.ask_long(url, path, head, body, patience).await?;
+        Ok((answer.status, answer.body))
+    }
+}

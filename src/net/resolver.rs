@@ -1,0 +1,158 @@
+//! Resolves host names, so that a slow name server delays connections but does not prevent them.
+//!
+//! Every connection asks the system again, so members follow a name that changes. Callers that
+//! want the same name share one lookup, which continues after they have given up. While a lookup
+//! is slow, callers use the result of the previous one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// How long a lookup may take. The system gives each of up to three name servers five seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a caller waits for a lookup if there is a previous result.
+const SLOW_AFTER: Duration = Duration::from_millis(300);
+
+/// How long the result of a lookup may stand in for a slow one.
+const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The most names that are remembered; unknown senders can name any. Further names are looked up
+/// without sharing.
+const NAMES_MAX: usize = 256;
+
+/// The resolver of this process.
+pub(crate) static SYSTEM: Resolver = Resolver::new(ask_system);
+
+/// The addresses of a name, or why there are none. They have the port 0, and are no `IpAddr`
+/// because a link-local address needs its interface.
+type Found = Result<Vec<SocketAddr>, String>;
+
+/// Shares and remembers lookups.
+pub(crate) struct Resolver {
+    lookup: fn(&str) -> Found,
+    names: Mutex<BTreeMap<String, Name>>,
+}
+
+struct Name {
+    /// The newest lookup. It runs as long as its sender exists.
+    newest: watch::Receiver<Option<Found>>,
+    /// The result of the last lookup that ended, if it succeeded.
+    previous: Option<(Instant, Vec<SocketAddr>)>,
+}
+
+impl Name {
+    fn is_running(&self) -> bool {
+        self.newest.has_changed().is_ok() && self.newest.borrow().is_none()
+    }
+
+    fn recent(&self) -> Option<&Vec<SocketAddr>> {
+        let (at, addresses) = self.previous.as_ref()?;
+        (at.elapsed() < RESULT_AGE_MAX).then_some(addresses)
+    }
+}
+
+impl Resolver {
+    const fn new(lookup: fn(&str) -> Found) -> Resolver {
+        Resolver { lookup, names: Mutex::new(BTreeMap::new()) }
+    }
+
+    /// Returns the addresses of a host, in the system's order of preference.
+    pub(crate) async fn resolve(
+        &'static self,
+        host: &str,
+        port: u16,
+    ) -> io::Result<Vec<SocketAddr>> {
+        // As in Go, an empty host is this machine.
+        let host = if host.is_empty() { "localhost" } else { host };
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            return Ok(vec![SocketAddr::new(ip.to_canonical(), port)]);
+        }
+        let (mut lookup, previous) = self.join_or_start(host);
+        let patience = if previous.is_some() { SLOW_AFTER } else { LOOKUP_TIMEOUT };
+        let ended = async { lookup.wait_for(Option::is_some).await.ok()?.clone() };
+        let found = timeout(patience, ended).await.ok().flatten().or(previous.map(Ok));
+        let found = found.unwrap_or_else(|| Err("the name server does not answer".to_owned()));
+        let mut found = found.map_err(|why| io::Error::other(format!("lookup {host}: {why}")))?;
+        for address in &mut found {
+            address.set_port(port);
+        }
+        Ok(found)
+    }
+
+    fn join_or_start(
+        &'static self,
+        host: &str,
+    ) -> (watch::Receiver<Option<Found>>, Option<Vec<SocketAddr>>) {
+        let mut names = self.names.lock();
+        names.retain(|_, name| name.is_running() || name.recent().is_some());
+        let previous = names.get(host).and_then(Name::recent).cloned();
+        if let Some(name) = names.get(host).filter(|name| name.is_running()) {
+            return (name.newest.clone(), previous);
+        }
+        let (result, lookup) = watch::channel(None);
+        if let Some(name) = names.get_mut(host) {
+            name.newest = lookup.clone();
+        } else if names.len() < NAMES_MAX {
+            names.insert(host.to_owned(), Name { newest: lookup.clone(), previous: None });
+        }
+        drop(names);
+        let host = host.to_owned();
+        tokio::task::spawn_blocking(move || {
+            let found = (self.lookup)(&host);
+            if let Some(name) = self.names.lock().get_mut(&host) {
+                name.previous = found.clone().ok().map(|found| (Instant::now(), found));
+            }
+            result.send_replace(Some(found));
+        });
+        (lookup, previous)
+    }
+}
+
+fn ask_system(host: &str) -> Found {
+    let found = (host, 0).to_socket_addrs().map_err(|why| why.to_string())?;
+    Ok(found.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_lookup_is_shared_and_the_previous_result_stands_in() {
+        static LOOKUPS: AtomicU8 = AtomicU8::new(0);
+        static SERVER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        static RESOLVER: Resolver = Resolver::new(|_| {
+            let count = LOOKUPS.fetch_add(1, Ordering::SeqCst) + 1;
+            drop(SERVER.blocking_lock());
+            Ok(vec![([127, 0, 0, count], 0).into()])
+        });
+        let resolve = async || RESOLVER.resolve("a.test", 7).await.unwrap()[0].to_string();
+        assert_eq!(resolve().await, "127.0.0.1:7");
+        let stalled = SERVER.lock().await;
+        for _ in 0..3 {
+            assert_eq!(resolve().await, "127.0.0.1:7");
+        }
+        let (mut lookup, _) = RESOLVER.join_or_start("a.test");
+        drop(stalled);
+        lookup.wait_for(Option::is_some).await.unwrap();
+        assert_eq!(LOOKUPS.load(Ordering::SeqCst), 2);
+        assert_ne!(resolve().await, "127.0.0.1:7");
+    }
+
+    #[tokio::test]
+    async fn a_failure_names_the_host_and_addresses_need_no_lookup() {
+        static RESOLVER: Resolver = Resolver::new(|_| Err("no such host".to_owned()));
+        let failed = RESOLVER.resolve("a.test", 7).await.unwrap_err();
+        assert_eq!(failed.to_string(), "lookup a.test: no such host");
+        let found = RESOLVER.resolve("::ffff:127.0.0.1", 7).await.unwrap();
+        assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 7))]);
+    }
+}

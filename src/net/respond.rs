@@ -1,0 +1,44 @@
+//! Makes the responses of the HTTP pages, for clients and for other members.
+
+use axum::body::Body;
+use axum::response::Response;
+use http::StatusCode;
+use http::header::{ALLOW, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+
+/// The content type of plain text.
+pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// The content type of JSON.
+pub(crate) const JSON: &str = "application/json";
+
+/// The response for an unknown page.
+pub(crate) fn not_found() -> Response {
+    refuse(StatusCode::NOT_FOUND, "404 page not found")
+}
+
+/// The response to other methods than GET.
+pub(crate) fn not_allowed() -> Response {
+    let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+/// An error, as a line of plain text. Browsers are told not to interpret it.
+pub(crate) fn refuse(status: StatusCode, text: &str) -> Response {
+    let mut response = respond(status, PLAIN, format!("{text}\n"));
+    let nosniff = HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
+    response
+}
+
+/// A response with this content.
+pub(crate) fn respond(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Body>,
+) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

@@ -1,0 +1,79 @@
+//! [`Version`]: the part of etcd's versions that decides which servers work together.
+
+use std::fmt;
+
+use http::header::{HeaderMap, HeaderName};
+
+/// The version of etcd whose API is served, as clients see it.
+pub const ETCD_VERSION: &str = "3.7.4";
+
+/// The header with the sender's version of kat. Stock etcd does not send it, and crashes on kat's
+/// log entries.
+pub(crate) const KAT: HeaderName = HeaderName::from_static("x-kat-version");
+
+/// Tells whether the sender of these headers runs kat.
+pub(crate) fn is_kat(headers: &HeaderMap) -> bool {
+    headers.contains_key(KAT)
+}
+
+/// The version of a cluster or of a server, without its patch number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version {
+    major: u64,
+    minor: u64,
+}
+
+impl Version {
+    /// The version of this server.
+    pub const OWN: Version = Version { major: 3, minor: 7 };
+
+    /// Reads `major.minor` or `major.minor.patch`; the patch does not matter.
+    pub fn parse(text: &str) -> Option<Version> {
+        let mut parts = text.split('.');
+        let mut number = || {
+            let part = parts.next()?;
+            part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok())?
+        };
+        let (major, minor) = (number()?, number()?);
+        let is_whole = match parts.next() {
+            None => true,
+            Some(patch) => patch.parse::<u64>().is_ok() && parts.next().is_none(),
+        };
+        is_whole.then_some(Version { major, minor })
+    }
+
+    /// The version to which a cluster of this version can be downgraded.
+    #[must_use]
+    pub fn before(self) -> Option<Version> {
+        Some(Version { minor: self.minor.checked_sub(1)?, ..self })
+    }
+
+    /// The form without a patch number, such as `3.7`.
+    pub fn short(self) -> String {
+        format!("{}.{}", self.major, self.minor)
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.0", self.major, self.minor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_has_two_or_three_numbers() {
+        assert_eq!(Version::parse(ETCD_VERSION), Some(Version::OWN));
+        assert_eq!(Version::parse("3.7"), Some(Version::OWN));
+        for text in ["", "3", "3.", "3.x", "3.7.x", "3.7.0.0", "+3.7", "not_decided"] {
+            assert_eq!(Version::parse(text), None, "{text}");
+        }
+        assert_eq!(Version::OWN.to_string(), "3.7.0");
+        assert_eq!(Version::OWN.before().map(Version::short).as_deref(), Some("3.6"));
+        assert_eq!(Version::parse("3.0").and_then(Version::before), None);
+        assert!(Version::OWN.before() < Some(Version::OWN));
+    }
+}

@@ -1,0 +1,143 @@
+//! [`Metrics`]: what this member counts of its connections to others, under etcd's names.
+
+use std::time::Instant;
+
+use prometheus::proto::MetricFamily;
+use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec, Registry, exponential_buckets};
+
+use crate::replica::families::{counters, gauges, histograms};
+
+/// The counters. Their labels are ids of members.
+pub(crate) struct Metrics {
+    registry: Registry,
+    /// Bytes of messages sent.
+    pub(super) sent_bytes: IntCounterVec,
+    /// Bytes of messages received.
+    pub(super) received_bytes: IntCounterVec,
+    /// Messages and connections that were lost.
+    pub(super) sent_failures: IntCounterVec,
+    /// Messages that could not be read.
+    pub(super) received_failures: IntCounterVec,
+    /// How long other members take to answer.
+    pub(super) round_trips: HistogramVec,
+    /// Which members are connected. Label `Local` is this member.
+    pub(super) active: IntGaugeVec,
+    /// Connections that ended.
+    pub(super) disconnected: IntCounterVec,
+    /// Snapshots for other members.
+    pub(super) sent_snapshots: Snapshots,
+    /// Snapshots of other members.
+    pub(super) received_snapshots: Snapshots,
+}
+
+/// Snapshots in one direction.
+pub(super) struct Snapshots {
+    succeeded: IntCounterVec,
+    failed: IntCounterVec,
+    running: IntGaugeVec,
+    seconds: HistogramVec,
+}
+
+/// Counts a snapshot that is under way; as failed, unless it succeeds.
+pub(super) struct Transfer<'a> {
+    counts: &'a Snapshots,
+    member: String,
+    begin: Instant,
+    has_succeeded: bool,
+}
+
+impl Metrics {
+    /// Registers all.
+    pub(super) fn new() -> Metrics {
+        let registry = Registry::new();
+        let on = &registry;
+        let name = |name: &str| format!("etcd_network_{name}");
+        let count = |of: &str, help, label| counters(on, &name(of), help, &[label]);
+        let pair = ["Local", "Remote"];
+        let buckets = exponential_buckets(0.0001, 2.0, 16).expect("the bounds rise");
+        Metrics {
+            sent_bytes: count("peer_sent_bytes_total", "Bytes sent to members.", "To"),
+            received_bytes: count(
+                "peer_received_bytes_total",
+                "Bytes received from members.",
+                "From",
+            ),
+            sent_failures: count("peer_sent_failures_total", "Failures to send.", "To"),
+            received_failures: count(
+                "peer_received_failures_total",
+                "Failures to receive.",
+                "From",
+            ),
+            round_trips: histograms(
+                on,
+                &name("peer_round_trip_time_seconds"),
+                "Time until a member answers.",
+                buckets,
+                &["To"],
+            ),
+            active: gauges(on, &name("active_peers"), "Members that are connected.", &pair),
+            disconnected: counters(
+                on,
+                &name("disconnected_peers_total"),
+                "Times that a member was disconnected.",
+                &pair,
+            ),
+            sent_snapshots: Snapshots::new(on, "send", "To"),
+            received_snapshots: Snapshots::new(on, "receive", "From"),
+            registry,
+        }
+    }
+
+    /// The families that have a metric.
+    pub(super) fn gather(&self) -> Vec<MetricFamily> {
+        self.registry.gather()
+    }
+}
+
+impl Snapshots {
+    fn new(on: &Registry, verb: &str, label: &str) -> Snapshots {
+        let name = |rest: &str| format!("etcd_network_snapshot_{verb}_{rest}");
+        let label = [label];
+        let buckets = exponential_buckets(0.1, 2.0, 10).expect("the bounds rise");
+        Snapshots {
+            succeeded: counters(on, &name("success"), "Snapshots that arrived.", &label),
+            failed: counters(on, &name("failures"), "Snapshots that did not.", &label),
+            running: gauges(on, &name("inflights_total"), "Snapshots under way.", &label),
+            seconds: histograms(
+                on,
+                &name("total_duration_seconds"),
+                "Time for a snapshot.",
+                buckets,
+                &label,
+            ),
+        }
+    }
+
+    /// Begins to count a snapshot to or from a member.
+    pub(super) fn begin(&self, member: &str) -> Transfer<'_> {
+        let member = member.to_owned();
+        self.running.with_label_values(&[&member]).inc();
+        Transfer { counts: self, member, begin: Instant::now(), has_succeeded: false }
+    }
+}
+
+impl Transfer<'_> {
+    /// Counts it as a success.
+    pub(super) fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        let (counts, label) = (self.counts, [&self.member]);
+        counts.running.with_label_values(&label).dec();
+        if self.has_succeeded {
+            counts.succeeded.with_label_values(&label).inc();
+            let seconds = self.begin.elapsed().as_secs_f64();
+            counts.seconds.with_label_values(&label).observe(seconds);
+        } else {
+            counts.failed.with_label_values(&label).inc();
+        }
+    }
+}

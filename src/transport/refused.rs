@@ -1,0 +1,71 @@
+//! [`Refused`]: the answer to a request that makes no sense or comes from the wrong member,
+//! and its line in the log.
+
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
+
+use axum::response::{IntoResponse, Response};
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+
+use super::identity;
+use crate::net::respond::refuse;
+
+/// How often refused requests are logged: their senders repeat them ten times a second.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// An error, as other members expect it.
+#[derive(Debug)]
+pub(super) struct Refused(pub(super) StatusCode, pub(super) Cow<'static, str>);
+
+impl Refused {
+    /// An error with a fixed text.
+    pub(super) fn new(status: StatusCode, text: &'static str) -> Refused {
+        Refused(status, Cow::Borrowed(text))
+    }
+
+    /// A request that makes no sense.
+    pub(super) fn bad(text: &'static str) -> Refused {
+        Refused::new(StatusCode::BAD_REQUEST, text)
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        refuse(self.0, &self.1)
+    }
+}
+
+/// Logs refused requests, but not each.
+#[derive(Default)]
+pub(super) struct RefusalLog(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    last: Option<Instant>,
+    unlogged: u64,
+}
+
+impl RefusalLog {
+    /// Logs a refused request, unless another one was logged just before.
+    pub(super) fn add(&self, refused: &Refused, headers: &HeaderMap) {
+        let mut state = self.0.lock();
+        if state.last.is_some_and(|last| last.elapsed() < LOG_EVERY) {
+            state.unlogged += 1;
+            return;
+        }
+        let State { unlogged, .. } =
+            std::mem::replace(&mut *state, State { last: Some(Instant::now()), unlogged: 0 });
+        drop(state);
+        let header = |name| identity::text(headers, name).unwrap_or_default().to_owned();
+        tracing::warn!(
+            "remote-peer-server-name" = header(&identity::FROM),
+            "remote-peer-server-version" = header(&identity::VERSION),
+            "remote-peer-kat-version" = header(&crate::net::version::KAT),
+            "remote-peer-cluster-id" = header(&identity::CLUSTER),
+            error = &*refused.1,
+            unlogged,
+            "refused a request on the peer port"
+        );
+    }
+}

@@ -1,0 +1,128 @@
+//! [`Room`]: the disk space that an arriving snapshot needs beside the old store.
+//!
+//! A full disk would end the process, and after the next start the snapshot would come again. So a
+//! snapshot that does not fit is refused, after the owner of the member could free space.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use http::StatusCode;
+
+use crate::transport::refused::Refused;
+
+/// Limits of the space that stays free for rows which the engine has not written yet, and for the
+/// log entries after the snapshot. In between it is a quarter of the snapshot.
+const MARGIN_BYTES_MIN: u64 = 4 << 20;
+const MARGIN_BYTES_MAX: u64 = 64 << 20;
+/// The files of the engine are larger than their rows, by less than this part.
+const OVERHEAD_PART: u64 = 20;
+/// How long a snapshot waits for space to be freed. The raft leader tries again later.
+const FREE_WITHIN: Duration = Duration::from_secs(20);
+
+/// Tries to free space until so many bytes are available. It may block.
+pub(crate) type FreeSpace = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// The disk of a member, as arriving snapshots see it.
+#[derive(Default)]
+pub(crate) struct Room {
+    pub(crate) free_space: OnceLock<FreeSpace>,
+    claims: AtomicUsize,
+}
+
+/// Marks the free space as needed by a snapshot, until it is dropped.
+pub(crate) struct Claim<'a>(&'a Room);
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.claims.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl Room {
+    pub(crate) fn claim(&self) -> Claim<'_> {
+        self.claims.fetch_add(1, Ordering::SeqCst);
+        Claim(self)
+    }
+
+    pub(crate) fn is_claimed(&self) -> bool {
+        self.claims.load(Ordering::SeqCst) > 0
+    }
+
+    /// Makes sure that the rest of a snapshot fits. The sender has declared `size`, which may be
+    /// too low.
+    pub(crate) async fn ensure(
+        &self,
+        size: u64,
+        arrived: u64,
+        free: impl Fn() -> u64,
+    ) -> Result<(), Refused> {
+        let needed = space(size.max(arrived)) - arrived;
+        // The engine has used a part of the margin by now, as intended.
+        let least = if arrived == 0 { needed } else { needed - overhead(arrived) };
+        if free() < least
+            && let Some(free_space) = self.free_space.get().cloned()
+        {
+            let freeing = tokio::task::spawn_blocking(move || free_space(needed));
+            tokio::time::timeout(FREE_WITHIN, freeing).await.ok();
+        }
+        let free = free();
+        // A file system without a size reports the largest number, too.
+        if free >= least && least < u64::MAX {
+            return Ok(());
+        }
+        let (size, needed, free) = (size >> 20, least.div_ceil(1 << 20), free >> 20);
+        let text = format!(
+            "a snapshot of {size} MiB needs {needed} MiB of free space, and the disk has {free} \
+             MiB left: make room on it"
+        );
+        Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()))
+    }
+}
+
+fn overhead(bytes: u64) -> u64 {
+    bytes / OVERHEAD_PART
+}
+
+/// Returns the free space that a snapshot of this size needs.
+fn space(size: u64) -> u64 {
+    size.saturating_add(overhead(size) + (size / 4).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX))
+}
+
+/// Returns the size of the largest snapshot that fits into this much free space.
+pub(crate) fn largest(free: u64) -> u64 {
+    let bits = (0..u64::BITS).rev().map(|bit| 1 << bit);
+    bits.fold(0, |size, bit| if space(size | bit) <= free { size | bit } else { size })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_snapshot_needs_its_size_and_a_margin() {
+        let fits = async |size: u64, arrived: u64, free: u64| {
+            Room::default().ensure(size << 20, arrived << 20, || free << 20).await.is_ok()
+        };
+        assert!(fits(100, 0, 130).await && !fits(100, 0, 129).await);
+        assert!(fits(1000, 0, 1114).await && !fits(1000, 0, 1113).await);
+        assert!(fits(1000, 900, 169).await && !fits(1000, 900, 168).await);
+        assert!(fits(1000, 1100, 64).await && !fits(1000, 1100, 63).await, "it was too low");
+        assert_eq!([130 << 20, 1 << 20].map(|free| largest(free) >> 20), [100, 0]);
+    }
+
+    #[tokio::test]
+    async fn the_owner_frees_space_before_a_snapshot_is_refused() {
+        let (room, free) = (Room::default(), Arc::new(AtomicU64::new(0)));
+        let disk = Arc::clone(&free);
+        let free_space = move |needed: u64| disk.store(needed.min(200 << 20), Ordering::SeqCst);
+        assert!(room.free_space.set(Arc::new(free_space)).is_ok());
+        let free = || free.load(Ordering::SeqCst);
+        assert!(room.ensure(100 << 20, 0, free).await.is_ok());
+        let Refused(status, text) = room.ensure(200 << 20, 0, free).await.unwrap_err();
+        assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE);
+        assert!(text.contains("needs 260 MiB") && text.contains("has 200 MiB left"), "{text}");
+    }
+}
