@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::api::budget::{Budget, Share};
 use crate::api::client::Credentials;
+use crate::api::memory::budget::{Budget, Share};
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
 use crate::api::status;

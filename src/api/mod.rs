@@ -28,29 +28,27 @@
 //! (`budget.rs`), small ones are counted until their client has read them (`unsent.rs`).
 
 mod access;
-mod budget;
 mod client;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;
 mod grpc;
+mod http;
 mod member;
+mod memory;
 mod methods;
 mod metrics;
 mod net;
 mod options;
-mod pages;
-mod pieces;
 mod proxy;
 mod server;
 mod services;
 mod status;
 mod tokens;
-mod unsent;
 
 pub use self::access::{Access, Names};
+pub use self::net::http_server::{serve_calls, serve_pages};
 pub use self::net::listener::{Listener, ListenerConfig, Protocols, probe};
-pub use self::net::page_server::{serve_calls, serve_pages};
 pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::Api;

@@ -14,8 +14,8 @@ use http::header::CONTENT_TYPE;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::api::net::http_server::serve_calls;
 use crate::api::net::listener::Listener;
-use crate::api::net::page_server::serve_calls;
 use crate::net::forwarder::Forwarder;
 use crate::net::respond::{PLAIN, not_found, refuse, respond};
 use crate::net::tls::ClientTls;

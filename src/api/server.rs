@@ -9,15 +9,15 @@ use tonic::transport::Channel;
 
 use crate::api::client::Source;
 use crate::api::grpc::services::Services;
+use crate::api::http::router;
 use crate::api::net::connection::{self, Shared};
 use crate::api::net::handshake;
+use crate::api::net::http_server::serve_pages;
 use crate::api::net::limit::ConnectionLimit;
 use crate::api::net::listener::Listener;
-use crate::api::net::page_server::serve_pages;
 use crate::api::net::peer_server::serve_peers;
 use crate::api::net::workers::Workers;
 use crate::api::options::Options;
-use crate::api::pages::router;
 use crate::replica::Replica;
 use crate::transport::Transport;
 

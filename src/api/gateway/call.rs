@@ -24,11 +24,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{json, requests, routes};
-use crate::api::budget::{Encoding, LargeBody, Share};
 use crate::api::client::Credentials;
 use crate::api::grpc::metadata::parse_timeout;
 use crate::api::grpc::request;
 use crate::api::grpc::services::Services;
+use crate::api::memory::budget::{Encoding, LargeBody, Share};
 use crate::api::methods::{Kind, Method};
 use crate::api::services::txn_size;
 use crate::api::status;

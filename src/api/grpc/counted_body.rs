@@ -10,8 +10,8 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::Status;
 
 use crate::api::grpc::response::Body;
-use crate::api::pieces::PIECE_BYTES;
-use crate::api::unsent::{Claim, CountsAhead, Queued, Unsent};
+use crate::api::memory::chunks::PIECE_BYTES;
+use crate::api::memory::unsent::{Claim, CountsAhead, Queued, Unsent};
 
 /// Memory of a response besides its bytes, until its HTTP/2 stream is closed.
 const RESPONSE_BYTES: usize = 1024;

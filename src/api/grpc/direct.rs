@@ -5,17 +5,17 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use tonic::Status;
 
-use crate::api::budget::{Budget, Encoding, Share};
 use crate::api::client::Credentials;
 use crate::api::grpc::dispatch::GrpcResponse;
 use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
 use crate::api::grpc::services::Services;
+use crate::api::memory::budget::{Budget, Encoding, Share};
+use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Direct;
 use crate::api::services::kv::{KvService, Listed};
 use crate::api::services::txn_size;
-use crate::api::unsent::{self, Unsent};
 
 /// One call, once its message has arrived.
 struct DirectCall<'a> {

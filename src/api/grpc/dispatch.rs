@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-use crate::api::budget;
 use crate::api::client::{ClientInfo, ConnectionNumber, Source};
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::request::RequestBody;
@@ -22,10 +21,11 @@ use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
 use crate::api::grpc::services::Services;
 use crate::api::grpc::stream::{OpenCall, StreamBody, end_of_stream};
+use crate::api::memory::budget;
+use crate::api::memory::unsent::Unsent;
 use crate::api::methods::{Direct, Kind, Service};
 use crate::api::metrics::calls::Found;
 use crate::api::status::{self, Refusal};
-use crate::api::unsent::Unsent;
 use crate::net::blocking::run_blocking;
 
 const GRPC_STATUS: &str = "grpc-status";

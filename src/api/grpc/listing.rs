@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::task::{JoinError, JoinHandle};
 use tonic::Status;
 
-use crate::api::pieces::PIECE_BYTES;
+use crate::api::memory::chunks::PIECE_BYTES;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::store::{RangeRows, Rejection};
 

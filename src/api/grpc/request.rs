@@ -12,8 +12,8 @@ use hyper::body::{Body, Frame, Incoming};
 use prost::Message;
 use tonic::Status;
 
+use crate::api::memory::chunks::PREFIX_BYTES;
 use crate::api::methods::Kind;
-use crate::api::pieces::PREFIX_BYTES;
 use crate::api::services::txn_size;
 use crate::api::status;
 

@@ -13,9 +13,9 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::api::budget::{Budget, Content, LargeResponse, Next, Share};
 use crate::api::grpc::listing::Listing;
-use crate::api::pieces::{PIECE_BYTES, Pieces, begin};
+use crate::api::memory::budget::{Budget, Content, LargeResponse, Next, Share};
+use crate::api::memory::chunks::{PIECE_BYTES, Pieces, begin};
 use crate::api::status;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::store::RangeRows;
@@ -225,7 +225,7 @@ mod tests {
     use bytes::BytesMut;
 
     use super::*;
-    use crate::api::pieces::PREFIX_BYTES;
+    use crate::api::memory::chunks::PREFIX_BYTES;
     use crate::proto::etcdserverpb::{PutRequest, ResponseHeader};
     use crate::proto::mvccpb::KeyValue;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::codec::CompressionEncoding::Gzip;
 
-use crate::api::budget::Budget;
 use crate::api::member::Member;
+use crate::api::memory::budget::Budget;
+use crate::api::memory::unsent::Total;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::Options;
 use crate::api::services::auth::AuthService;
@@ -18,7 +19,6 @@ use crate::api::services::lease::LeaseService;
 use crate::api::services::lock::LockService;
 use crate::api::services::maintenance::MaintenanceService;
 use crate::api::services::watch::WatchService;
-use crate::api::unsent::Total;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::kv_server::KvServer;

@@ -27,14 +27,14 @@ use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::metadata::drop_unread;
 use crate::api::grpc::services::Services;
+use crate::api::http::router::Pages;
+use crate::api::memory::unsent::Unsent;
 use crate::api::net::authority::AuthorityRewriter;
 use crate::api::net::filter::Filtered;
 use crate::api::net::frames::FrameMerger;
 use crate::api::net::limit::ConnectionSlot;
 use crate::api::net::listener::Protocols;
 use crate::api::options::Options;
-use crate::api::pages::router::Pages;
-use crate::api::unsent::Unsent;
 
 /// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

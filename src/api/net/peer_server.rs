@@ -19,13 +19,13 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::api::client::ClientInfo;
+use crate::api::http::guard::Secured;
 use crate::api::net::connection::{self, protocol};
 use crate::api::net::handshake::identify;
 use crate::api::net::limit::ConnectionLimit;
 use crate::api::net::listener::{Accepted, Listener};
 use crate::api::net::usage::{Counted, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
-use crate::api::pages::guard::Secured;
 use crate::net::io::AnyIo;
 use crate::net::tls::Revoked;
 

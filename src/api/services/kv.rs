@@ -12,15 +12,15 @@ use futures::{Stream, TryStreamExt, stream};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use crate::api::budget::{Encoding, Share, with_share};
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
+use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::unsent::{self, Claim, CountsAhead, Unsent};
 use crate::api::metrics::calls::Call;
 use crate::api::services::long_read::long_read;
 use crate::api::services::outline::{self, Outline};
 use crate::api::services::validate;
 use crate::api::status;
-use crate::api::unsent::{self, Claim, CountsAhead, Unsent};
 use crate::net::blocking::run_blocking;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_server::Kv;

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::budget::{Encoding, Share, with_share};
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
+use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
 use crate::api::services::leader;
 use crate::api::services::long_read::long_read;
 use crate::api::status;
-use crate::api::unsent::{self, Unsent};
 use crate::ids::LeaseId;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_server::Lease;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use crate::api::budget::Share;
+use crate::api::memory::budget::Share;
 use crate::net::blocking::run_blocking;
 use crate::store::Reader;
 

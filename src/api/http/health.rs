@@ -6,8 +6,8 @@ use http::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use http::{Method, StatusCode, Uri};
 use tonic::Status;
 
+use super::guard::Here;
 use crate::api::member::Member;
-use crate::api::pages::guard::Here;
 use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use crate::proto::etcdserverpb as pb;
 

@@ -24,7 +24,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::api::pieces::{PIECE_BYTES, Pieces};
+use super::chunks::{PIECE_BYTES, Pieces};
 use crate::store::Weight;
 
 /// The unit in which memory is counted.

@@ -5,8 +5,8 @@ use axum::response::Response;
 use http::{HeaderMap, StatusCode};
 use tonic::Status;
 
+use super::guard::Here;
 use crate::api::client::Credentials;
-use crate::api::pages::guard::Here;
 use crate::api::services::cluster::ClusterService;
 use crate::api::status;
 use crate::net::respond::{JSON, refuse, respond};

@@ -17,13 +17,13 @@ use http::{Method, StatusCode, Uri};
 use hyper::body::Incoming;
 use tower::ServiceExt as _;
 
+use super::drain::Drained;
+use super::guard::{self, Here, Secured};
+use super::{health, promotion};
 use crate::api::client::ClientInfo;
 use crate::api::gateway::{Gateway, websocket};
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
-use crate::api::pages::drain::Drained;
-use crate::api::pages::guard::{self, Here, Secured};
-use crate::api::pages::{health, promotion};
 use crate::net::respond::{self, not_allowed, not_found, refuse, respond};
 use crate::transport::version_response;
 

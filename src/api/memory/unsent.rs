@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
-use crate::api::budget::Share;
+use super::budget::Share;
 
 /// Unsent bytes that every connection may have. h2 buffers as many for one stream, so with
 /// fewer, a long list would delay the other requests of its connection.

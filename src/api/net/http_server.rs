@@ -16,6 +16,8 @@ use tower::ServiceExt as _;
 
 use crate::api::grpc::counted_body::count;
 use crate::api::grpc::response::Body;
+use crate::api::http::guard::Secured;
+use crate::api::memory::unsent::Unsent;
 use crate::api::net::authority::AuthorityRewriter;
 use crate::api::net::connection::{self, protocol};
 use crate::api::net::filter::Filtered;
@@ -24,8 +26,6 @@ use crate::api::net::limit::ConnectionLimit;
 use crate::api::net::listener::{Accepted, Listener, ListenerConfig};
 use crate::api::net::usage::{Counted, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
-use crate::api::pages::guard::Secured;
-use crate::api::unsent::Unsent;
 
 /// HTTP/2 streams of a connection: a client of pages has a few requests open at once.
 const STREAMS_MAX: u32 = 16;
