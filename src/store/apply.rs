@@ -14,7 +14,7 @@ use super::command::{AccountChange, Caller, Reply, Request, operation, read_entr
 use super::compaction::Jobs;
 use super::gate;
 use super::outcome::{Answer, Applied, LeaseChange, Purged};
-use super::range::header;
+use super::read::range::header;
 use super::reader::Reader;
 use super::rejection::Rejection;
 use super::schema::{META, meta, pair_row};

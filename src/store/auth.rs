@@ -17,8 +17,8 @@ use prost::Message;
 
 use super::command::AccountChange as Change;
 use super::outcome::{Damaged, Reduced, TokenChange};
+use super::permissions::Rights;
 use super::rejection::Denied;
-use super::rights::Rights;
 use super::schema::{AUTH, number};
 use super::work::Work;
 use crate::engine::Batch;

@@ -11,9 +11,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::hash::{Hasher, parse};
-use super::index::Fate;
+use super::index::key::Fate;
 use super::outcome::Purged;
+use super::read::hash::{Hasher, parse};
 use super::rejection::Rejection;
 use super::schema::{META, REVISIONS, meta, number, revision_start};
 use super::view::Shared;

@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::auth::{Accounts, ROOT, holds};
 use super::command::{AccountChange, Caller, Request};
+use super::key_range::KeyRange;
 use super::lease::Leases;
+use super::permissions::{Access, Rights};
 use super::rejection::{Denied, Rejection};
-use super::rights::{Access, Rights};
 use super::view::State;
-use super::watch::KeyRange;
 use crate::ids::LeaseId;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};

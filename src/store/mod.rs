@@ -53,50 +53,45 @@ mod write;
 
 // The keys: their index, and the views through which they are read.
 mod body;
-mod index;
-mod keyspace;
+mod key_range;
 mod pins;
-mod tree;
 mod view;
 
 // Reading keys and their history.
-mod cursor;
-mod hash;
-mod history;
-mod pieces;
-mod prefixes;
-mod range;
 mod reader;
-mod rows;
-mod snapshot;
-mod stream;
-mod watch;
-mod weight;
 
 // Everything but the keys.
 mod alarm;
 mod auth;
 mod lease;
 mod members;
-mod rights;
 
 // Opening a store, and removing old rows.
 mod compaction;
-mod examine;
-mod import;
-mod load;
 mod open;
 
+mod events;
+mod index;
+mod permissions;
+mod read;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
+pub use self::events::{Changes, Event, History, Previous};
+pub use self::key_range::KeyRange;
+pub use self::permissions::Access;
+pub use self::read::prefixes::PrefixSize;
+pub use self::read::range_rows::RangeRows;
+pub use self::read::range_stream::RangeStream;
+pub use self::read::weight::Weight;
+pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
+pub use self::snapshot::import::{ImportAs, Imported, verify_snapshot};
 pub use apply::{Options, Store};
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };
-pub use examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use gate::cost;
-pub use import::{ImportAs, Imported, verify_snapshot};
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
 pub use open::rename_cluster;
@@ -104,13 +99,7 @@ pub use outcome::{
     Answer, Applied, Damaged, Hashed, ImportError, LeaseChange, LeaseView, Membership, Purged,
     Reduced, Sizes, TokenChange,
 };
-pub use pieces::RangeStream;
-pub use prefixes::PrefixSize;
 pub use reader::Reader;
 pub use rejection::{Denied, Rejection};
-pub use rights::Access;
-pub use rows::RangeRows;
 pub use schema::{ENGINE, FORMAT};
 pub use view::Pace;
-pub use watch::{Changes, Event, History, KeyRange, Previous};
-pub use weight::Weight;

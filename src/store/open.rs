@@ -14,12 +14,12 @@ use super::apply::{Options, Store};
 use super::auth::Accounts;
 use super::body::Body;
 use super::compaction::Jobs;
-use super::hash::parse;
-use super::keyspace::Keyspace;
+use super::index::keyspace::Keyspace;
+use super::index::load::{Loader, Newest};
 use super::lease::Leases;
-use super::load::{Loader, Newest};
 use super::members::{self, Genesis, Members};
 use super::outcome::Damaged;
+use super::read::hash::parse;
 use super::schema::{
     ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, format_number,
     meta, number, pair, pair_row, revision_start, signed,

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::command::Reply;
+use super::events::Changes;
 use super::rejection::Rejection;
-use super::watch::Changes;
 use crate::ids::{LeaseId, MemberId, ProposalId};
 
 /// Hashes of compactions that are kept, as etcd keeps them.

@@ -8,20 +8,23 @@ use arc_swap::Guard;
 use bytes::Bytes;
 
 use super::command::{Caller, Request};
-use super::keyspace::SLICE_KEYS_MAX;
+use super::events::History;
+use super::gate;
+use super::index::keyspace::SLICE_KEYS_MAX;
+use super::key_range::KeyRange;
 use super::outcome::{Hashed, LeaseView, Membership, Sizes};
-use super::pieces::RangeStream;
-use super::prefixes::{self, PrefixSize};
-use super::range;
+use super::permissions::Access;
+use super::read::prefixes::{self, PrefixSize};
+use super::read::range;
+use super::read::range_rows::RangeRows;
+use super::read::range_stream::RangeStream;
+use super::read::weight::Weight;
+use super::read::{hash, history};
 use super::rejection::Rejection;
-use super::rights::Access;
-use super::rows::RangeRows;
 use super::schema::signed;
+use super::snapshot::export;
 use super::txn::Decided;
 use super::view::{Current, Pace, Shared, View};
-use super::watch::{History, KeyRange};
-use super::weight::Weight;
-use super::{gate, hash, history, snapshot};
 use crate::ids::{LeaseId, LogIndex, MemberId, Revision};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb as pb;
@@ -191,7 +194,7 @@ impl Reader {
     /// # Errors
     /// Those of what takes the bytes.
     pub fn snapshot<W: Write>(&self, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
-        snapshot::write(&self.shared(), begin)
+        export::write(&self.shared(), begin)
     }
 
     /// Writes the whole store at one entry, for [`Store::import_stream`](super::Store) of another
@@ -200,7 +203,7 @@ impl Reader {
     /// # Errors
     /// Those of the sink.
     pub fn write_stream(&self, sink: &mut dyn Write) -> io::Result<()> {
-        super::stream::write(&self.shared(), sink)
+        super::snapshot::stream::write(&self.shared(), sink)
     }
 
     /// Bytes that the file system of the store has left.

@@ -9,12 +9,12 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::body;
-use super::cursor::Cursor;
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
-use super::range::{self, answer, header};
+use super::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use super::key_range::KeyRange;
+use super::read::cursor::Cursor;
+use super::read::range::{self, answer, header};
 use super::rejection::Rejection;
 use super::view::{Published, Source};
-use super::watch::KeyRange;
 use super::write::Write;
 use crate::ids::LeaseId;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -7,12 +7,13 @@
 use bytes::Bytes;
 
 use super::body;
-use super::cursor::Cursor;
-use super::keyspace::{SLICE_KEYS_MAX, Wants};
-use super::range::header;
+use super::events::{Changes, Event, Previous};
+use super::index::keyspace::{SLICE_KEYS_MAX, Wants};
+use super::key_range::KeyRange;
+use super::read::cursor::Cursor;
+use super::read::range::header;
 use super::schema::{REVISIONS, Version, signed};
 use super::view::{Shared, Source};
-use super::watch::{Changes, Event, KeyRange, Previous};
 use super::work::Work;
 use crate::ids::Revision;
 use crate::proto::etcdserverpb::{

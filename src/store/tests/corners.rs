@@ -9,7 +9,7 @@ use crate::engine::{Batch, Engine, Family, Memory};
 use crate::ids::{ClusterId, LogIndex, MemberId, ProposalId, Revision, Term};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::store::hash::HashWalk;
+use crate::store::read::hash::HashWalk;
 use crate::store::{
     Answer, Applied, Caller, ENGINE, Genesis, Options, Rejection, Reply, Request, Store,
     append_command, begin_entry,

@@ -6,14 +6,14 @@
 
 use std::io::{Read, Seek};
 
-use super::auth::{self, USER};
-use super::body::Body;
 use super::import::{ImportAs, read_rows};
-use super::members::Genesis;
-use super::outcome::ImportError;
-use super::schema::{AUTH, REVISIONS, Version, number};
 use crate::engine::{Batch, Change, bolt};
 use crate::ids::{ClusterId, LogIndex, Term};
+use crate::store::auth::{self, USER};
+use crate::store::body::Body;
+use crate::store::members::Genesis;
+use crate::store::outcome::ImportError;
+use crate::store::schema::{AUTH, REVISIONS, Version, number};
 
 /// What a snapshot holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub type VisitKey<'a> = dyn FnMut(KeyVersion<'_>) + 'a;
 /// Reads a snapshot as an import does, and writes nothing.
 ///
 /// # Errors
-/// Those of [`Store::import`](super::Store::import).
+/// Those of [`Store::import`](crate::store::Store::import).
 pub fn examine_snapshot(
     file: impl Read + Seek,
     visit: &mut VisitKey<'_>,

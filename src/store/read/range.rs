@@ -8,19 +8,19 @@
 
 use bytes::Bytes;
 
-use super::body;
 use super::cursor::Cursor;
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
-use super::rejection::Rejection;
-use super::schema::signed;
-use super::view::{FETCH_MAX, Source};
-use super::watch::KeyRange;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::proto::mvccpb::KeyValue;
+use crate::store::body;
+use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::rejection::Rejection;
+use crate::store::schema::signed;
+use crate::store::view::{FETCH_MAX, Source};
 
 /// A header with a revision and nothing else.
-pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
+pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
@@ -122,12 +122,12 @@ fn within(revision: i64, min: i64, max: i64) -> bool {
 }
 
 /// Whether a request can be understood.
-pub(super) fn check(request: &RangeRequest) -> Result<(), Rejection> {
+pub(crate) fn check(request: &RangeRequest) -> Result<(), Rejection> {
     Plan::new(request).map(|_| ())
 }
 
 /// How many keys are looked at, at most.
-pub(super) fn keys_looked_at(request: &RangeRequest) -> usize {
+pub(crate) fn keys_looked_at(request: &RangeRequest) -> usize {
     match Plan::new(request) {
         Ok(plan) if !plan.is_whole() && plan.limit > 0 => plan.limit.saturating_add(1),
         Ok(_) => usize::MAX,
@@ -137,7 +137,7 @@ pub(super) fn keys_looked_at(request: &RangeRequest) -> usize {
 
 /// Carries out a request at the revision of the source; `revision` is what the
 /// header says.
-pub(super) fn answer(
+pub(crate) fn answer(
     source: Source<'_>,
     request: &RangeRequest,
     revision: i64,
@@ -181,7 +181,7 @@ pub(super) fn answer(
 }
 
 /// Keys with all they hold.
-pub(super) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
+pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     for part in picks.chunks_mut(SLICE_KEYS_MAX) {
         if !source.goes_on() {
             return Vec::new();
@@ -193,7 +193,7 @@ pub(super) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
 }
 
 /// Keys without value and lease.
-pub(super) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
+pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
     for part in picks.chunks_mut(FETCH_MAX).filter(|part| part.iter().any(|p| p.head.is_none())) {
         if !source.goes_on() {
             return Vec::new();
@@ -218,7 +218,7 @@ fn head(source: Source<'_>, pick: Pick) -> KeyValue {
 }
 
 /// The answer about one key.
-pub(super) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64) -> RangeResponse {
+pub(crate) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64) -> RangeResponse {
     let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
     if let Some(body) = body {
         response.count = 1;
@@ -228,7 +228,7 @@ pub(super) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64)
 }
 
 /// Whether a request asks for nothing but the newest version of one key.
-pub(super) fn is_plain(request: &RangeRequest) -> bool {
+pub(crate) fn is_plain(request: &RangeRequest) -> bool {
     request.range_end.is_empty()
         && request.revision <= 0
         && !request.keys_only
@@ -236,12 +236,12 @@ pub(super) fn is_plain(request: &RangeRequest) -> bool {
 }
 
 /// Whether keys come in their natural order and nothing else is asked for.
-pub(super) fn is_natural(request: &RangeRequest) -> bool {
+pub(crate) fn is_natural(request: &RangeRequest) -> bool {
     Plan::new(request).is_ok_and(|plan| !plan.is_whole() && plan.target == SortTarget::Key)
 }
 
 /// Whether a request asks for whole rows in their natural order.
-pub(super) fn is_list(request: &RangeRequest) -> Result<bool, Rejection> {
+pub(crate) fn is_list(request: &RangeRequest) -> Result<bool, Rejection> {
     check(request)?;
     Ok(is_natural(request) && !request.keys_only && !request.count_only)
 }

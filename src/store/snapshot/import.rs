@@ -20,19 +20,7 @@ use std::ops::ControlFlow;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use super::alarm;
-use super::apply::Store;
-use super::auth::{self, ROLE, USER};
-use super::body::Body;
-use super::lease::TTL_MAX;
-use super::members::{self, Genesis};
-use super::open::{self, FIRST_REVISION, NEVER};
-use super::outcome::{Damaged, ImportError, Membership};
-use super::schema::{
-    AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, Version, format_number, meta,
-    number, pair_row,
-};
-use super::snapshot::{self, ConfState, Downgrade, Lease, parse_revision};
+use super::export::{self, ConfState, Downgrade, Lease, parse_revision};
 use super::stream;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Family};
@@ -40,6 +28,18 @@ use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::authpb::{Role, User};
 use crate::proto::etcdserverpb::{AlarmMember, Member};
 use crate::proto::mvccpb::KeyValue;
+use crate::store::alarm;
+use crate::store::apply::Store;
+use crate::store::auth::{self, ROLE, USER};
+use crate::store::body::Body;
+use crate::store::lease::TTL_MAX;
+use crate::store::members::{self, Genesis};
+use crate::store::open::{self, FIRST_REVISION, NEVER};
+use crate::store::outcome::{Damaged, ImportError, Membership};
+use crate::store::schema::{
+    AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, Version, format_number, meta,
+    number, pair_row,
+};
 
 /// Bytes of rows that go to the engine at once.
 const BATCH_BYTES: usize = 2 << 20;
@@ -139,7 +139,7 @@ fn import(
 }
 
 /// Reads a snapshot, and hands over the rows of its store in batches.
-pub(super) fn read_rows(
+pub(crate) fn read_rows(
     read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
     import_as: &ImportAs,
     write: &mut dyn FnMut(Batch),
@@ -400,7 +400,7 @@ impl Rows {
     }
 
     fn member(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        let snapshot::Member { id, peer_urls, is_learner, name, client_urls } =
+        let export::Member { id, peer_urls, is_learner, name, client_urls } =
             serde_json::from_slice(row).ok()?;
         if id != member_id(key)? || self.members.len() == MEMBERS_MAX {
             return None;

@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use crc32c::{crc32c, crc32c_append};
 
-use super::body::Body;
-use super::outcome::Hashed;
-use super::rejection::Rejection;
-use super::schema::{
+use crate::store::body::Body;
+use crate::store::outcome::Hashed;
+use crate::store::rejection::Rejection;
+use crate::store::schema::{
     ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair, pair_row,
     revision_start,
 };
-use super::view::{Pace, Shared, View};
+use crate::store::view::{Pace, Shared, View};
 
 /// The name of etcd's bucket, with which every hash begins.
 const BUCKET: &[u8] = b"key";
@@ -29,7 +29,7 @@ const SLICE_ROWS_MAX: usize = 10_000;
 /// A HashKV in the making.
 ///
 /// Whether anything is alive is known only at the end, so both sums are made.
-pub(super) struct Hasher {
+pub(crate) struct Hasher {
     compacted: i64,
     revision: i64,
     is_anything_alive: bool,
@@ -39,13 +39,13 @@ pub(super) struct Hasher {
 
 impl Hasher {
     /// Of the rows up to `revision`, under a compact revision.
-    pub(super) fn new(compacted: i64, revision: i64) -> Hasher {
+    pub(crate) fn new(compacted: i64, revision: i64) -> Hasher {
         let sum = crc32c(BUCKET);
         Hasher { compacted, revision, is_anything_alive: false, sum, sum_of_all: sum }
     }
 
     /// Takes the next row.
-    pub(super) fn row(&mut self, version: Version, body: &[u8], is_alive: bool) {
+    pub(crate) fn row(&mut self, version: Version, body: &[u8], is_alive: bool) {
         self.is_anything_alive |= is_alive;
         if version.deleted && version.main == self.compacted {
             return;
@@ -63,7 +63,7 @@ impl Hasher {
     }
 
     /// The hash.
-    pub(super) fn finish(&self) -> Hashed {
+    pub(crate) fn finish(&self) -> Hashed {
         Hashed {
             hash: if self.is_anything_alive { self.sum } else { self.sum_of_all },
             compact_revision: self.compacted,
@@ -73,7 +73,7 @@ impl Hasher {
 }
 
 /// HashKV at a revision; 0 is the current one. It means nothing if the pace ends it.
-pub(super) fn hash_kv(
+pub(crate) fn hash_kv(
     shared: &Arc<Shared>,
     revision: i64,
     pace: &Pace,
@@ -91,7 +91,7 @@ pub(super) fn hash_kv(
 /// - It covers all rows that its compact revision has left, many of which a
 ///   later compaction removes although they lie below the hashed revision. So it
 ///   pins the compact revision, and that purge waits for it.
-pub(super) struct HashWalk {
+pub(crate) struct HashWalk {
     rows: View,
     hasher: Hasher,
     /// The first row that was not looked at.
@@ -100,7 +100,7 @@ pub(super) struct HashWalk {
 
 impl HashWalk {
     /// Begins a hash at a revision; 0 is the current one.
-    pub(super) fn new(shared: &Arc<Shared>, revision: i64) -> Result<HashWalk, Rejection> {
+    pub(crate) fn new(shared: &Arc<Shared>, revision: i64) -> Result<HashWalk, Rejection> {
         let state = shared.state.read();
         let published = state.published;
         // A negative revision hashes nothing, but is no error.
@@ -111,7 +111,7 @@ impl HashWalk {
     }
 
     /// Takes the next rows, at most so many; whether there may be more.
-    pub(super) fn slice(&mut self, rows_max: usize) -> bool {
+    pub(crate) fn slice(&mut self, rows_max: usize) -> bool {
         let HashWalk { rows, hasher, next } = self;
         let shared = rows.shared();
         let (compacted, at) = (hasher.compacted, hasher.revision);
@@ -140,13 +140,13 @@ impl HashWalk {
     }
 
     /// The hash of what it took.
-    pub(super) fn finish(&self) -> Hashed {
+    pub(crate) fn finish(&self) -> Hashed {
         self.hasher.finish()
     }
 }
 
 /// A row that this store has written.
-pub(super) fn parse<'a>(key: &[u8], row: &'a [u8]) -> (Version, Body<'a>) {
+pub(crate) fn parse<'a>(key: &[u8], row: &'a [u8]) -> (Version, Body<'a>) {
     let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
     let body = Body::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}"));
     (version, body)
@@ -154,7 +154,7 @@ pub(super) fn parse<'a>(key: &[u8], row: &'a [u8]) -> (Version, Body<'a>) {
 
 /// A checksum over all rows that members must have alike, at one entry. It means
 /// nothing if the pace ends it.
-pub(super) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
+pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
     let pinned = {
         let state = shared.state.read();
         shared.pin(state.published, state.published.compacted)

@@ -6,15 +6,15 @@
 //! of the caller, so that it costs no more than the answer may.
 
 use super::cursor::{Cursor, UNKNOWN_BYTES};
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
 use super::range;
-use super::reader::Reader;
-use super::view::Source;
-use super::watch::KeyRange;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::reader::Reader;
+use crate::store::view::Source;
 
 /// Keys, and the bytes of their rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,6 @@
-//! Events: what an applied entry did to keys, and how to find them again later
-//! (`history.rs`).
+//! [`KeyRange`]: the keys that a request, a permission or a watcher refers to.
 
 use bytes::Bytes;
-
-use crate::ids::Revision;
-use crate::proto::mvccpb::KeyValue;
 
 /// A range of keys: one key, half-open, or from a key on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,48 +46,6 @@ pub(super) fn successor(key: &[u8]) -> Bytes {
     next.extend_from_slice(key);
     next.push(0);
     next.into()
-}
-
-/// What a key held before an event.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Previous {
-    /// It did not exist.
-    None,
-    /// It held this: an encoded `KeyValue`.
-    Known(Bytes),
-    /// It is in the history: `Reader::before` finds it.
-    Unknown,
-}
-
-/// One change of one key.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Event {
-    /// Whether the key was deleted; `kv` then has the key and `mod_revision` only.
-    pub deleted: bool,
-    /// The key as it is now.
-    pub kv: KeyValue,
-    /// What it held at the revision before, unless it was created at this one.
-    pub previous: Previous,
-}
-
-/// Everything that happened at one revision, in order.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Changes {
-    /// The revision.
-    pub revision: Revision,
-    /// At least one event.
-    pub events: Vec<Event>,
-}
-
-/// A piece of history.
-#[derive(Clone, Debug, PartialEq)]
-pub struct History {
-    /// The revisions at which something matched, ascending, with the matching
-    /// events alone.
-    pub changes: Vec<Changes>,
-    /// Everything below has been looked at; greater than the store's revision
-    /// at the end of history.
-    pub next: Revision,
 }
 
 #[cfg(test)]

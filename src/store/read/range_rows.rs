@@ -13,13 +13,13 @@ use std::collections::VecDeque;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::cursor::Cursor;
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
 use super::range::header;
-use super::rejection::Rejection;
-use super::schema::signed;
-use super::view::{FETCH_MAX, ListView, Source, View};
-use super::watch::KeyRange;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::rejection::Rejection;
+use crate::store::schema::signed;
+use crate::store::view::{FETCH_MAX, ListView, Source, View};
 
 /// The tag of a key in a `RangeResponse`: field 2, with a length.
 const KVS: u8 = 0x12;
@@ -47,7 +47,7 @@ pub struct RangeRows {
 
 impl RangeRows {
     /// Measures a list of whole rows in their natural order.
-    pub(super) fn new(view: &View, request: &RangeRequest) -> RangeRows {
+    pub(crate) fn new(view: &View, request: &RangeRequest) -> RangeRows {
         let range = KeyRange::new(&request.key, &request.range_end);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         let limit = limit.unwrap_or(usize::MAX);

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::cursor::Cursor;
-use super::keyspace::{SLICE_KEYS_MAX, Wants};
-use super::view::Source;
-use super::watch::KeyRange;
+use crate::store::index::keyspace::{SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::view::Source;
 
 /// The longest prefixes have so many parts, each of which ends with a slash. Kubernetes has three
 /// before the names of its objects: `/`, `registry/` and `pods/`.
@@ -27,7 +27,7 @@ pub struct PrefixSize {
 
 /// Returns the prefixes whose live keys take the most space, the largest first: as long ones as
 /// possible that still have half of all data.
-pub(super) fn largest(source: Source<'_>) -> Vec<PrefixSize> {
+pub(crate) fn largest(source: Source<'_>) -> Vec<PrefixSize> {
     let all = KeyRange::new(&"\0".into(), &"\0".into());
     let mut cursor = Cursor::new(&all, Wants { keys: true, bodies: false });
     let mut sums: Vec<_> = (1..=PARTS_MAX).map(Sums::new).collect();

@@ -15,14 +15,14 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::cursor::Cursor;
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
 use super::range::{answer, full, header, heads, is_natural};
-use super::rejection::Rejection;
-use super::schema::signed;
-use super::view::{FETCH_MAX, Shared, Source, View};
-use super::watch::KeyRange;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
+use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::rejection::Rejection;
+use crate::store::schema::signed;
+use crate::store::view::{FETCH_MAX, Shared, Source, View};
 
 /// Keys in the first piece.
 const FIRST_KEYS: i64 = 10;
@@ -44,7 +44,7 @@ enum Pieces {
 
 impl RangeStream {
     /// Begins to read.
-    pub(super) fn new(view: &View, request: &RangeRequest, bytes_target: usize) -> RangeStream {
+    pub(crate) fn new(view: &View, request: &RangeRequest, bytes_target: usize) -> RangeStream {
         let pieces = if is_natural(request) || request.count_only {
             Pieces::InOrder(InOrder::new(view.source(), request, bytes_target))
         } else {

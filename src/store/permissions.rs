@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::watch::KeyRange;
+use super::key_range::KeyRange;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 

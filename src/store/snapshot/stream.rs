@@ -22,9 +22,9 @@ use std::io::{self, Read, Write};
 
 use crc32c::crc32c_append;
 
-use super::snapshot::{Buckets, Rows};
-use super::view::Shared;
+use super::export::{Buckets, Rows};
 use crate::engine::bolt::Item;
+use crate::store::view::Shared;
 
 /// The beginning of a stream, with the version of its format.
 const MAGIC: [u8; 8] = *b"katrows1";
@@ -38,7 +38,7 @@ const END: u8 = b'e';
 const FRAME_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes the store as it is now; writes to it go on meanwhile.
-pub(super) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
     Writer::stream(sink, |writer| Rows(&*frozen).fill(writer))
 }
@@ -92,7 +92,7 @@ impl Buckets for Writer<'_> {
 
 /// Reads a stream to the end of its source. `take` may get items of a stream that is refused
 /// later.
-pub(super) fn read(
+pub(crate) fn read(
     mut source: impl Read,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
-use super::schema::Version;
 use super::tree::Stamped;
+use crate::store::schema::Version;
 
 /// A key: its versions, and what the newest one says.
 ///
@@ -17,20 +17,20 @@ use super::tree::Stamped;
 /// - There is one for every key there is, so no byte of it is wasted: what only
 ///   few keys have is stored apart.
 #[derive(Debug)]
-pub(super) struct KeyIndex {
+pub(crate) struct KeyIndex {
     main: i64,
     sub: u32,
     deleted: bool,
     /// Whether the cache's queue holds the key.
-    pub(super) queued: bool,
+    pub(crate) queued: bool,
     /// Whether it was written or read since it came to the end of that queue.
-    pub(super) touched: bool,
-    pub(super) create_revision: i64,
-    pub(super) version: i64,
+    pub(crate) touched: bool,
+    pub(crate) create_revision: i64,
+    pub(crate) version: i64,
     /// The length of the row of the newest version.
-    pub(super) row_len: u32,
+    pub(crate) row_len: u32,
     /// The row of the newest version, while the cache has room for it.
-    pub(super) body: Option<Bytes>,
+    pub(crate) body: Option<Bytes>,
     rare: Option<Box<Rare>>,
 }
 
@@ -43,7 +43,7 @@ struct Rare {
 
 /// What a purge does with a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     /// Reads find it.
     Survives,
     /// Only lists that began before the compaction find it.
@@ -53,7 +53,7 @@ pub(super) enum Fate {
 }
 
 /// What becomes of a key when a version is behind it.
-pub(super) enum Trimmed {
+pub(crate) enum Trimmed {
     /// Some of it stays.
     Kept,
     /// Nothing is left.
@@ -68,7 +68,7 @@ impl Stamped for KeyIndex {
 
 impl KeyIndex {
     /// A key of one version.
-    pub(super) fn new(latest: Version) -> KeyIndex {
+    pub(crate) fn new(latest: Version) -> KeyIndex {
         KeyIndex {
             main: latest.main,
             sub: latest.sub,
@@ -84,17 +84,17 @@ impl KeyIndex {
     }
 
     /// The newest version.
-    pub(super) fn latest(&self) -> Version {
+    pub(crate) fn latest(&self) -> Version {
         Version { main: self.main, sub: self.sub, deleted: self.deleted }
     }
 
     /// The lease that the newest version is attached to, or 0.
-    pub(super) fn lease(&self) -> i64 {
+    pub(crate) fn lease(&self) -> i64 {
         self.rare.as_ref().map_or(0, |rare| rare.lease)
     }
 
     /// Attaches the newest version to a lease, or with 0 to none.
-    pub(super) fn set_lease(&mut self, lease: i64) {
+    pub(crate) fn set_lease(&mut self, lease: i64) {
         if lease != self.lease() {
             self.rare.get_or_insert_default().lease = lease;
             self.tidy();
@@ -106,7 +106,7 @@ impl KeyIndex {
     }
 
     /// Takes a newer version.
-    pub(super) fn push(&mut self, version: Version) {
+    pub(crate) fn push(&mut self, version: Version) {
         let latest = self.latest();
         assert!(latest < version, "versions ascend");
         let older = &mut self.rare.get_or_insert_default().older;
@@ -119,7 +119,7 @@ impl KeyIndex {
     }
 
     /// Takes all versions of an index of the same key that has only newer ones.
-    pub(super) fn append(&mut self, newer: &KeyIndex) {
+    pub(crate) fn append(&mut self, newer: &KeyIndex) {
         newer.since(0).for_each(|version| self.push(version));
         self.create_revision = newer.create_revision;
         self.version = newer.version;
@@ -136,12 +136,12 @@ impl KeyIndex {
     }
 
     /// Whether the newest version is no deletion.
-    pub(super) fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         !self.deleted
     }
 
     /// The newest version at a revision, deletions included.
-    pub(super) fn newest(&self, at: i64) -> Option<Version> {
+    pub(crate) fn newest(&self, at: i64) -> Option<Version> {
         if self.main <= at {
             return Some(self.latest());
         }
@@ -151,14 +151,14 @@ impl KeyIndex {
     }
 
     /// The version that a read at a revision finds.
-    pub(super) fn visible(&self, at: i64) -> Option<Version> {
+    pub(crate) fn visible(&self, at: i64) -> Option<Version> {
         self.newest(at).filter(|version| !version.deleted)
     }
 
     /// The version at or below a compaction that survives it: a deletion does
     /// only at exactly that revision, so that a watcher which begins there is
     /// told of it.
-    pub(super) fn survivor(&self, compacted: i64) -> Option<Version> {
+    pub(crate) fn survivor(&self, compacted: i64) -> Option<Version> {
         self.newest(compacted).filter(|version| !version.deleted || version.main == compacted)
     }
 
@@ -178,7 +178,7 @@ impl KeyIndex {
     }
 
     /// Whether a version at or below a compaction stays, likewise.
-    pub(super) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
+    pub(crate) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
         match listed {
             [] => self.survivor(compacted) == Some(version),
             _ => self.retained(compacted, listed).contains(&version),
@@ -186,7 +186,7 @@ impl KeyIndex {
     }
 
     /// Forgets what a compaction has made unreadable, but for what lists read.
-    pub(super) fn trim(&mut self, compacted: i64, listed: &[i64]) -> Trimmed {
+    pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> Trimmed {
         if listed.is_empty() {
             return self.trim_all(compacted);
         }
@@ -224,7 +224,7 @@ impl KeyIndex {
     }
 
     /// The versions from a revision on.
-    pub(super) fn since(&self, from: i64) -> impl DoubleEndedIterator<Item = Version> {
+    pub(crate) fn since(&self, from: i64) -> impl DoubleEndedIterator<Item = Version> {
         let older = self.older();
         let first = older.partition_point(|version| version.main < from);
         let latest = Some(self.latest()).filter(|latest| latest.main >= from);

@@ -27,10 +27,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// A key; its holders share it.
-pub(super) type Key = Arc<[u8]>;
+pub(crate) type Key = Arc<[u8]>;
 
 /// A value with a number that only grows: when it was last changed.
-pub(super) trait Stamped {
+pub(crate) trait Stamped {
     /// The number.
     fn stamp(&self) -> i64;
 }
@@ -56,7 +56,7 @@ const _: () = assert!(LEAF_MAX + LEAF_MIN < 64);
 ///
 /// - `len` is the number of all entries, marked or not.
 /// - All leaves are equally deep.
-pub(super) struct Tree<V> {
+pub(crate) struct Tree<V> {
     root: Node<V>,
     len: usize,
 }
@@ -103,24 +103,24 @@ struct Change {
 
 impl<V: Stamped> Tree<V> {
     /// Makes an empty tree.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { root: Node::Leaf(Leaf::new()), len: 0 }
     }
 
     /// Counts all entries, marked or not.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Finds the value of a key.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&V> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
         let leaf = self.root.leaf(key);
         let at = leaf.find(key).ok()?;
         Some(&leaf.values[at])
     }
 
     /// Finds the value of a key to change it; its mark stays, and so must its stamp.
-    pub(super) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
         let mut node = &mut self.root;
         loop {
             match node {
@@ -137,7 +137,7 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Puts an entry in place, and returns the value that it replaces.
-    pub(super) fn insert(&mut self, key: Key, value: V, marked: bool) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: Key, value: V, marked: bool) -> Option<V> {
         let (old, _, split) = self.root.insert(key, value, marked);
         if let Some((separator, right)) = split {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Leaf::new()));
@@ -151,7 +151,7 @@ impl<V: Stamped> Tree<V> {
     ///
     /// `change` returns the caller's result and the new mark; it is not called
     /// if there is no such key.
-    pub(super) fn update<R>(
+    pub(crate) fn update<R>(
         &mut self,
         key: &[u8],
         change: impl FnOnce(&mut V) -> (R, bool),
@@ -160,7 +160,7 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Takes an entry out, and returns its value.
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<V> {
         let (value, _) = self.root.remove(key)?;
         self.len -= 1;
         if let Node::Branch(branch) = &mut self.root
@@ -172,7 +172,7 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Walks the entries from `from` until before `to`, or to the end.
-    pub(super) fn range<'a>(
+    pub(crate) fn range<'a>(
         &'a self,
         from: &[u8],
         to: Option<&[u8]>,
@@ -190,7 +190,7 @@ impl<V: Stamped> Tree<V> {
 
     /// Visits the entries from `from` until before `to`, or to the end, that were
     /// stamped with `since` or later, and some of their neighbours.
-    pub(super) fn stamped<'a, B>(
+    pub(crate) fn stamped<'a, B>(
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
         since: i64,
@@ -200,7 +200,7 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Counts the marked entries from `from` until before `to`, or to the end.
-    pub(super) fn count(&self, from: &[u8], to: Option<&[u8]>) -> usize {
+    pub(crate) fn count(&self, from: &[u8], to: Option<&[u8]>) -> usize {
         let until = to.map_or_else(|| self.root.marked(), |to| self.root.marked_before(to));
         until.saturating_sub(self.root.marked_before(from))
     }

@@ -10,14 +10,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::body;
 use super::hash::parse;
-use super::rejection::Rejection;
-use super::schema::{REVISIONS, Version, revision_start};
-use super::view::{Shared, View};
-use super::watch::{Changes, Event, History, KeyRange, Previous};
 use crate::ids::Revision;
 use crate::proto::mvccpb::KeyValue;
+use crate::store::body;
+use crate::store::events::{Changes, Event, History, Previous};
+use crate::store::key_range::KeyRange;
+use crate::store::rejection::Rejection;
+use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::view::{Shared, View};
 
 /// Rows looked at in one call, up to the end of a revision: a millisecond of work, and no
 /// more revisions than a watcher gets in one response.
@@ -82,7 +83,7 @@ impl Piece {
 }
 
 /// Events of a range from a revision on.
-pub(super) fn history(
+pub(crate) fn history(
     shared: &Arc<Shared>,
     range: &KeyRange,
     from: Revision,
@@ -204,7 +205,7 @@ fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: usize)
 }
 
 /// What a key held before a revision.
-pub(super) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
+pub(crate) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
     let view = shared.view(Some(revision.0 - 1).filter(|at| *at > 0)?).ok()?;
     view.source().get(key)
 }

@@ -8,12 +8,12 @@
 
 use std::collections::VecDeque;
 
-use super::body::Body;
-use super::index::KeyIndex;
+use super::key::KeyIndex;
 use super::keyspace::{Head, Keyspace, ROW_BYTES, row_len};
-use super::lease::Leases;
-use super::schema::Version;
 use super::tree::Key;
+use crate::store::body::Body;
+use crate::store::lease::Leases;
+use crate::store::schema::Version;
 
 /// Rows that gather before they enter the index. More would need more memory for
 /// a moment, and fewer have fewer neighbours in a large index.
@@ -23,7 +23,7 @@ const KEY_BYTES_MAX: usize = 64 << 20;
 
 /// Rows on their way into the index.
 #[derive(Default)]
-pub(super) struct Loader {
+pub(crate) struct Loader {
     rows: Vec<Row>,
     /// The keys of all rows, one behind the other.
     keys: Vec<u8>,
@@ -45,7 +45,7 @@ type Place = (u64, u32);
 
 impl Loader {
     /// Takes a row; rows come in ascending order.
-    pub(super) fn push(&mut self, version: Version, body: &Body<'_>, row: &[u8]) {
+    pub(crate) fn push(&mut self, version: Version, body: &Body<'_>, row: &[u8]) {
         self.keys.extend_from_slice(body.key);
         let &Body { create_revision, version: count, lease, .. } = body;
         let head = Head { create_revision, version: count, lease, row_len: row_len(row) };
@@ -54,7 +54,7 @@ impl Loader {
     }
 
     /// Whether the rows should enter the index before more of them come.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.rows.len() >= ROWS_MAX || self.keys.len() >= KEY_BYTES_MAX
     }
 
@@ -83,7 +83,7 @@ impl Loader {
     }
 
     /// Puts all rows into the index, and attaches their keys to leases.
-    pub(super) fn flush(&mut self, keyspace: &mut Keyspace, leases: &mut Leases) {
+    pub(crate) fn flush(&mut self, keyspace: &mut Keyspace, leases: &mut Leases) {
         let sorted = self.sorted();
         let keys = Keys { rows: self, groups: sorted.chunks(NEAR), near: Loader::default(), at: 0 };
         keyspace.load(keys, self.bytes, |key, before, after| leases.attach(key, before, after));
@@ -157,7 +157,7 @@ const GROUPS_MAX: usize = NEWEST_ROWS_MAX / GROUP_ROWS;
 
 /// Where the newest rows begin, with which the cache is filled: known only once
 /// all rows have passed.
-pub(super) struct Newest {
+pub(crate) struct Newest {
     groups: VecDeque<Group>,
     bytes_max: usize,
 }
@@ -171,12 +171,12 @@ struct Group {
 
 impl Newest {
     /// Of rows that take at most so many bytes.
-    pub(super) fn new(bytes_max: usize) -> Newest {
+    pub(crate) fn new(bytes_max: usize) -> Newest {
         Newest { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
     }
 
     /// A row passes.
-    pub(super) fn push(&mut self, revision: i64, bytes: usize) {
+    pub(crate) fn push(&mut self, revision: i64, bytes: usize) {
         let group_bytes = self.bytes_max / GROUPS_MAX;
         match self.groups.back_mut() {
             Some(group) if group.rows < GROUP_ROWS && group.bytes + bytes <= group_bytes => {
@@ -193,7 +193,7 @@ impl Newest {
     }
 
     /// The revision from which on the rows take at most so many bytes.
-    pub(super) fn from(&self, bytes_max: usize) -> Option<i64> {
+    pub(crate) fn from(&self, bytes_max: usize) -> Option<i64> {
         let mut bytes = 0;
         let fits = |group: &&Group| {
             bytes += group.bytes;
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
     use crate::proto::mvccpb::KeyValue;
     use crate::store::body;
-    use crate::store::watch::KeyRange;
+    use crate::store::key_range::KeyRange;
 
     /// What is found after so many rows entered the index at once.
     fn load(at_once: usize) -> String {

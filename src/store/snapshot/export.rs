@@ -35,25 +35,25 @@ use std::ops::ControlFlow;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::alarm::Alarms;
-use super::auth::{self, ROLE, USER};
-use super::members::Members;
-use super::schema::{
+use crate::engine::bolt::{self, Writer};
+use crate::engine::{Family, Frozen};
+use crate::store::alarm::Alarms;
+use crate::store::auth::{self, ROLE, USER};
+use crate::store::members::Members;
+use crate::store::schema::{
     ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, format_number, meta,
     number, pair,
 };
-use super::view::Shared;
-use crate::engine::bolt::{self, Writer};
-use crate::engine::{Family, Frozen};
+use crate::store::view::Shared;
 
 /// Writes a snapshot; `begin` learns its size, and makes what takes its bytes.
-pub(super) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
+pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
     let frozen = shared.engine.freeze();
     bolt::write(|file| Rows(&*frozen).fill(file), begin)
 }
 
 /// Takes the rows of a snapshot in order: a bbolt file, or a stream (`stream.rs`).
-pub(super) trait Buckets {
+pub(crate) trait Buckets {
     /// A bucket and all that is in it.
     fn bucket(
         &mut self,
@@ -81,11 +81,11 @@ impl Buckets for Writer<'_> {
 
 /// The rows of a frozen store.
 #[derive(Clone, Copy)]
-pub(super) struct Rows<'a>(pub(super) &'a dyn Frozen);
+pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
 
 impl Rows<'_> {
     /// Writes all buckets. Their names ascend.
-    pub(super) fn fill(self, file: &mut impl Buckets) -> io::Result<()> {
+    pub(crate) fn fill(self, file: &mut impl Buckets) -> io::Result<()> {
         let members = self.members()?;
         file.bucket(b"alarm", |file| self.alarms(file))?;
         file.bucket(b"auth", |file| self.auth(file))?;
@@ -225,7 +225,7 @@ fn revision_key(version: Version) -> ([u8; 18], usize) {
 }
 
 /// The revision of a key, as above.
-pub(super) fn parse_revision(key: &[u8]) -> Option<Version> {
+pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
@@ -275,43 +275,43 @@ fn json(row: &impl Serialize) -> Vec<u8> {
 
 /// leasepb.Lease.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Lease {
+pub(crate) struct Lease {
     #[prost(int64, tag = "1")]
-    pub(super) id: i64,
+    pub(crate) id: i64,
     #[prost(int64, tag = "2")]
-    pub(super) ttl: i64,
+    pub(crate) ttl: i64,
     #[prost(int64, tag = "3")]
-    pub(super) remaining_ttl: i64,
+    pub(crate) remaining_ttl: i64,
 }
 
 /// A row of `members`.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Member {
-    pub(super) id: u64,
+pub(crate) struct Member {
+    pub(crate) id: u64,
     /// etcd writes `null` if there are none.
     #[serde(rename = "peerURLs", default)]
-    pub(super) peer_urls: Option<Vec<String>>,
+    pub(crate) peer_urls: Option<Vec<String>>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_learner: bool,
+    pub(crate) is_learner: bool,
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) name: String,
+    pub(crate) name: String,
     #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) client_urls: Vec<String>,
+    pub(crate) client_urls: Vec<String>,
 }
 
 /// The row `downgrade` of `cluster`.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Downgrade {
+pub(crate) struct Downgrade {
     #[serde(rename = "target-version")]
-    pub(super) target: String,
-    pub(super) enabled: bool,
+    pub(crate) target: String,
+    pub(crate) enabled: bool,
 }
 
 /// The voters, in the form of raft's messages.
 #[derive(Serialize, Deserialize)]
-pub(super) struct ConfState {
+pub(crate) struct ConfState {
     #[serde(default)]
-    pub(super) voters: Vec<u64>,
+    pub(crate) voters: Vec<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     learners: Vec<u64>,
     #[serde(default)]

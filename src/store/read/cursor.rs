@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 
-use super::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
-use super::schema::signed;
-use super::view::Source;
-use super::watch::KeyRange;
+use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::key_range::KeyRange;
+use crate::store::schema::signed;
+use crate::store::view::Source;
 
 /// The assumed length of a row whose length is unknown, because the key was written
 /// since.
-pub(super) const UNKNOWN_BYTES: usize = 32 << 10;
+pub(crate) const UNKNOWN_BYTES: usize = 32 << 10;
 
 /// How far a walk has come.
-pub(super) struct Cursor {
+pub(crate) struct Cursor {
     /// `None` at the end.
     from: Option<Bytes>,
     to: Option<Bytes>,
@@ -22,13 +22,13 @@ pub(super) struct Cursor {
 
 impl Cursor {
     /// A walk over a range.
-    pub(super) fn new(range: &KeyRange, wants: Wants) -> Cursor {
+    pub(crate) fn new(range: &KeyRange, wants: Wants) -> Cursor {
         let from = (!range.is_empty()).then(|| range.from.clone());
         Cursor { from, to: range.to.clone(), wants }
     }
 
     /// The next keys, at most so many; none only at the end.
-    pub(super) fn slice(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
+    pub(crate) fn slice(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
         while let Some(from) = &self.from {
             if !source.goes_on() {
                 self.from = None;
@@ -47,7 +47,7 @@ impl Cursor {
     }
 
     /// The next keys up to `max`, however many slices that takes.
-    pub(super) fn collect(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
+    pub(crate) fn collect(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
         let mut all = self.slice(source, max);
         while self.from.is_some() && all.len() < max {
             all.append(&mut self.slice(source, max - all.len()));
@@ -57,7 +57,7 @@ impl Cursor {
 
     /// How many of the next keys are larger together than so many bytes; `None` if all that are
     /// left are smaller.
-    pub(super) fn keys_beyond(mut self, source: Source<'_>, bytes_max: usize) -> Option<usize> {
+    pub(crate) fn keys_beyond(mut self, source: Source<'_>, bytes_max: usize) -> Option<usize> {
         let (mut keys, mut bytes) = (0, 0);
         loop {
             let picks = self.slice(source, SLICE_KEYS_MAX);
@@ -75,7 +75,7 @@ impl Cursor {
     }
 
     /// How many keys are left.
-    pub(super) fn count(mut self, source: Source<'_>) -> i64 {
+    pub(crate) fn count(mut self, source: Source<'_>) -> i64 {
         let mut count = 0;
         self.wants = Wants::default();
         while self.from.is_some() {

@@ -10,17 +10,18 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::body;
-use super::index::{Fate, KeyIndex, Trimmed};
-use super::schema::{Version, signed};
+use super::key::{Fate, KeyIndex, Trimmed};
 use super::tree::{Key, Tree};
-use super::watch::{KeyRange, Previous, successor};
 use crate::proto::mvccpb::KeyValue;
+use crate::store::body;
+use crate::store::events::Previous;
+use crate::store::key_range::{KeyRange, successor};
+use crate::store::schema::{Version, signed};
 
 /// Keys looked at under one lock.
-pub(super) const SLICE_KEYS_MAX: usize = 1024;
+pub(crate) const SLICE_KEYS_MAX: usize = 1024;
 /// What a row takes besides its body, in etcd's file and about so in ours.
-pub(super) const ROW_BYTES: usize = 33;
+pub(crate) const ROW_BYTES: usize = 33;
 
 /// What the cache may take in any case. Beyond, it takes a quarter of what the
 /// rows take, as far as the store's options let it.
@@ -39,17 +40,17 @@ const EVICTION_BYTES: usize = 256;
 /// - `flips` are the creations and deletions since the last entry that readers
 ///   see, ascending, so that the tree's count can be corrected to what it was
 ///   then.
-pub(super) struct Keyspace {
+pub(crate) struct Keyspace {
     tree: Tree<KeyIndex>,
     /// The revision of the newest version.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
     flips: Vec<Flip>,
     cache: Cache,
     bytes: usize,
 }
 
 /// A key that was created or deleted.
-pub(super) struct Flip {
+pub(crate) struct Flip {
     main: i64,
     key: Key,
     is_alive: bool,
@@ -71,36 +72,36 @@ struct Cache {
 /// What a read wants to know besides versions: each costs a look at memory that
 /// is far away.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Wants {
-    pub(super) keys: bool,
-    pub(super) bodies: bool,
+pub(crate) struct Wants {
+    pub(crate) keys: bool,
+    pub(crate) bodies: bool,
 }
 
 /// A version that a read found, and what memory knows of it, if that is wanted.
-pub(super) struct Pick {
+pub(crate) struct Pick {
     /// Empty if it is not wanted.
-    pub(super) key: Bytes,
-    pub(super) version: Version,
-    pub(super) head: Option<Head>,
-    pub(super) body: Option<Bytes>,
+    pub(crate) key: Bytes,
+    pub(crate) version: Version,
+    pub(crate) head: Option<Head>,
+    pub(crate) body: Option<Bytes>,
 }
 
 /// What the index knows of a version that is the newest of its key.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Head {
-    pub(super) create_revision: i64,
-    pub(super) version: i64,
-    pub(super) lease: i64,
-    pub(super) row_len: u32,
+pub(crate) struct Head {
+    pub(crate) create_revision: i64,
+    pub(crate) version: i64,
+    pub(crate) lease: i64,
+    pub(crate) row_len: u32,
 }
 
 /// What a put did.
-pub(super) struct Written {
-    pub(super) kv: KeyValue,
-    pub(super) body: Bytes,
-    pub(super) previous: Previous,
+pub(crate) struct Written {
+    pub(crate) kv: KeyValue,
+    pub(crate) body: Bytes,
+    pub(crate) previous: Previous,
     /// The lease that the key had.
-    pub(super) lease: i64,
+    pub(crate) lease: i64,
 }
 
 /// What a key was before a change.
@@ -118,27 +119,27 @@ struct Past {
 
 impl Keyspace {
     /// A keyspace without keys.
-    pub(super) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
+    pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
         let cache = Cache { bytes: 0, bytes_max: cache_bytes, queue: VecDeque::new() };
         Keyspace { tree: Tree::new(), revision, flips: Vec::new(), cache, bytes: 0 }
     }
 
     /// Bytes of all rows.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Readers now see everything. The caller drops what was counted until here
     /// once it has released the lock: an entry may delete any number of keys.
     #[must_use]
-    pub(super) fn settle(&mut self) -> Vec<Flip> {
+    pub(crate) fn settle(&mut self) -> Vec<Flip> {
         std::mem::take(&mut self.flips)
     }
 
     /// Takes keys that the engine holds, ascending, and the bytes of their rows.
     /// What it has of a key already is older. `attach` is told the leases that a
     /// key had and has.
-    pub(super) fn load(
+    pub(crate) fn load(
         &mut self,
         keys: impl Iterator<Item = (Key, KeyIndex)>,
         rows: usize,
@@ -168,7 +169,7 @@ impl Keyspace {
     }
 
     /// Writes a key.
-    pub(super) fn put(
+    pub(crate) fn put(
         &mut self,
         version: Version,
         key: &[u8],
@@ -216,7 +217,7 @@ impl Keyspace {
     }
 
     /// Deletes a key that lives: what it held, and its lease.
-    pub(super) fn delete(&mut self, version: Version, key: &[u8]) -> (Previous, i64) {
+    pub(crate) fn delete(&mut self, version: Version, key: &[u8]) -> (Previous, i64) {
         let past = self.tree.update(key, |index| {
             assert!(index.is_alive(), "only what lives is deleted");
             (index.overwrite(version, Head::default(), None), false)
@@ -240,7 +241,7 @@ impl Keyspace {
     }
 
     /// Keeps a body that a reader had to fetch.
-    pub(super) fn remember(&mut self, key: &[u8], version: Version, body: Bytes) {
+    pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: Bytes) {
         let Some(index) = self.tree.get_mut(key) else { return };
         if index.latest() != version || index.body.is_some() {
             return;
@@ -260,7 +261,7 @@ impl Keyspace {
     }
 
     /// What the cache should take.
-    pub(super) fn cache_bytes_max(&self) -> usize {
+    pub(crate) fn cache_bytes_max(&self) -> usize {
         (self.bytes / 4).max(CACHE_BYTES_MIN).min(self.cache.bytes_max)
     }
 
@@ -287,13 +288,13 @@ impl Keyspace {
     }
 
     /// What is known of a key.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
         self.tree.get(key)
     }
 
     /// What a key holds at a revision, or that it holds nothing; `None` if the
     /// engine must be asked.
-    pub(super) fn in_memory(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
+    pub(crate) fn in_memory(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
         let Some(index) = self.tree.get(key) else { return Some(None) };
         match index.visible(at) {
             None => Some(None),
@@ -303,14 +304,14 @@ impl Keyspace {
     }
 
     /// One version of a key, which the caller knows by name.
-    pub(super) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
+    pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
         let index = self.tree.get(key)?;
         let version = index.visible(at)?;
         Some(Pick::new(Bytes::new(), index, version, true))
     }
 
     /// The keys from one on, at a revision; and where to go on.
-    pub(super) fn slice(
+    pub(crate) fn slice(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
         at: i64,
@@ -334,7 +335,7 @@ impl Keyspace {
 
     /// Adds the versions that a range's keys had from revision `since` until before
     /// `end`, key by key, and stops when there are `max`. Returns where to go on.
-    pub(super) fn versions(
+    pub(crate) fn versions(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
         (since, end): (i64, i64),
@@ -356,7 +357,7 @@ impl Keyspace {
 
     /// How many keys live in a range at a revision that is no older than what
     /// readers see.
-    pub(super) fn count(&self, range: &KeyRange, at: i64) -> i64 {
+    pub(crate) fn count(&self, range: &KeyRange, at: i64) -> i64 {
         let mut count = signed(self.tree.count(&range.from, range.to.as_deref()) as u64);
         let seen = self.flips.partition_point(|flip| flip.main <= at);
         for flip in self.flips[seen..].iter().filter(|flip| range.holds(&flip.key)) {
@@ -366,14 +367,14 @@ impl Keyspace {
     }
 
     /// Keys alive.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.tree.count(&[], None)
     }
 
     /// A row at or below a compaction: what becomes of it, while lists still read
     /// at some older revisions. The first such row of a key that goes takes all
     /// of them out of the index.
-    pub(super) fn purge(
+    pub(crate) fn purge(
         &mut self,
         version: Version,
         key: &[u8],
@@ -422,7 +423,7 @@ impl Pick {
     }
 
     /// How long the row is, if that is known without reading it.
-    pub(super) fn row_len(&self) -> Option<usize> {
+    pub(crate) fn row_len(&self) -> Option<usize> {
         let known = || self.head.map(|head| head.row_len as usize);
         self.body.as_ref().map(Bytes::len).or_else(known)
     }
@@ -430,7 +431,7 @@ impl Pick {
 
 impl KeyIndex {
     /// Says what the newest version holds.
-    pub(super) fn fill(&mut self, head: Head, body: Option<Bytes>) {
+    pub(crate) fn fill(&mut self, head: Head, body: Option<Bytes>) {
         self.row_len = head.row_len;
         self.create_revision = head.create_revision;
         self.version = head.version;
@@ -470,7 +471,7 @@ fn head(kv: &KeyValue, row: &[u8]) -> Head {
 }
 
 /// A row came in one message, and those are shorter than that.
-pub(super) fn row_len(row: &[u8]) -> u32 {
+pub(crate) fn row_len(row: &[u8]) -> u32 {
     u32::try_from(row.len()).expect("a row fits into a message")
 }
 
