@@ -11,10 +11,10 @@ use axum::routing::post;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::context::node::Local;
+use super::data_dir::place;
 use super::keys;
-use super::local::Local;
 use super::options::quota;
-use super::place;
 use crate::agent::admin::{Admin, Refusal};
 use crate::agent::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem, Wanted, load};
 use crate::agent::errors::{Failure, Kind as Reason, store};

@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::local::Local;
-use super::paths::Paths;
-use super::state_file::{Contents, Record, State, inspect};
+use super::context::node::Local;
+use super::data_dir::paths::Paths;
+use super::data_dir::state_file::{Contents, Record, State, inspect};
 use crate::agent::config::Config;
 use crate::agent::errors::Report;
 use crate::agent::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, remove};

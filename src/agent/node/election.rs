@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::state_file::HeldKey;
+use super::data_dir::state_file::HeldKey;
 use crate::agent::process::notify;
 use crate::state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
 

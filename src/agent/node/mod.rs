@@ -31,65 +31,55 @@
 //! `access/` revokes certificates and rotates the CA.
 
 mod access;
-mod admin_pages;
 mod apply;
 mod backup;
 mod certificates;
-mod client_only;
+mod commands;
+mod context;
+mod dashboard;
+mod data_dir;
 mod election;
-mod fence;
-mod init;
 mod join;
 mod keys;
-mod lifecycle;
-mod lineage;
-mod local;
 mod moves;
 mod options;
-mod page;
-mod paths;
-mod place;
 mod ports;
-mod recover;
-mod refusals;
-mod reload;
-mod remember;
-mod restart;
-mod run;
+mod runtime;
 mod space;
-mod state_file;
 mod status;
 mod survivors;
-mod systemd;
-mod tasks;
-mod web_pages;
 
-pub(crate) use access::{
-    Goal, RotationState, list_certificates, publish_certificates, revoke_certificates, rotate_ca,
+pub(crate) use self::commands::cert::{publish_certificates, revoke_certificates, rotate_ca};
+pub(crate) use self::commands::cert_list::list_certificates;
+pub use self::commands::client_only::{RemoteStore, init_client_only, run_client_only};
+pub use self::commands::init::{init, plan};
+pub use self::commands::join::{JoinRequest, join};
+pub(crate) use self::commands::join_unattended::join_and_exit;
+pub(crate) use self::commands::members::issue_certificate;
+pub use self::commands::members::{
+    ClientFiles, create_token, delete_token, list_tokens, remove_member, write_certificate,
 };
+pub use self::commands::recover::{StoppedNode, examine};
+pub use self::commands::run::{run, run_or_init};
+pub use self::commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
+pub use self::commands::snapshot_restore::{
+    PlannedRestore, RestoreOptions, RestorePlan, Restored, plan as plan_restore,
+};
+pub use self::commands::snapshot_save::{Saved, Target, save as save_snapshot};
+pub use self::commands::status::{Status, StoppedStatus, status};
+pub(crate) use self::commands::token_file::read_token;
+pub use self::context::facts::{
+    Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
+    LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role,
+};
+pub use self::data_dir::paths::{Paths, choose as choose_paths};
+pub use self::data_dir::remember::{client_certificate, endpoint, endpoints_of_members, remember};
+pub use self::runtime::lifecycle::{OnReady, Ready};
+pub(crate) use access::{Goal, RotationState};
 pub use apply::apply_config;
-pub use backup::{
-    ListedSnapshot, PlannedRestore, Progress, RestoreOptions, RestorePlan, Restored, Saved, Target,
-    list_snapshots, plan_restore, save_snapshot,
-};
-pub use client_only::{RemoteStore, init_client_only, run_client_only};
-pub use init::{init, plan};
-pub(crate) use join::issue_certificate;
-pub use join::{
-    ClientFiles, JoinRequest, NewToken, News, OnNews, Removal, TokenRow, create_token,
-    delete_token, join, list_tokens, remove_member, write_certificate,
-};
-pub(crate) use join::{join_and_exit, read_token};
-pub use lifecycle::{OnReady, Ready};
+pub use backup::Progress;
+pub use join::{NewToken, News, OnNews, Removal, TokenRow};
 pub(crate) use moves::{Reconnection, reconnect};
-pub use paths::{Paths, choose as choose_paths};
-pub use recover::{StoppedNode, examine};
-pub use remember::{client_certificate, endpoint, endpoints_of_members, remember};
-pub use run::{run, run_or_init};
 #[cfg(test)]
 pub(crate) use status::combine;
-pub use status::{
-    Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
-    LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status,
-    StoppedStatus, duration, size, status,
-};
+pub use status::{duration, size};

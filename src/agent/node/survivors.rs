@@ -16,10 +16,11 @@ use serde::{Deserialize, Serialize};
 use tempfile::tempdir;
 use tokio::time::timeout;
 
-use super::lineage;
-use super::local::Local;
-use super::recover::last_written;
-use super::status::{Position, UNLESS_REPLACED, reason};
+use super::context::facts::Position;
+use super::context::node::Local;
+use super::data_dir::lineage;
+use super::data_dir::place::last_written;
+use super::status::{UNLESS_REPLACED, reason};
 use crate::agent::admin::Refusal;
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;

@@ -15,18 +15,14 @@
 //! that is down or runs an older version holds it up without harm. The new key goes from node to
 //! node over TLS, to the join port, and cannot be asked for.
 
-mod commands;
-mod list;
 mod others;
 mod removed;
 mod replicate;
 mod revoke;
 mod rotate;
 mod routes;
-mod wire;
+pub(super) mod wire;
 
-pub(crate) use commands::{publish_certificates, revoke_certificates, rotate_ca};
-pub(crate) use list::list_certificates;
 pub(super) use others::{is_current, laggards};
 pub(super) use replicate::{run, sync};
 pub(super) use routes::{for_admin, for_join_port, for_members};

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::wire::{Cause, Laggard};
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
 

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 
 use super::others::id;
 use crate::agent::errors::Report;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::pki::{KnownNode, Pki, RemovedNode, Saved};
 use crate::ids::MemberId;
 

@@ -6,8 +6,8 @@ use super::others::laggards;
 use super::replicate::{merge_applied, publish};
 use super::wire::Revoked;
 use crate::agent::errors::{Kind, Report};
+use crate::agent::node::context::node::Local;
 use crate::agent::node::join;
-use crate::agent::node::local::Local;
 
 /// The longest name, in bytes.
 const NAME_BYTES_MAX: usize = 256;

@@ -9,7 +9,7 @@ use super::others::{ask, id, laggard};
 use super::replicate::{merge_applied, refresh, sync};
 use super::wire::{Cause, Goal, Laggard, RotationState};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::pki::{Ca, Ledger, Phase, Pki, Rotation, Step};
 use crate::proto::etcdserverpb::Member;
 

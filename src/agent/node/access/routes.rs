@@ -10,7 +10,7 @@ use super::replicate::{NEW_KEY, refresh};
 use super::wire::{Goal, Revoked, RotationState};
 use super::{revoke, rotate};
 use crate::agent::admin::Refusal;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 
 type Answer<T> = Result<Json<T>, Refusal>;
 

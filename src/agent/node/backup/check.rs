@@ -14,7 +14,7 @@ use crate::store::{Examined, ImportError, VisitKey, examine_snapshot, verify_sna
 
 /// Whether a file must have a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hash {
+pub(crate) enum Hash {
     /// It must, so that all damage is found.
     Required,
     /// A copy of a member's database has none.
@@ -22,7 +22,7 @@ pub(super) enum Hash {
 }
 
 /// Reads a file twice at the same time: for its hash, and for its rows.
-pub(super) fn check(
+pub(crate) fn check(
     path: &Path,
     file: &File,
     hash: Hash,
@@ -57,7 +57,7 @@ pub(super) fn check(
 
 /// Lets the kernel forget the content of a file, so that it is read from the disk, and other
 /// files stay in memory.
-pub(super) fn drop_from_memory(file: &File) {
+pub(crate) fn drop_from_memory(file: &File) {
     if let Err(why) = fadvise(file, 0, None, Advice::DontNeed) {
         tracing::debug!(%why, "a backup stays in the memory of the kernel");
     }

@@ -17,7 +17,7 @@ const LINKS_MAX: usize = 40;
 
 /// The directory that a restore replaces, with links resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Destination {
+pub(crate) enum Destination {
     /// The data directory.
     Whole(PathBuf),
     /// The directory of the member. All other files of the node stay.
@@ -26,7 +26,7 @@ pub(super) enum Destination {
 
 impl Destination {
     /// Chooses the directory, and changes nothing.
-    pub(super) fn of(data_dir: &Path) -> Result<Destination, Report> {
+    pub(crate) fn of(data_dir: &Path) -> Result<Destination, Report> {
         let [whole, member] = candidates(data_dir);
         for (path, target) in [(data_dir, &whole), (&data_dir.join(MEMBER), &member)] {
             if path.is_symlink() && !target.parent().is_some_and(Path::is_dir) {
@@ -50,14 +50,14 @@ impl Destination {
         })
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         let (Destination::Whole(path) | Destination::Member(path)) = self;
         path
     }
 }
 
 /// Returns both directories that a restore may replace, with links resolved.
-pub(super) fn candidates(data_dir: &Path) -> [PathBuf; 2] {
+pub(crate) fn candidates(data_dir: &Path) -> [PathBuf; 2] {
     let whole = resolve(data_dir);
     let member = resolve(&whole.join(MEMBER));
     [whole, member]

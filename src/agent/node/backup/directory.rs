@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::agent::config::{Inputs, Purpose, load};
 use crate::agent::errors::Failure;
 use crate::agent::member::MEMBER;
-use crate::agent::node::paths::{Paths, choose};
-use crate::agent::node::place::{self, Place};
-use crate::agent::node::state_file::inspect;
+use crate::agent::node::data_dir::paths::{Paths, choose};
+use crate::agent::node::data_dir::place::{self, Place};
+use crate::agent::node::data_dir::state_file::inspect;
 
 /// The file with [`Recorded`], in the directory of the member.
 const RECORDED: &str = "backups.json";
@@ -34,7 +34,7 @@ struct Recorded {
 
 /// Returns the directories of the node, or else those in which `init` would make a node: an
 /// operator who has lost a machine begins on an empty one.
-pub(super) fn find(inputs: &Inputs) -> Result<Place, Failure> {
+pub(crate) fn find(inputs: &Inputs) -> Result<Place, Failure> {
     match of_node(inputs.clone()) {
         Err(Failure::Config(why)) if why.is_nothing() => {}
         found => return found,
@@ -46,7 +46,7 @@ pub(super) fn find(inputs: &Inputs) -> Result<Place, Failure> {
 }
 
 /// Returns the directories of the node. A configured `backupPath` is never replaced.
-pub(super) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
+pub(crate) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
     let mut place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
     if place.config.spec.backup_path.is_none()
@@ -58,7 +58,7 @@ pub(super) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
 }
 
 /// Records the directory of backups in the directory of a member, unless it is there already.
-pub(super) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
+pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
     let data_dir = fs::canonicalize(&paths.data_dir)?;
     let text = serde_json::to_vec(&Recorded { data_dir, backup_path: paths.backup_path.clone() })?;
     let path = member.join(RECORDED);

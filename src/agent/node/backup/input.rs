@@ -21,17 +21,17 @@ const STDIN: &str = "-";
 const USE_ANOTHER: &str = "use another file: kat-agent snapshot list   shows those of this node";
 
 /// A snapshot as a seekable file. It is not verified yet.
-pub(super) struct Input {
-    pub(super) file: File,
+pub(crate) struct Input {
+    pub(crate) file: File,
     /// The modification time of the named file. Copying sets it, so it does not date the snapshot.
-    pub(super) modified: Option<Timestamp>,
+    pub(crate) modified: Option<Timestamp>,
     /// The names that the snapshot has, from the inside out.
     names: Vec<PathBuf>,
 }
 
 impl Input {
     /// Opens a snapshot. A temporary copy goes near `data_dir` if there is no space elsewhere.
-    pub(super) fn open(path: &Path, data_dir: &Path, progress: &Progress) -> Result<Input, Report> {
+    pub(crate) fn open(path: &Path, data_dir: &Path, progress: &Progress) -> Result<Input, Report> {
         let unreadable = |why: io::Error| cannot_read(path, &why);
         let mut file = match path == Path::new(STDIN) {
             true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
@@ -71,7 +71,7 @@ impl Input {
 
     /// Returns the node and the time in the name of a backup, unless that name belongs to a backup
     /// of another revision.
-    pub(super) fn backup(&self, revision: i64) -> Option<Backup> {
+    pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {
         let mut named = self.names.iter().filter_map(|name| parse_copy(name));
         named.find(|backup| backup.revision == revision)
     }
@@ -87,7 +87,7 @@ fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// The name of an input in messages.
-pub(super) fn shown(path: &Path) -> String {
+pub(crate) fn shown(path: &Path) -> String {
     match path == Path::new(STDIN) {
         true => "standard input".to_owned(),
         false => printable(&path.to_string_lossy()).into_owned(),

@@ -16,7 +16,7 @@ const PREFIX: &[u8] = b"/kat/";
 
 /// The keys that live at the end of a snapshot.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(crate) struct Keys {
     /// A number for each key, which takes less memory than the key.
     alive: HashSet<u64>,
     hasher: RandomState,
@@ -26,7 +26,7 @@ pub(super) struct Keys {
 
 impl Keys {
     /// Takes a change. Changes come in the order of their revisions.
-    pub(super) fn take(&mut self, row: KeyVersion<'_>) {
+    pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
         let key = self.hasher.hash_one(row.key);
         if row.version == 0 {
             self.alive.remove(&key);
@@ -53,18 +53,18 @@ impl Keys {
         self.kat.insert(row.key.to_vec(), kv);
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.alive.len() as u64
     }
 
     /// The value of one of the keys of the cluster.
-    pub(super) fn text(&self, key: &str) -> Option<String> {
+    pub(crate) fn text(&self, key: &str) -> Option<String> {
         let kv = self.kat.get(key.as_bytes())?;
         Some(String::from_utf8_lossy(&kv.value).into_owned())
     }
 
     /// The changes with which the restored store begins, so that it belongs to this cluster.
-    pub(super) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
+    pub(crate) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
         let wanted = [
             (CLUSTER_UID, &cluster.uid),
             (CLUSTER_NAME, &cluster.stored.name),

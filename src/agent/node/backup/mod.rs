@@ -20,34 +20,28 @@
 //! reads, `revision.rs` finds the revision that a restore must exceed, and `progress.rs` is what a
 //! command shows meanwhile.
 
-mod check;
-mod destination;
-mod directory;
+pub(super) mod check;
+pub(super) mod destination;
+pub(super) mod directory;
 mod form;
-mod input;
-mod keys;
-mod list;
-mod names;
-mod ownership;
-mod pages;
-mod partial;
-mod progress;
-mod reclaim;
-mod restore;
+pub(super) mod input;
+pub(super) mod keys;
+pub(super) mod names;
+pub(super) mod ownership;
+pub(super) mod partial;
+pub(super) mod progress;
+pub(super) mod reclaim;
 mod retention;
-mod revision;
-mod save;
+pub(super) mod revision;
+pub(super) mod routes;
 mod schedule;
-mod swap;
+pub(super) mod swap;
 mod unpack;
-mod write;
+pub(super) mod write;
 
-pub use list::{ListedSnapshot, list as list_snapshots};
+pub(super) use self::routes::pages;
 pub(super) use ownership::give_back;
-pub(super) use pages::pages;
 pub use progress::Progress;
 pub(super) use reclaim::{reclaim, reclaimable};
-pub use restore::{PlannedRestore, RestoreOptions, RestorePlan, Restored, plan as plan_restore};
-pub use save::{Saved, Target, save as save_snapshot};
 pub(super) use schedule::run;
 pub(super) use swap::remove_unfinished;

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::agent::node::state_file::Record;
+use crate::agent::node::data_dir::state_file::Record;
 
 /// The ending of a backup.
 const ENDING: &str = ".db";
@@ -25,24 +25,24 @@ const UID_LENGTH: usize = 8;
 
 /// The node whose store a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Owner {
-    pub(super) cluster: String,
-    pub(super) uid: String,
-    pub(super) node: String,
+pub(crate) struct Owner {
+    pub(crate) cluster: String,
+    pub(crate) uid: String,
+    pub(crate) node: String,
 }
 
 /// A file with the name of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Backup {
-    pub(super) path: PathBuf,
-    pub(super) owner: Owner,
-    pub(super) time: Timestamp,
-    pub(super) revision: i64,
+pub(crate) struct Backup {
+    pub(crate) path: PathBuf,
+    pub(crate) owner: Owner,
+    pub(crate) time: Timestamp,
+    pub(crate) revision: i64,
 }
 
 impl Owner {
     /// The node of a record.
-    pub(super) fn of(record: &Record) -> Owner {
+    pub(crate) fn of(record: &Record) -> Owner {
         let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_LENGTH);
         Owner {
             cluster: record.cluster_name.clone(),
@@ -57,17 +57,17 @@ impl Owner {
     }
 
     /// The name of a backup that was begun at this time.
-    pub(super) fn file(&self, time: Timestamp, revision: i64) -> String {
+    pub(crate) fn file(&self, time: Timestamp, revision: i64) -> String {
         format!("{}{}_r{revision}{ENDING}", self.prefix(), time.strftime(TIME))
     }
 
     /// The name under which it is written.
-    pub(super) fn partial_file(&self, time: Timestamp) -> String {
+    pub(crate) fn partial_file(&self, time: Timestamp) -> String {
         format!("{}{}{PARTIAL}", self.prefix(), time.strftime(TIME))
     }
 
     /// The unfinished files of this node in a directory.
-    pub(super) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let is_partial = |name: &str| {
             let time =
                 name.strip_prefix(&self.prefix()).and_then(|rest| rest.strip_suffix(PARTIAL));
@@ -78,7 +78,7 @@ impl Owner {
     }
 
     /// The backups of this node in a directory, the newest first.
-    pub(super) fn backups(&self, directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
+    pub(crate) fn backups(&self, directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
         let mut found = all(directory, now)?;
         found.retain(|backup| backup.owner == *self);
         Ok(found)
@@ -87,7 +87,7 @@ impl Owner {
 
 /// All files of a directory with the name of a backup, the newest first. Those from the future come
 /// last: the clock was wrong when they were made, and nothing tells how old they are.
-pub(super) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
+pub(crate) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
     let names = names(directory)?;
     let mut found: Vec<_> = names.iter().filter_map(|name| parse(directory, name)).collect();
     let rank = |backup: &Backup| (backup.time <= now, backup.time, backup.revision);
@@ -118,7 +118,7 @@ fn parse(directory: &Path, name: &str) -> Option<Backup> {
 }
 
 /// Reads the name of a backup, or of a compressed copy of one, such as `NAME.db.gz`.
-pub(super) fn parse_copy(path: &Path) -> Option<Backup> {
+pub(crate) fn parse_copy(path: &Path) -> Option<Backup> {
     let (stem, _) = path.file_name()?.to_str()?.rsplit_once(ENDING)?;
     let backup = parse(Path::new(""), &format!("{stem}{ENDING}"))?;
     Some(Backup { path: path.to_owned(), ..backup })

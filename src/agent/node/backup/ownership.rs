@@ -15,27 +15,27 @@ use crate::agent::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
 
 /// The owner and the group of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct User {
+pub(crate) struct User {
     uid: u32,
     gid: u32,
 }
 
 impl User {
     /// Returns the owner of a path, or of its nearest existing parent.
-    pub(super) fn of(path: &Path) -> io::Result<User> {
+    pub(crate) fn of(path: &Path) -> io::Result<User> {
         let found = path.ancestors().find_map(|at| fs::metadata(at).ok());
         let found = found.map_or_else(|| fs::metadata("."), Ok)?;
         Ok(User { uid: found.uid(), gid: found.gid() })
     }
 
     /// Tells whether this process is root, and this user is not.
-    pub(super) fn is_served_by_root(self) -> bool {
+    pub(crate) fn is_served_by_root(self) -> bool {
         geteuid().is_root() && self.uid != 0
     }
 
     /// Gives root's files at and below a path to this user. Other users have nothing to give.
     /// Links are not followed, and files with further hard links stay as they are.
-    pub(super) fn give(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn give(self, path: &Path) -> io::Result<()> {
         if !geteuid().is_root() {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl User {
     }
 
     /// Creates a private directory and its missing parents, which this user then owns.
-    pub(super) fn create(self, directory: &Path) -> io::Result<()> {
+    pub(crate) fn create(self, directory: &Path) -> io::Result<()> {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;

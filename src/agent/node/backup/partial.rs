@@ -25,14 +25,14 @@ const NAME_ATTEMPTS_MAX: usize = 50;
 const NAME_PAUSE: Duration = Duration::from_millis(200);
 
 /// A file that is being written; it is removed with the value.
-pub(super) struct Partial {
+pub(crate) struct Partial {
     file: File,
     path: PathBuf,
 }
 
 impl Partial {
     /// Creates a file with mode 0600. It takes the place of one that was left by a crash.
-    pub(super) fn create(path: PathBuf) -> io::Result<Partial> {
+    pub(crate) fn create(path: PathBuf) -> io::Result<Partial> {
         remove_abandoned(&path)?;
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
@@ -45,7 +45,7 @@ impl Partial {
 
     /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
     /// so this blocks until the next one if the node or a command has used the present one.
-    pub(super) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
+    pub(crate) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
         for _ in 0..NAME_ATTEMPTS_MAX {
             let time = Timestamp::now();
             match Partial::create(directory.join(owner.partial_file(time))) {
@@ -63,16 +63,16 @@ impl Partial {
         Err(io::ErrorKind::AlreadyExists.into())
     }
 
-    pub(super) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Gives the file its name, which no other file may have. It was synced before.
-    pub(super) fn publish(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn publish(self, path: &Path) -> io::Result<()> {
         rename_new(&self.path, path)?;
         sync_parent(path)
     }
@@ -86,7 +86,7 @@ impl Drop for Partial {
 }
 
 /// Removes an unfinished file, unless a process is still writing it.
-pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
     // NFS gives an exclusive lock only for a file that is open for writing.
     let file = match File::options().write(true).open(path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -121,7 +121,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Makes a new name durable, if the file system can sync a directory and this user can open it.
-pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     match File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()) {
         Err(why) if why.kind() == io::ErrorKind::PermissionDenied => Ok(()),
@@ -131,7 +131,7 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Reports that a snapshot cannot be written.
-pub(super) fn cannot_write(path: &Path, why: &io::Error) -> Report {
+pub(crate) fn cannot_write(path: &Path, why: &io::Error) -> Report {
     let (kind, fix) = match why.kind() {
         io::ErrorKind::AlreadyExists => (Kind::FILE_EXISTS, "name another file, or remove it"),
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {

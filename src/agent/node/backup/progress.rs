@@ -36,7 +36,7 @@ impl Progress {
     }
 
     /// Begins a step of so many bytes.
-    pub(super) fn begin(&self, step: &'static str, total: u64) {
+    pub(crate) fn begin(&self, step: &'static str, total: u64) {
         let mut current = self.step.lock();
         self.done.store(0, Ordering::Relaxed);
         self.total.store(total, Ordering::Relaxed);
@@ -44,45 +44,45 @@ impl Progress {
     }
 
     /// Counts bytes. Fails if the command has to stop.
-    pub(super) fn advance(&self, bytes: usize) -> io::Result<()> {
+    pub(crate) fn advance(&self, bytes: usize) -> io::Result<()> {
         self.done.fetch_add(bytes as u64, Ordering::Relaxed);
         // `Interrupted` would make the caller try again.
         if self.has_stopped() { Err(io::Error::other("it was interrupted")) } else { Ok(()) }
     }
 
     /// Tells whether the command has to stop.
-    pub(super) fn has_stopped(&self) -> bool {
+    pub(crate) fn has_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
     /// Returns when the command has to stop.
-    pub(super) async fn stopped(&self) {
+    pub(crate) async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 
     /// Stops the command when the value is dropped.
-    pub(super) fn drop_guard(&self) -> DropGuard {
+    pub(crate) fn drop_guard(&self) -> DropGuard {
         self.stop.clone().drop_guard()
     }
 
     /// Returns this report, or that the command was interrupted if that is the reason.
-    pub(super) fn or_interrupted(&self, report: Report) -> Report {
+    pub(crate) fn or_interrupted(&self, report: Report) -> Report {
         if self.has_stopped() { interrupted() } else { report }
     }
 
     /// Reads a file from its beginning, and counts what is read. Several readers of a file do not
     /// disturb each other.
-    pub(super) fn reader<'a>(&self, file: &'a File) -> Counted<'a> {
+    pub(crate) fn reader<'a>(&self, file: &'a File) -> Counted<'a> {
         Counted { file, position: 0, progress: self.clone() }
     }
 }
 
-pub(super) fn interrupted() -> Report {
+pub(crate) fn interrupted() -> Report {
     Kind::INTERRUPTED.report("interrupted: nothing was changed", "run the same command again")
 }
 
 /// A file that counts what is read of it.
-pub(super) struct Counted<'a> {
+pub(crate) struct Counted<'a> {
     file: &'a File,
     position: u64,
     progress: Progress,

@@ -13,9 +13,9 @@ use super::names::{Backup, Owner};
 use super::progress::Progress;
 use super::retention::Retention;
 use crate::agent::config::Spec;
-use crate::agent::node::paths::Paths;
+use crate::agent::node::data_dir::paths::Paths;
+use crate::agent::node::data_dir::state_file::{Contents, inspect};
 use crate::agent::node::space::are_on_one_disk;
-use crate::agent::node::state_file::{Contents, inspect};
 
 /// Deletes backups on the disk of the store, if that makes `missing` zero. Returns whether it is.
 /// This blocks: it reads a backup, on a disk that may not answer.
@@ -59,7 +59,7 @@ fn bytes(backup: &Backup) -> u64 {
 /// Where snapshots of the file system or hard links keep the files, that frees nothing. Then no
 /// more are deleted until there is enough space: each attempt would delete some, and all history
 /// would be lost for nothing.
-pub(super) fn make_space(
+pub(crate) fn make_space(
     backups: &[Backup],
     retention: Retention,
     missing: impl Fn() -> io::Result<u64>,
@@ -112,7 +112,7 @@ fn expendable(
     (freed >= missing).then_some(expendable)
 }
 
-pub(super) fn delete(path: &Path) -> bool {
+pub(crate) fn delete(path: &Path) -> bool {
     let (deleted, file) = (fs::remove_file(path), path.display().to_string());
     match &deleted {
         Ok(()) => tracing::debug!(file, "deleted an old backup"),

@@ -10,20 +10,24 @@ use std::thread;
 use jiff::Timestamp;
 
 use super::names::{Owner, all};
-use super::pages::REVISION_PATH;
+use super::routes::REVISION_PATH;
 use crate::agent::admin::Admin;
 use crate::agent::config::Config;
 use crate::agent::member::{Lock, StoppedMember};
+use crate::agent::node::data_dir::state_file::Record;
 use crate::agent::node::options::replica_options;
-use crate::agent::node::state_file::Record;
+
+/// How far the revision is raised: more than a busy cluster writes between a backup and its
+/// restore. The documentation of etcd recommends the same number.
+pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
 /// The highest revision that a restore starts from, and the most that it adds. The store needs
 /// room above their sum.
-pub(super) const REVISION_MAX: i64 = i64::MAX / 8;
+pub(crate) const REVISION_MAX: i64 = i64::MAX / 8;
 
 /// Returns the revision of the store in a data directory, unless it cannot be read: a damaged
 /// store is a reason to restore, and must not prevent it.
-pub(super) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
+pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
     if Lock::check_free(data_dir).is_err() {
         return of_running_node(data_dir);
     }
@@ -41,7 +45,7 @@ fn of_running_node(data_dir: &Path) -> Option<i64> {
 }
 
 /// Returns the highest revision in the names of the cluster's backups, which outlive the store.
-pub(super) fn of_backups(directory: &Path, record: &Record) -> Option<i64> {
+pub(crate) fn of_backups(directory: &Path, record: &Record) -> Option<i64> {
     let uid = Owner::of(record).uid;
     let backups = all(directory, Timestamp::now()).ok()?.into_iter();
     let revisions = backups.filter(|backup| backup.owner.uid == uid).map(|backup| backup.revision);

@@ -25,12 +25,12 @@ use super::names::{Backup, Owner};
 use super::partial::{Partial, cannot_write, remove_abandoned};
 use super::progress::Progress;
 use super::reclaim::{delete, make_space};
-use super::restore::REVISIONS_SKIPPED;
 use super::retention::Retention;
+use super::revision::REVISIONS_SKIPPED;
 use super::write::{Paced, in_background, write_store};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::node::space::{are_on_one_disk, measure};
 use crate::agent::node::status;
 use crate::replica::Replica;
@@ -141,7 +141,7 @@ async fn look(local: &Local) {
         let newest = Owner::of(&record).backups(&directory, Timestamp::now())?.into_iter().next();
         let told = newest.map(|Backup { path, time: made, revision, .. }| {
             let (bytes, revision) = (fs::metadata(path)?.len(), Some(revision));
-            io::Result::Ok(status::Backup { made, bytes, revision })
+            io::Result::Ok(crate::agent::node::context::facts::Backup { made, bytes, revision })
         });
         told.transpose()
     };

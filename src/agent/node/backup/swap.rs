@@ -25,21 +25,21 @@ const REPLACING: &str = "-replacing";
 const OLD: &str = "-old-";
 
 /// A new data directory, beside the one whose place it will take. It is removed with the value.
-pub(super) struct Replacement {
+pub(crate) struct Replacement {
     data_dir: PathBuf,
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
 }
 
 impl Replacement {
     /// The directory for a new member, which does not exist yet. What an interrupted restore
     /// has left there is removed.
-    pub(super) fn of(data_dir: &Path) -> io::Result<Replacement> {
+    pub(crate) fn of(data_dir: &Path) -> io::Result<Replacement> {
         remove_left(data_dir)?;
         Ok(Replacement { data_dir: data_dir.to_owned(), path: beside(data_dir, RESTORING) })
     }
 
     /// Moves the new directory into place, and returns where the old one is, if there was one.
-    pub(super) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
+    pub(crate) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
         let Replacement { data_dir, path: new } = &self;
         // A rename replaces an empty directory.
         if !data_dir.try_exists()? || fs::read_dir(data_dir)?.next().is_none() {
@@ -102,7 +102,7 @@ pub(in crate::agent::node) fn remove_unfinished(data_dir: &Path) {
 }
 
 /// Tells whether a name in a data directory is that of an unfinished directory.
-pub(super) fn is_unfinished(name: &str) -> bool {
+pub(crate) fn is_unfinished(name: &str) -> bool {
     name.strip_prefix(MEMBER) == Some(RESTORING)
 }
 
@@ -133,7 +133,7 @@ fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> 
 
 /// Completes a restore that was interrupted between the two steps. Returns whether there was one.
 /// The operator had confirmed it.
-pub(super) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
+pub(crate) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
     for directory in candidates(data_dir) {
         let complete = beside(&directory, REPLACING);
         if !directory.try_exists()? && complete.try_exists()? {

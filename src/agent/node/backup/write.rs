@@ -20,7 +20,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const UNSYNCED_BYTES_MAX: usize = 4 << 20;
 
 /// Takes the bytes of a database, and adds their hash.
-pub(super) struct Hashing<W> {
+pub(crate) struct Hashing<W> {
     inner: W,
     hash: Sha256,
     progress: Progress,
@@ -28,13 +28,13 @@ pub(super) struct Hashing<W> {
 
 impl<W: Write> Hashing<W> {
     /// Begins a database of so many bytes.
-    pub(super) fn begin(inner: W, bytes: u64, progress: &Progress) -> Hashing<W> {
+    pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> Hashing<W> {
         progress.begin("Saving", bytes);
         Hashing { inner, hash: Sha256::new(), progress: progress.clone() }
     }
 
     /// Writes the hash.
-    pub(super) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         self.inner.write_all(&self.hash.finalize())?;
         self.inner.flush()
     }
@@ -54,7 +54,7 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Writes a store, as it is now. Writes to the store go on.
-pub(super) fn write_store(reader: &Reader, out: impl Write, progress: &Progress) -> io::Result<()> {
+pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress) -> io::Result<()> {
     let begin =
         |bytes| BufWriter::with_capacity(BUFFER_BYTES, Hashing::begin(out, bytes, progress));
     let written = reader.snapshot(begin)?;
@@ -63,13 +63,13 @@ pub(super) fn write_store(reader: &Reader, out: impl Write, progress: &Progress)
 
 /// A file that is synced little by little, with pauses. Otherwise a sync of the raft log could
 /// have to wait for all of its bytes.
-pub(super) struct Paced<'a> {
+pub(crate) struct Paced<'a> {
     file: &'a File,
     unsynced: usize,
 }
 
 impl Paced<'_> {
-    pub(super) fn new(file: &File) -> Paced<'_> {
+    pub(crate) fn new(file: &File) -> Paced<'_> {
         Paced { file, unsynced: 0 }
     }
 }
@@ -95,7 +95,7 @@ impl Write for Paced<'_> {
 
 /// A file whose bytes go to the disk while further ones are written, so that the sync at the end
 /// has little to wait for.
-pub(super) struct Eager<'a> {
+pub(crate) struct Eager<'a> {
     file: &'a File,
     written: u64,
     /// Up to where the kernel was asked to write.
@@ -103,7 +103,7 @@ pub(super) struct Eager<'a> {
 }
 
 impl Eager<'_> {
-    pub(super) fn new(file: &File) -> Eager<'_> {
+    pub(crate) fn new(file: &File) -> Eager<'_> {
         Eager { file, written: 0, begun: 0 }
     }
 }
@@ -128,7 +128,7 @@ impl Write for Eager<'_> {
 
 /// Runs work on a thread of its own, which gets the time that the others leave. The receiver
 /// fails if the system refuses the thread.
-pub(super) fn in_background<T: Send + 'static>(
+pub(crate) fn in_background<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::changes::{change, is_up};
 use crate::agent::errors::Report;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::ids::MemberId;
 use crate::proto::kat::log::MemberRemove;
 use crate::store::Request;

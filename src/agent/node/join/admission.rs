@@ -12,7 +12,7 @@ use super::changes::{Voters, change, is_up, name, voters_down};
 use super::tokens::{self, Holder, Row};
 use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::pki::{Pki, Subject};
 use crate::agent::process::START;
 use crate::ids::{MemberId, Revision};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::tokens;
 use crate::agent::errors::Report;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::pki::KnownNode;
 use crate::ids::MemberId;
 

@@ -22,14 +22,14 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const GREET_WITHIN: Duration = Duration::from_secs(5);
 
 /// The connections to nodes of the cluster, whose certificates must be from the right CA.
-pub(super) struct JoinClient {
+pub(crate) struct JoinClient {
     /// Where the nodes are; the one that has answered last comes first.
     urls: Mutex<Vec<String>>,
     client: PageClient,
 }
 
 /// Asks for the certificate of the CA. It is not trusted yet, and nothing secret is sent.
-pub(super) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
+pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
     let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
     let url_text = url.to_string();
     let answer = PageClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
@@ -39,14 +39,14 @@ pub(super) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
 
 impl JoinClient {
     /// Trusts only nodes whose certificate is from this CA.
-    pub(super) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
+    pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
         let tls = ClientTls::anonymous(Some(authority.as_bytes()));
         let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_NAME);
         Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: PageClient::new(tls) })
     }
 
     /// Adds nodes, which are asked if the others do not answer.
-    pub(super) fn also_ask(&self, nodes: impl IntoIterator<Item = Endpoint>) {
+    pub(crate) fn also_ask(&self, nodes: impl IntoIterator<Item = Endpoint>) {
         let mut urls = self.urls.lock();
         for url in nodes.into_iter().map(|url| url.to_string()) {
             if !urls.contains(&url) {
@@ -57,7 +57,7 @@ impl JoinClient {
 
     /// Sends a request, which a node may receive again if its answer was lost. An error may be the
     /// refusal of the cluster.
-    pub(super) async fn post<T: DeserializeOwned>(
+    pub(crate) async fn post<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,

@@ -21,37 +21,25 @@
 //! which `commands.rs` sends. `removal.rs` decides which members may be removed.
 
 mod absent;
-mod admin;
+pub(super) mod admin_routes;
 mod admission;
 mod admitted;
-mod attempt;
+pub(super) mod catch_up;
 mod changes;
-mod client;
-mod commands;
-mod joining;
-mod pages;
-mod removal;
-mod token;
-mod token_file;
+pub(super) mod client;
+mod cluster_routes;
+pub(super) mod removal;
+pub(super) mod token;
 mod tokens;
-mod unattended;
-mod wire;
+pub(super) mod wire;
 
+pub(super) use self::admin_routes::pages;
+pub(super) use self::catch_up::Joining;
+pub use self::catch_up::{News, OnNews};
+pub(super) use self::cluster_routes::serve;
 pub(super) use absent::run;
-pub(super) use admin::pages;
 pub(super) use admitted::admitted;
-pub use attempt::{JoinRequest, join};
 pub(super) use changes::change;
-pub(crate) use commands::issue_certificate;
-pub use commands::{
-    ClientFiles, create_token, delete_token, list_tokens, remove_member, write_certificate,
-};
-pub(super) use joining::Joining;
-pub use joining::{News, OnNews};
-pub(super) use pages::serve;
 pub use removal::Removal;
-pub(crate) use token_file::read_token;
 pub(super) use tokens::KEYS;
-pub(super) use unattended::ConfiguredJoin;
-pub(crate) use unattended::join_and_exit;
 pub use wire::{NewToken, TokenRow};

@@ -15,17 +15,17 @@ const HASH_DIGITS: usize = 64;
 
 /// A token; its text is a secret.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Token {
+pub(crate) struct Token {
     /// Names the token in the store.
-    pub(super) id: String,
-    pub(super) secret: String,
+    pub(crate) id: String,
+    pub(crate) secret: String,
     /// The hash of the CA's certificate.
-    pub(super) authority: String,
+    pub(crate) authority: String,
 }
 
 impl Token {
     /// Makes a token for the cluster with this CA.
-    pub(super) fn create(authority: String) -> Result<Token, Report> {
+    pub(crate) fn create(authority: String) -> Result<Token, Report> {
         let mut bytes = [0; ID_BYTES + SECRET_BYTES];
         getrandom::fill(&mut bytes).map_err(|why| {
             Kind::IO.report("the system has no random numbers", "try again").because(why)
@@ -36,7 +36,7 @@ impl Token {
 
     /// Finds the token in a text, such as the output of `token create`. Lines that begin with `#`
     /// are ignored. An error does not repeat the text.
-    pub(super) fn parse(text: &str) -> Result<Token, Report> {
+    pub(crate) fn parse(text: &str) -> Result<Token, Report> {
         let text = text.to_ascii_lowercase();
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
         let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '.'));
@@ -91,7 +91,7 @@ impl Token {
 }
 
 /// What the store has of a secret.
-pub(super) fn hash(secret: &str) -> String {
+pub(crate) fn hash(secret: &str) -> String {
     hex(&Sha256::digest(secret.as_bytes()))
 }
 

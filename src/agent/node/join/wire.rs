@@ -5,86 +5,86 @@ use serde::{Deserialize, Serialize};
 
 /// The answer to a node that knows nothing yet.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Greeting {
+pub(crate) struct Greeting {
     /// The certificate of the CA, as PEM.
-    pub(super) authority: String,
+    pub(crate) authority: String,
     /// The clock, in seconds since 1970.
-    pub(super) now: i64,
+    pub(crate) now: i64,
 }
 
 /// How a node shows that it may join.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     /// The id of the token.
-    pub(super) token: String,
-    pub(super) secret: String,
+    pub(crate) token: String,
+    pub(crate) secret: String,
     /// The hash of the node's public key.
-    pub(super) key: String,
+    pub(crate) key: String,
 }
 
 /// A node asks whether it may join.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Question {
-    pub(super) credentials: Credentials,
+pub(crate) struct Question {
+    pub(crate) credentials: Credentials,
     /// The name that the node will have.
-    pub(super) node: String,
+    pub(crate) node: String,
     /// Whether it joins although a voter is down.
-    pub(super) allow_degraded: bool,
+    pub(crate) allow_degraded: bool,
 }
 
 /// What a node needs to know to prepare its start.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Offer {
-    pub(super) cluster: String,
-    pub(super) uid: String,
+pub(crate) struct Offer {
+    pub(crate) cluster: String,
+    pub(crate) uid: String,
     /// The stored configuration.
-    pub(super) config: String,
+    pub(crate) config: String,
     /// The ids of all members.
-    pub(super) members: Vec<u64>,
+    pub(crate) members: Vec<u64>,
     /// Whether the node stays a learner.
-    pub(super) is_learner: bool,
+    pub(crate) is_learner: bool,
     /// Whether the node takes the place of one that is down.
-    pub(super) replaces: bool,
+    pub(crate) replaces: bool,
 }
 
 /// A node asks to become a learner.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Application {
-    pub(super) question: Question,
-    pub(super) peer_urls: Vec<String>,
+pub(crate) struct Application {
+    pub(crate) question: Question,
+    pub(crate) peer_urls: Vec<String>,
     /// A certificate request as PEM, and the names for the certificate.
-    pub(super) request: String,
-    pub(super) hosts: Vec<String>,
+    pub(crate) request: String,
+    pub(crate) hosts: Vec<String>,
 }
 
 /// The node is a learner.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Admission {
-    pub(super) cluster: u64,
-    pub(super) member: u64,
+pub(crate) struct Admission {
+    pub(crate) cluster: u64,
+    pub(crate) member: u64,
     /// The certificate of the node, and the key of the CA, as PEM.
-    pub(super) certificate: String,
-    pub(super) authority_key: String,
+    pub(crate) certificate: String,
+    pub(crate) authority_key: String,
     /// How many members there are now.
-    pub(super) members: usize,
+    pub(crate) members: usize,
 }
 
 /// How a node that joins stands in the cluster.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Standing {
+pub(crate) struct Standing {
     /// The last committed entry of the log.
-    pub(super) commit: u64,
+    pub(crate) commit: u64,
     /// The voters of the cluster.
-    pub(super) voters: usize,
+    pub(crate) voters: usize,
     /// Whether the join is complete.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 /// The wish for a token.
 #[derive(Serialize, Deserialize)]
-pub(super) struct TokenWish {
-    pub(super) is_learner: bool,
-    pub(super) seconds: u64,
+pub(crate) struct TokenWish {
+    pub(crate) is_learner: bool,
+    pub(crate) seconds: u64,
 }
 
 /// A new token.

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agent::config::{Address, Config, Tracker};
 use crate::agent::errors::Report;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::agent::node::ports::{Ports, Served};
-use crate::agent::node::web_pages::web_pages;
+use crate::agent::node::runtime::web_routes::web_pages;
 use crate::agent::node::{certificates, join};
 use crate::agent::pki::{NodeTls, log_failure};
 use crate::endpoint::Endpoint;

@@ -17,14 +17,12 @@
 //!   one with `kat-agent reconnect` (`reconnect.rs`).
 
 mod follow;
-mod location;
 mod publish;
-mod reconnect;
+pub(super) mod reconnect;
 mod routes;
 mod search;
 
 pub(super) use follow::run as follow;
-pub(super) use location::Location;
 pub(super) use publish::{peer_urls as publish_peer_urls, run as publish};
 pub(crate) use reconnect::{Reconnection, reconnect};
 pub(super) use routes::{for_commands, for_members};

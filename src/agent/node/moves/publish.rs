@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::errors::Report;
+use crate::agent::node::context::node::Local;
 use crate::agent::node::join::change;
-use crate::agent::node::local::Local;
 use crate::endpoint::Endpoint;
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::log::{MemberAttributes, MemberUpdate};

@@ -7,7 +7,7 @@ use axum::{Json, Router};
 use super::reconnect::{self, Reconnection};
 use super::search::{self, Announcement, Reply};
 use crate::agent::admin::Refusal;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 
 /// The largest announcement; a larger one is refused.
 const REQUEST_BYTES_MAX: usize = 8 << 10;

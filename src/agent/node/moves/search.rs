@@ -11,7 +11,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 use crate::endpoint::Endpoint;
 use crate::ids::MemberId;
 

@@ -25,7 +25,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
 use crate::agent::member::RESERVE;
-use crate::agent::node::status::DiskSpace;
+use crate::agent::node::context::facts::DiskSpace;
 
 /// The size of the reserve file; on a small file system it is a third of that.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::disk::{are_on_one_disk, measure};
 use crate::agent::config::Spec;
 use crate::agent::member::MEMBER;
-use crate::agent::node::local::Local;
+use crate::agent::node::context::node::Local;
 
 /// The part of its quota that a store may use without a warning, in percent.
 pub(in super::super) const SIZE_PERCENT_MAX: i64 = 80;

@@ -14,8 +14,8 @@ use super::disk::{RESERVE_BYTES, measure, remove_reserve, reserved};
 use crate::agent::config::Config;
 use crate::agent::member::MEMBER;
 use crate::agent::node::backup::{reclaim, reclaimable};
-use crate::agent::node::local::Local;
-use crate::agent::node::paths::Paths;
+use crate::agent::node::context::node::Local;
+use crate::agent::node::data_dir::paths::Paths;
 use crate::api::Transport;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);

@@ -4,26 +4,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::units::duration;
+use crate::agent::node::context::facts::AuthorityFacts;
 
 const DAY: i64 = 24 * 3600;
 /// The end of a CA is mentioned a year before, and is a fault for the last 90 days: every client
 /// needs new files.
 const NOTICE_SECONDS: i64 = 365 * DAY;
 const FAULT_SECONDS: i64 = 90 * DAY;
-
-/// What a node knows about its CA.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct AuthorityFacts {
-    /// When the CA expires.
-    pub ends: Option<Timestamp>,
-    /// Whether the node had to renew the CA, because it had expired or was not yet valid.
-    pub is_renewed: bool,
-    /// Whether a rotation has begun, and the old CA is still trusted.
-    pub is_rotating: bool,
-    /// Why the node cannot use or renew its certificates, and what to do.
-    pub failure: Option<(String, String)>,
-}
 
 /// How serious a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

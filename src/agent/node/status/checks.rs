@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::{join_all, select_ok};
 use tokio::time::timeout;
 
-use super::facts::{Checks, Fault};
-use crate::agent::node::local::Local;
+use crate::agent::node::context::facts::{Checks, Fault};
+use crate::agent::node::context::node::Local;
 use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
 

@@ -5,14 +5,14 @@
 
 use jiff::Timestamp;
 
-use super::facts::{
-    ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Problem, Role,
-};
 use super::tally::{self, Tally};
 use super::{others, own, problems};
 use crate::agent::errors::Report;
-use crate::agent::node::local::Local;
-use crate::agent::node::refusals::replaced;
+use crate::agent::node::context::facts::{
+    ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Problem, Role,
+};
+use crate::agent::node::context::node::Local;
+use crate::agent::node::data_dir::refusals::replaced;
 
 /// Asks all members, combines their answers, and updates the metrics.
 pub(in crate::agent::node) async fn status(local: &Local) -> Result<ClusterStatus, Report> {

@@ -22,33 +22,23 @@
 mod authority;
 mod checks;
 mod cluster;
-mod facts;
-mod memory;
 mod monitor;
 mod moved;
 mod others;
 mod own;
-mod pages;
 mod problems;
 mod room;
+mod routes;
 mod signal;
-mod stopped;
 mod tally;
-mod units;
-mod voters;
+pub(super) mod units;
+pub(super) mod voters;
 
-pub use authority::AuthorityFacts;
+pub(super) use self::routes::{for_members, pages};
 pub(super) use checks::reason;
 #[cfg(test)]
 pub(crate) use cluster::combine;
-pub use facts::{
-    Alarm, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader, LargePrefix,
-    MemberState, NodeFacts, NodeStatus, Problem, Role,
-};
-pub(super) use memory::{Memory, SyncTimes, percentile, since};
 pub(super) use monitor::run;
-pub(super) use pages::{for_members, pages};
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};
-pub use stopped::{Position, Status, StoppedStatus, status};
 pub use units::{duration, size};
 pub(super) use voters::UNLESS_REPLACED;

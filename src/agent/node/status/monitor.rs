@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::facts::Health;
 use super::tally::ELECTION_MAX;
-use super::{checks, cluster, memory};
-use crate::agent::node::local::Local;
+use super::{checks, cluster};
+use crate::agent::node::context::facts::Health;
+use crate::agent::node::context::memory;
+use crate::agent::node::context::node::Local;
 
 /// The pause between two reads.
 const READ_EVERY: Duration = Duration::from_secs(2);

@@ -4,8 +4,10 @@
 
 use std::net::IpAddr;
 
-use super::facts::{ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role};
 use super::tally::{answers, fresh};
+use crate::agent::node::context::facts::{
+    ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
+};
 use crate::endpoint::Endpoint;
 
 /// Explains a missing quorum if this node has moved. The others have then probably moved too, so

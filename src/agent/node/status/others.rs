@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checks::{APPLY_WITHIN, Unreached, reach};
-use super::facts::{Fault, MemberState, NodeFacts, NodeStatus, Role};
-use crate::agent::node::local::Local;
+use crate::agent::node::context::facts::{Fault, MemberState, NodeFacts, NodeStatus, Role};
+use crate::agent::node::context::node::Local;
 use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
 

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 
 use super::checks;
-use super::facts::{Alarm, KatLeader, NodeFacts, Role};
-use super::memory::Findings;
 use crate::agent::member::alarm_name;
-use crate::agent::node::local::Local;
-use crate::agent::node::state_file::Record;
+use crate::agent::node::context::facts::{Alarm, KatLeader, NodeFacts, Role};
+use crate::agent::node::context::memory::Findings;
+use crate::agent::node::context::node::Local;
+use crate::agent::node::data_dir::state_file::Record;
 use crate::proto::etcdserverpb::{AlarmMember, RangeRequest, range_request};
 use crate::replica::Replica;
 use crate::state::LEADER_ELECTION;

@@ -4,8 +4,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::own::facts;
+use crate::agent::node::context::node::Local;
 use crate::agent::node::election::Role;
-use crate::agent::node::local::Local;
 
 /// Logs the status of a node with a member at each SIGUSR1. It never returns.
 pub(in crate::agent::node) async fn log_on_signal(local: Local) {

@@ -11,7 +11,7 @@
 //! A voter with a nearly full disk is up, but cannot be relied on: once a quorum needs it, writes
 //! are refused.
 
-use super::facts::{Checks, Fault, MemberState, NodeFacts, NodeStatus, Role};
+use crate::agent::node::context::facts::{Checks, Fault, MemberState, NodeFacts, NodeStatus, Role};
 
 /// The seconds that an election may take before writes count as refused.
 pub(super) const ELECTION_MAX: u64 = 5;

@@ -4,9 +4,11 @@
 //! is closed and no other node reaches it. Without a quorum, the cluster may have been replaced on
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
-use super::facts::{ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role};
 use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed};
 use super::units::{duration, size};
+use crate::agent::node::context::facts::{
+    ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role,
+};
 use crate::agent::process::START;
 
 /// The condition under which a node of a cluster without a quorum may be started.
@@ -18,7 +20,7 @@ const COMPARE: &str = "wait for the election. If it lasts, compare what the memb
 const READ_LOG: &str = "read its log: journalctl -u kat-agent";
 
 /// Finds the problems of the quorum, and those of each member.
-pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
+pub(crate) fn find(status: &ClusterStatus) -> Vec<Problem> {
     let mut found: Vec<_> = quorum(status).into_iter().collect();
     found.extend(status.nodes.iter().filter_map(|node| down(node, status)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));

@@ -1,0 +1,63 @@
+//! The pages for new nodes, on the port for them (`apiPort`), over TLS.
+//!
+//! The clients have no certificate yet. Each request but the first shows a token.
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::response::Json;
+use axum::routing::{get, post};
+use jiff::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::admission;
+use super::wire::{Admission, Application, Credentials, Greeting, Offer, Question, Standing};
+use crate::agent::admin::Refusal;
+use crate::agent::node::access;
+use crate::agent::node::context::node::Local;
+use crate::agent::pki::Pki;
+use crate::api::{Listener, serve_pages};
+
+type Answer<T> = Result<Json<T>, Refusal>;
+
+/// The largest request. Clients without a certificate or token may have many open at a time.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+/// Serves a listener until the task is dropped.
+pub(crate) async fn serve(local: Local, listener: Listener) {
+    let pages = Router::new()
+        .route("/join/authority", get(authority))
+        .route("/join/check", post(check))
+        .route("/join/add", post(add))
+        .route("/join/standing", post(standing))
+        .route("/join/complete", post(complete))
+        .route("/join/cancel", post(cancel))
+        .merge(access::for_join_port())
+        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+        .with_state(local);
+    serve_pages(listener, pages, CancellationToken::new()).await;
+}
+
+async fn authority(State(local): State<Local>) -> Answer<Greeting> {
+    let authority = Pki::open(&local.paths.pki_dir)?.authority()?;
+    Ok(Json(Greeting { authority, now: Timestamp::now().as_second() }))
+}
+
+async fn check(State(local): State<Local>, Json(question): Json<Question>) -> Answer<Offer> {
+    Ok(Json(admission::check(&local, &question).await?))
+}
+
+async fn add(State(local): State<Local>, Json(new): Json<Application>) -> Answer<Admission> {
+    Ok(Json(admission::add(&local, &new).await?))
+}
+
+async fn standing(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+    Ok(Json(admission::standing(&local, &who).await?))
+}
+
+async fn complete(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+    Ok(Json(admission::complete(&local, &who).await?))
+}
+
+async fn cancel(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+    Ok(Json(admission::cancel(&local, &who).await?))
+}
