@@ -49,9 +49,9 @@ pub use node::{
     StoppedStatus, duration, size, status,
 };
 pub use node::{
-    ClientFiles, JoinRequest, ListedSnapshot, NewToken, News, OnNews, OnReady, Paths,
-    PlannedRestore, Progress, Ready, RemoteStore, Removal, RestoreOptions, RestorePlan, Restored,
-    Saved, StoppedNode, Target, TokenRow, apply_config, choose_paths, client_certificate,
+    ClientFiles, JoinProgress, JoinRequest, ListedSnapshot, NewToken, OnJoinProgress, OnReady,
+    Paths, PlannedRestore, Progress, Ready, RemoteStore, Removal, RestoreOptions, RestorePlan,
+    Restored, Saved, StoppedNode, Target, TokenRow, apply_config, choose_paths, client_certificate,
     create_token, delete_token, endpoint, endpoints_of_members, examine, init, init_client_only,
     join, list_snapshots, list_tokens, plan, plan_restore, remember, remove_member, run,
     run_client_only, run_or_init, save_snapshot, write_certificate,
@@ -63,3 +63,5 @@ pub(crate) use node::{
 pub(crate) use node::{Reconnection, reconnect};
 pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};
+// The names in release fe73450.
+pub use node::{JoinProgress as News, OnJoinProgress as OnNews};

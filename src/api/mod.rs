@@ -1,4 +1,4 @@
-//! The API of etcd: gRPC services, the JSON gateway, and the HTTP pages.
+//! The API of etcd: gRPC services, the JSON gateway, and the HTTP routes.
 //!
 //! ```text
 //!  server ── net ──┬── grpc ──── services ── member ── replica
@@ -54,7 +54,7 @@ pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::Api;
 pub use self::tokens::jwt::Jwt;
 pub use self::tokens::keys::BadKeys;
-pub use crate::net::agent_client::PageClient;
+pub use crate::net::agent_client::AgentClient;
 pub use crate::net::channel::connect_to;
 pub(crate) use crate::net::dial::dial;
 pub use crate::net::tls::{
@@ -64,3 +64,5 @@ pub(crate) use crate::net::tls::{OnRevoked, Revocations};
 pub use crate::net::version::ETCD_VERSION;
 pub use crate::net::version::Version;
 pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};
+// The name in release fe73450.
+pub use crate::net::agent_client::AgentClient as PageClient;

@@ -34,12 +34,12 @@ pub struct Upstream {
 /// Serves clients on a listener until `stop`.
 pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: CancellationToken) {
     let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
-    let pages = Router::new()
+    let routes = Router::new()
         .route("/health", routing::get(health))
         .route("/proxy/health", routing::get(health))
         .fallback(forward)
         .with_state(Arc::clone(&forwarder));
-    let serving = serve_calls(listener, pages, stop);
+    let serving = serve_calls(listener, routes, stop);
     match upstream.update_every {
         None => serving.await,
         Some(every) => tokio::select! {

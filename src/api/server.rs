@@ -56,17 +56,17 @@ impl Api {
     }
 
     /// Serves only `/metrics`, `/health`, `/livez` and `/readyz` on a listener, and `more`
-    /// pages. Hosts and origins are checked for all of them.
+    /// routes. Hosts and origins are checked for all of them.
     pub async fn serve_metrics(&self, listener: Listener, more: Router, stop: CancellationToken) {
-        let pages = router::probes(Arc::clone(&self.shared.services.member), more);
-        serve_pages(listener, pages, stop).await;
+        let routes = router::probes(Arc::clone(&self.shared.services.member), more);
+        serve_pages(listener, routes, stop).await;
     }
 
-    /// Serves other members on a listener, also with `more` pages.
+    /// Serves other members on a listener, also with `more` routes.
     pub async fn serve_peers(&self, listener: Listener, more: Router, stop: CancellationToken) {
         let member = &self.shared.services.member;
-        let pages = router::for_members(Arc::clone(member), more);
-        serve_peers(listener, pages, member.peers.runtime(), stop).await;
+        let routes = router::for_members(Arc::clone(member), more);
+        serve_peers(listener, routes, member.peers.runtime(), stop).await;
     }
 
     /// Sets a gauge of the program that runs the member. It exists from the first call on.

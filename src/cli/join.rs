@@ -10,7 +10,8 @@ use clap::Args;
 use super::global::{Global, block_on, print};
 use super::node_args::{Description, greet_when_ready};
 use crate::agent::{
-    Failure, JoinRequest, News, OnNews, join as join_cluster, join_and_exit, printable, read_token,
+    Failure, JoinProgress, JoinRequest, OnJoinProgress, join as join_cluster, join_and_exit,
+    printable, read_token,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -79,7 +80,7 @@ pub(super) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
 }
 
 /// Prints the steps of the join. On a terminal, progress replaces itself.
-fn tell() -> OnNews {
+fn tell() -> OnJoinProgress {
     let is_terminal = stdout().is_terminal();
     // When progress was last printed.
     let last: Mutex<Option<Instant>> = Mutex::default();
@@ -89,21 +90,21 @@ fn tell() -> OnNews {
             write!(stdout(), "\r\x1b[K").ok();
         }
         match news {
-            News::Progress(text) if is_terminal => {
+            JoinProgress::Progress(text) if is_terminal => {
                 write!(stdout(), "{}", printable(&text)).and_then(|()| stdout().flush()).ok();
                 *last = Some(Instant::now());
             }
-            News::Progress(text) => {
+            JoinProgress::Progress(text) => {
                 if last.is_none_or(|last| last.elapsed() >= PROGRESS_EVERY) {
                     print(text);
                     *last = Some(Instant::now());
                 }
             }
-            News::Done(what, took) => {
+            JoinProgress::Done(what, took) => {
                 print(format_args!("{what:<WIDTH$}{:>7.2} s", took.as_secs_f64()));
                 *last = None;
             }
-            News::Note(text) => {
+            JoinProgress::Note(text) => {
                 print(text);
                 *last = None;
             }

@@ -1,4 +1,4 @@
-//! [`PageClient`]: sends requests to the pages of agents, with JSON in both directions.
+//! [`AgentClient`]: sends requests to the pages of agents, with JSON in both directions.
 
 use std::io;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::respond::JSON;
 use super::tls::ClientTls;
 
 /// Sends requests over TLS.
-pub struct PageClient(Client);
+pub struct AgentClient(Client);
 
-impl PageClient {
+impl AgentClient {
     /// A client that accepts the servers that these options accept.
-    pub fn new(tls: ClientTls) -> PageClient {
-        PageClient(Client::new(Some(tls), None))
+    pub fn new(tls: ClientTls) -> AgentClient {
+        AgentClient(Client::new(Some(tls), None))
     }
 
     /// Sends a body to a page, or reads the page if there is no body. The whole response must

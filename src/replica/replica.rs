@@ -301,7 +301,7 @@ impl Replica {
     }
 
     /// Events that watchers were told.
-    pub fn events_told(&self) -> u64 {
+    pub fn events_sent(&self) -> u64 {
         self.shared.watchers.told()
     }
 

@@ -36,7 +36,7 @@ type Page = Result<Response, Refused>;
 
 impl Transport {
     /// The pages for other members.
-    pub(crate) fn pages(&self) -> Router {
+    pub(crate) fn routes(&self) -> Router {
         let of_raft = Router::new()
             .route("/raft", post(message))
             .route("/raft/snapshot", post(snapshot))

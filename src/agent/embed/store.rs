@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::agent::errors::{Failure, Kind, Report};
 use crate::agent::member::{
-    Checks, History, Lock, Member, Origin, Pages, Services, Upkeep, create, lease_ttl_min,
+    Checks, History, Lock, Member, Origin, Routes, Services, Upkeep, create, lease_ttl_min,
     make_private, member_exists, refuse_node, transport,
 };
 use crate::agent::process::crash_report;
@@ -84,7 +84,7 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
     let history = options.keep_history.map_or(History::All, History::Period);
     let upkeep = Upkeep { history, checks: Checks::default() };
     member.connect();
-    let mut services = Services::start(&member, vec![], vec![], &Pages::default(), upkeep);
+    let mut services = Services::start(&member, vec![], vec![], &Routes::default(), upkeep);
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
     member.publish(&options.name, &urls).await?;
     services.serve(&member, listener.into_iter().collect());

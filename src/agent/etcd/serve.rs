@@ -17,7 +17,7 @@ use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
 use crate::agent::errors::{Kind, Report, disk};
 use crate::agent::member::{
-    Lock, Member, Pages, Services, check_at_start, create, import_restored, member_exists,
+    Lock, Member, Routes, Services, check_at_start, create, import_restored, member_exists,
     refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
 use crate::agent::process::{SecondSignal, Stop, crash_report, notify};
@@ -106,7 +106,8 @@ pub(in crate::agent) async fn run_member(
     if !checks_store {
         member.connect();
     }
-    let mut services = Services::start(&member, peers, metrics, &Pages::default(), settings.upkeep);
+    let mut services =
+        Services::start(&member, peers, metrics, &Routes::default(), settings.upkeep);
     on_stage(Stage::Opened(&member));
     let serve = async {
         serve_clients(settings, &member, &mut services, clients, checks_store).await?;

@@ -52,6 +52,6 @@ pub(super) use lock::Lock;
 pub(super) use member::{Member, create, create_from, transport};
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
-pub(super) use services::{Listeners, Pages, Services, Upkeep, lease_ttl_min};
+pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use stock::{TAKE_OVER, import_restored, refuse_orphaned_wal};
 pub(super) use stopped::StoppedMember;

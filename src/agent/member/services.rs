@@ -34,9 +34,9 @@ pub(crate) struct Upkeep {
     pub(crate) checks: Checks,
 }
 
-/// Pages of the program that runs a member, beside those of the API.
+/// Routes of the program that runs a member, beside those of the API.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pages {
+pub(crate) struct Routes {
     /// On the metrics listeners that only this machine can reach.
     pub(crate) local: Router,
     /// For other members.
@@ -59,7 +59,7 @@ impl Services {
         member: &Member,
         peers: Vec<Listener>,
         metrics: Vec<Listener>,
-        pages: &Pages,
+        pages: &Routes,
         upkeep: Upkeep,
     ) -> Services {
         let (api, replica, others) = (member.api(), member.replica(), member.peers());

@@ -11,7 +11,7 @@ use axum::routing::post;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::context::node::Local;
+use super::context::node::NodeContext;
 use super::data_dir::place;
 use super::keys;
 use super::options::quota;
@@ -57,12 +57,12 @@ pub async fn apply_config(
 }
 
 /// The page that applies a configuration.
-pub(super) fn pages() -> Router<Local> {
+pub(super) fn routes() -> Router<NodeContext> {
     Router::new().route(PAGE, post(apply))
 }
 
 async fn apply(
-    State(local): State<Local>,
+    State(local): State<NodeContext>,
     Json(Request { wanted, is_dry_run }): Json<Request>,
 ) -> Result<Json<Changes>, Refusal> {
     let record = local.record()?;
@@ -90,7 +90,7 @@ async fn apply(
 }
 
 /// Returns why a field may not have a value in this cluster, if so.
-fn refuse(local: &Local, field: &str, to: &Value) -> Option<String> {
+fn refuse(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
     let reader = local.replica.reader();
     match field {
         "storeQuotaMiB" => {

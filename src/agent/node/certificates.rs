@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::context::node::Local;
+use super::context::node::NodeContext;
 use super::data_dir::paths::Paths;
 use super::data_dir::state_file::{Contents, Record, State, inspect};
 use crate::agent::config::Config;
@@ -53,7 +53,7 @@ pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option
 }
 
 /// Renews the certificates in time, and at SIGHUP. It never returns.
-pub(super) async fn keep(local: Local) {
+pub(super) async fn keep(local: NodeContext) {
     // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     let mut ticks = interval(CHECK_EVERY);
@@ -85,7 +85,7 @@ pub(super) async fn keep(local: Local) {
 }
 
 /// Reports the dates of the certificates to the status and to Prometheus.
-pub(super) fn publish_facts(local: &Local) {
+pub(super) fn publish_facts(local: &NodeContext) {
     let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
     let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
     let is_renewed = local.access.has_renewed(&pki);

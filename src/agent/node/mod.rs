@@ -23,9 +23,9 @@
 //! configuration, and `space` watches the quota and the disk. The failures that `init` and `run`
 //! share are in `refusals.rs`. `moves/` keeps the nodes connected when their addresses change.
 //!
-//! While the node runs, its parts share a [`local::Local`]: the periodic tasks (`tasks.rs`), and
-//! the pages that commands on the same machine read (`admin_pages.rs`, over `crate::agent::admin`).
-//! Such a command finds its data directory with `place.rs`. `web_pages.rs` has the pages that
+//! While the node runs, its parts share a [`local::NodeContext`]: the periodic tasks (`tasks.rs`), and
+//! the pages that commands on the same machine read (`admin_routes.rs`, over `crate::agent::admin`).
+//! Such a command finds its data directory with `place.rs`. `web_routes.rs` has the pages that
 //! browsers and other members read. `status/` combines what the nodes know about their cluster,
 //! and `page/` shows it in a browser, with the last hour and the keys.
 //! `access/` revokes certificates and rotates the CA.
@@ -78,7 +78,7 @@ pub use self::runtime::lifecycle::{OnReady, Ready};
 pub(crate) use access::{Goal, RotationState};
 pub use apply::apply_config;
 pub use backup::Progress;
-pub use join::{NewToken, News, OnNews, Removal, TokenRow};
+pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub(crate) use moves::{Reconnection, reconnect};
 #[cfg(test)]
 pub(crate) use status::combine;

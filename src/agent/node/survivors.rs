@@ -17,7 +17,7 @@ use tempfile::tempdir;
 use tokio::time::timeout;
 
 use super::context::facts::Position;
-use super::context::node::Local;
+use super::context::node::NodeContext;
 use super::data_dir::lineage;
 use super::data_dir::place::last_written;
 use super::status::{UNLESS_REPLACED, reason};
@@ -26,7 +26,7 @@ use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
 use crate::agent::pki::{Pki, Subject};
 use crate::agent::process::START;
-use crate::api::PageClient;
+use crate::api::AgentClient;
 use crate::ids::{ClusterId, MemberId, Term};
 use crate::proto::etcdserverpb::Member;
 use crate::replica::Identity;
@@ -98,12 +98,12 @@ pub(super) struct Other {
 }
 
 /// The page of the peer port.
-pub(super) fn for_members() -> Router<Local> {
+pub(super) fn for_members() -> Router<NodeContext> {
     Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
 }
 
 async fn answer(
-    State(local): State<Local>,
+    State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
     uri: Uri,
 ) -> Result<Json<Answer>, Refusal> {
@@ -138,19 +138,19 @@ pub(super) async fn ask(
     let folder = tempdir().map_err(|why| format!("no temporary file can be made: {why}"));
     let client = folder.as_ref().map_err(Clone::clone).and_then(|folder| {
         let tls = Pki::for_command(pki_dir, node, &folder.path().join("node.crt"));
-        tls.map(PageClient::new).map_err(|why| why.what)
+        tls.map(AgentClient::new).map_err(|why| why.what)
     });
     join_all(members.into_iter().map(|member| look(&client, &page, member))).await
 }
 
-async fn look(client: &Result<PageClient, String>, page: &str, member: Member) -> Other {
+async fn look(client: &Result<AgentClient, String>, page: &str, member: Member) -> Other {
     let answer = timeout(ANSWER_WITHIN, question(client, page, &member)).await;
     let answer = answer.unwrap_or_else(|_elapsed| Err("it takes too long".to_owned()));
     Other { member, answer }
 }
 
 async fn question(
-    client: &Result<PageClient, String>,
+    client: &Result<AgentClient, String>,
     page: &str,
     member: &Member,
 ) -> Result<Answer, String> {

@@ -36,7 +36,7 @@ pub(crate) enum Body {
     /// The body has ended.
     #[default]
     End,
-    /// A body made by tonic or the HTTP pages.
+    /// A body made by tonic or the HTTP routes.
     Other(tonic::body::Body),
 }
 

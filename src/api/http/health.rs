@@ -1,4 +1,4 @@
-//! The health pages: `/health`, and `/livez` and `/readyz` with their single checks.
+//! The health routes: `/health`, and `/livez` and `/readyz` with their single checks.
 
 use axum::extract::{Path, State};
 use axum::response::Response;

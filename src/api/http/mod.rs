@@ -1,4 +1,4 @@
-//! HTTP pages: version, metrics, health checks, and the entry to the JSON gateway.
+//! HTTP routes: version, metrics, health checks, and the entry to the JSON gateway.
 //!
 //! - `router.rs` finds the page of a request. The health checks are in `health.rs`, and
 //!   `respond.rs` makes responses.

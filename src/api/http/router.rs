@@ -1,4 +1,4 @@
-//! [`Pages`]: the requests that are not gRPC calls: `/version`, `/metrics`, the health pages
+//! [`Routes`]: the requests that are not gRPC calls: `/version`, `/metrics`, the health routes
 //! and the JSON gateway.
 
 use std::io::Write;
@@ -33,15 +33,15 @@ const NAME_IS_IGNORED: &str = "CommonName of client sending a request against ga
                                ignored and not used as expected";
 
 /// The pages on the client port.
-pub(crate) struct Pages {
+pub(crate) struct Routes {
     router: Router,
     member: Arc<Member>,
 }
 
-impl Pages {
+impl Routes {
     /// The pages of a member.
-    pub(crate) fn new(member: Arc<Member>) -> Pages {
-        Pages { router: client_port(Arc::clone(&member)), member }
+    pub(crate) fn new(member: Arc<Member>) -> Routes {
+        Routes { router: client_port(Arc::clone(&member)), member }
     }
 
     /// Responds to a request that is not a gRPC call.
@@ -88,13 +88,13 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=unders
 /// All pages of the client port.
 fn client_port(member: Arc<Member>) -> Router {
     let web = member.options.web.clone();
-    let mut pages = routes().route("/version", any(version)).route("/debug/vars", any(variables));
+    let mut routes = routes().route("/version", any(version)).route("/debug/vars", any(variables));
     if web.has_gateway {
         for path in ["/v3/", "/v3/{*path}", "/v3beta/", "/v3beta/{*path}"] {
-            pages = pages.route(path, any(gateway));
+            routes = routes.route(path, any(gateway));
         }
     }
-    pages
+    routes
         .fallback(async || not_found())
         .layer(middleware::from_fn_with_state(Arc::clone(&member), guard::admit))
         .with_state(member)
@@ -114,9 +114,9 @@ pub(crate) fn for_members(member: Arc<Member>, more: Router) -> Router {
     let promotion = Router::new()
         .route("/members/promote/{id}", post(promotion::promote))
         .with_state(Arc::clone(&member));
-    let pages = member.peers.pages().merge(promotion).merge(more);
-    let pages = member.peers.refuse_revoked(pages);
-    pages.layer(middleware::from_fn_with_state(member, guard::admit_member))
+    let routes = member.peers.routes().merge(promotion).merge(more);
+    let routes = member.peers.refuse_revoked(routes);
+    routes.layer(middleware::from_fn_with_state(member, guard::admit_member))
 }
 
 fn routes() -> Router<Arc<Member>> {

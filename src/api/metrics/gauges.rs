@@ -218,7 +218,7 @@ fn contents(replica: &Replica) -> Vec<MetricFamily> {
         metric(&labels, 1_u64)
     });
     let alarms: Vec<_> = alarms.collect();
-    let told = replica.events_told();
+    let told = replica.events_sent();
     let mut families = vec![
         counter("etcd_debugging_mvcc_events_total", "Events that were sent to watchers.", told),
         gauge("etcd_server_quota_backend_bytes", "Quota of the store, in bytes.", sizes.quota),

@@ -1,5 +1,5 @@
 //! Serves one connection of a client: sets its protocols and limits, and hands its requests
-//! to the gRPC dispatcher or to the HTTP pages.
+//! to the gRPC dispatcher or to the HTTP routes.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -27,7 +27,7 @@ use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::metadata::drop_unread;
 use crate::api::grpc::services::Services;
-use crate::api::http::router::Pages;
+use crate::api::http::router::Routes;
 use crate::api::memory::unsent::Unsent;
 use crate::api::net::authority::AuthorityRewriter;
 use crate::api::net::filter::Filtered;
@@ -118,17 +118,17 @@ fn http1_protocol() -> http1::Builder {
 pub(crate) struct Shared {
     /// The gRPC services.
     pub(crate) services: Arc<Services>,
-    /// The pages, with the JSON gateway.
-    pages: Pages,
+    /// The routes, with the JSON gateway.
+    routes: Routes,
     protocol: Builder<TokioExecutor>,
 }
 
 impl Shared {
     /// Makes the pages and settings for the services of a member.
     pub(crate) fn new(services: Arc<Services>) -> Shared {
-        let pages = Pages::new(Arc::clone(&services.member));
+        let routes = Routes::new(Arc::clone(&services.member));
         let protocol = protocol(&services.member.options);
-        Shared { services, pages, protocol }
+        Shared { services, routes, protocol }
     }
 }
 
@@ -178,7 +178,7 @@ impl Connection {
                 return self.dispatcher.respond(request).await;
             }
             // In a box of its own, or every call would take as much memory as a page.
-            let page = self.shared.pages.respond(request, &self.gateway, &self.client);
+            let page = self.shared.routes.respond(request, &self.gateway, &self.client);
             Box::pin(page).await
         });
         count(&self.unsent, response.await)

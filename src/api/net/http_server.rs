@@ -1,5 +1,5 @@
 //! Serves HTTP pages on listeners of their own: metrics and health, the pages for nodes that
-//! join, and the calls of clients that come as pages.
+//! join, and the calls of clients that come as routes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,15 +33,15 @@ const STREAMS_MAX: u32 = 16;
 const CALLS_MAX: u32 = 4096;
 
 /// Serves pages on a listener until one second after `stop`.
-pub async fn serve_pages(listener: Listener, pages: axum::Router, stop: CancellationToken) {
+pub async fn serve_pages(listener: Listener, routes: axum::Router, stop: CancellationToken) {
     let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
-    serve(listener, pages, stop, &ConnectionLimit::of_pages(), limits).await;
+    serve(listener, routes, stop, &ConnectionLimit::of_pages(), limits).await;
 }
 
 /// Serves pages that are the calls of clients: each may last for as long as it likes.
-pub async fn serve_calls(listener: Listener, pages: axum::Router, stop: CancellationToken) {
+pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
     let limits = Limits { streams: CALLS_MAX, idle: None };
-    serve(listener, pages, stop, &ConnectionLimit::of_clients(), limits).await;
+    serve(listener, routes, stop, &ConnectionLimit::of_clients(), limits).await;
 }
 
 /// The limits of a connection.
@@ -62,7 +62,7 @@ struct Held {
 
 async fn serve(
     listener: Listener,
-    pages: axum::Router,
+    routes: axum::Router,
     stop: CancellationToken,
     open: &ConnectionLimit,
     limits: Limits,
@@ -75,7 +75,8 @@ async fn serve(
         }
         let unsent = Unsent::new(Arc::clone(&total));
         let held = Held { unsent, usage: Usage::new(&unused) };
-        let serving = serve_connection(pages.clone(), accepted, config.clone(), stop, limits, held);
+        let serving =
+            serve_connection(routes.clone(), accepted, config.clone(), stop, limits, held);
         connections.spawn(async move {
             serving.await;
             drop(slot);
@@ -87,7 +88,7 @@ async fn serve(
 
 /// Serves pages on one connection.
 async fn serve_connection(
-    pages: axum::Router,
+    routes: axum::Router,
     accepted: Accepted,
     config: ListenerConfig,
     stop: CancellationToken,
@@ -111,10 +112,10 @@ async fn serve_connection(
         if client.is_secured {
             request.extensions_mut().insert(Secured);
         }
-        let (pages, unsent) = (pages.clone(), Arc::clone(&unsent));
+        let (routes, unsent) = (routes.clone(), Arc::clone(&unsent));
         async move {
             unsent.has_room().await;
-            let Ok(response) = pages.oneshot(request).await;
+            let Ok(response) = routes.oneshot(request).await;
             let body = |page| Body::Other(tonic::body::Body::new(Counted::new(page, open)));
             Ok::<_, Infallible>(count(&unsent, response.map(body)))
         }
@@ -162,12 +163,12 @@ mod tests {
     async fn unfinished_requests_make_room_for_a_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let pages = axum::Router::new().route("/health", get(async || "a"));
+        let routes = axum::Router::new().route("/health", get(async || "a"));
         let stop = CancellationToken::new();
         let until = stop.clone();
         let serving = tokio::spawn(async move {
             let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
-            serve(listener.into(), pages, until, &ConnectionLimit::new(8), limits).await;
+            serve(listener.into(), routes, until, &ConnectionLimit::new(8), limits).await;
         });
         let work = async {
             let mut silent = Vec::new();

@@ -42,17 +42,17 @@ const STREAMS_MAX: u32 = 16;
 /// Serves a listener until one second after `stop`.
 pub(crate) async fn serve_peers(
     listener: Listener,
-    pages: axum::Router,
+    routes: axum::Router,
     runtime: &Handle,
     stop: CancellationToken,
 ) {
-    serve_some(listener, pages, runtime, &ConnectionLimit::of_members(), stop).await;
+    serve_some(listener, routes, runtime, &ConnectionLimit::of_members(), stop).await;
 }
 
 /// The same, with a limit for open connections.
 async fn serve_some(
     listener: Listener,
-    pages: axum::Router,
+    routes: axum::Router,
     runtime: &Handle,
     limit: &ConnectionLimit,
     stop: CancellationToken,
@@ -67,7 +67,7 @@ async fn serve_some(
             let _entered = runtime.enter();
             attach()?
         };
-        let (pages, config, usage) = (pages.clone(), config.clone(), Usage::new(&unused));
+        let (routes, config, usage) = (routes.clone(), config.clone(), Usage::new(&unused));
         let (runtime, served) = (runtime.clone(), connections.clone());
         connections.spawn(async move {
             let identified = tokio::select! {
@@ -77,7 +77,7 @@ async fn serve_some(
             };
             let Some(identified) = identified else { return };
             let serving = async move {
-                serve_connection(pages, identified, usage, stop).await;
+                serve_connection(routes, identified, usage, stop).await;
                 drop(slot);
             };
             served.spawn_on(serving, &runtime);
@@ -88,7 +88,7 @@ async fn serve_some(
 }
 
 async fn serve_connection(
-    pages: axum::Router,
+    routes: axum::Router,
     (io, client): (Box<dyn AnyIo>, ClientInfo),
     usage: Arc<Usage>,
     stop: CancellationToken,
@@ -102,7 +102,7 @@ async fn serve_connection(
         if client.is_revoked {
             request.extensions_mut().insert(Revoked);
         }
-        let response = pages.clone().oneshot(request);
+        let response = routes.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
             Ok::<_, Infallible>(response.map(|page| Counted::new(page, open)))
@@ -157,13 +157,13 @@ mod tests {
             let told = tokio_stream::wrappers::WatchStream::from_changes(told);
             Page::from_stream(told.map(|()| Ok::<_, Infallible>("a")))
         };
-        let pages = axum::Router::new().route("/", get(page));
+        let routes = axum::Router::new().route("/", get(page));
         let stop = CancellationToken::new();
         let until = stop.clone();
         let serving = tokio::spawn(async move {
             let limit = ConnectionLimit::new(8);
             let listener = Listener::from(listener);
-            serve_some(listener, pages, &Handle::current(), &limit, until).await;
+            serve_some(listener, routes, &Handle::current(), &limit, until).await;
         });
         let work = async {
             let mut member = ask(&address).await;
@@ -188,11 +188,11 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let listener = Listener::from(listener).with(config);
-            let pages = axum::Router::new().route("/", get(async || "a"));
+            let routes = axum::Router::new().route("/", get(async || "a"));
             let stop = CancellationToken::new();
             let (until, handle) = (stop.clone(), raft.handle().clone());
             let serving =
-                tokio::spawn(async move { serve_peers(listener, pages, &handle, until).await });
+                tokio::spawn(async move { serve_peers(listener, routes, &handle, until).await });
             let silent = join_all((0..5).map(|_| TcpStream::connect(&address))).await;
             // They were accepted before this one.
             let served = ask(&address).await;

@@ -115,7 +115,7 @@ impl Node {
         let stop = CancellationToken::new();
         let (transport, until) = (self.transport.clone(), stop.clone());
         let serving = tokio::spawn(async move {
-            serve_peers(listener, transport.pages(), transport.runtime(), until).await;
+            serve_peers(listener, transport.routes(), transport.runtime(), until).await;
         });
         self.serving = Some((stop, AbortOnDropHandle::new(serving)));
     }

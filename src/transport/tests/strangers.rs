@@ -70,8 +70,8 @@ const KAT_VERSIONS: &str = r#"{"katformat":1}"#;
 async fn serve(path: &str, page: MethodRouter) -> (String, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let pages = Router::new().route(path, page);
-    let serving = tokio::spawn(async { axum::serve(listener, pages).await.unwrap() });
+    let routes = Router::new().route(path, page);
+    let serving = tokio::spawn(async { axum::serve(listener, routes).await.unwrap() });
     (url, AbortOnDropHandle::new(serving))
 }
 

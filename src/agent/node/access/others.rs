@@ -6,7 +6,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::wire::{Cause, Laggard};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
 
@@ -19,7 +19,7 @@ const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
 /// The hash of the revocations that a member enforces.
-pub(super) async fn ask(local: &Local, member: u64) -> Result<String, Cause> {
+pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Cause> {
     if member == local.replica.identity().member.0 {
         return Ok(local.access.digest());
     }
@@ -31,19 +31,19 @@ pub(super) async fn ask(local: &Local, member: u64) -> Result<String, Cause> {
 }
 
 /// Whether a member answers, and runs a version that deletes its keys when it is removed.
-pub(in crate::agent::node) async fn is_current(local: &Local, member: u64) -> bool {
+pub(in crate::agent::node) async fn is_current(local: &NodeContext, member: u64) -> bool {
     ask(local, member).await.is_ok()
 }
 
 /// Waits until all members enforce the revocations of this node. Returns those that do not.
-pub(in crate::agent::node) async fn laggards(local: &Local) -> Vec<Laggard> {
+pub(in crate::agent::node) async fn laggards(local: &NodeContext) -> Vec<Laggard> {
     let deadline = Instant::now() + ENFORCE_WITHIN;
     let members = local.replica.reader().members();
     let waits = members.iter().map(|member| wait_for(local, member, deadline));
     join_all(waits).await.into_iter().flatten().collect()
 }
 
-async fn wait_for(local: &Local, member: &Member, deadline: Instant) -> Option<Laggard> {
+async fn wait_for(local: &NodeContext, member: &Member, deadline: Instant) -> Option<Laggard> {
     loop {
         match ask(local, member.id).await {
             Ok(digest) if digest == local.access.digest() => return None,

@@ -10,12 +10,12 @@ use jiff::Timestamp;
 
 use super::others::id;
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::{KnownNode, Pki, RemovedNode, Saved};
 use crate::ids::MemberId;
 
 /// Notes the names of the members. Returns whether a member has come, was renamed, or has gone.
-pub(super) fn note_members(local: &Local) -> bool {
+pub(super) fn note_members(local: &NodeContext) -> bool {
     let cluster = local.replica.identity().cluster.to_string();
     let (members, mut has_changed) = (local.replica.reader().members(), false);
     let noted = local.access.update(|saved| {
@@ -36,14 +36,14 @@ pub(super) fn note_members(local: &Local) -> bool {
     has_changed
 }
 
-fn was_removed(local: &Local, id: &str) -> bool {
+fn was_removed(local: &NodeContext, id: &str) -> bool {
     u64::from_str_radix(id, 16).is_ok_and(|id| local.replica.reader().was_removed(MemberId(id)))
 }
 
 /// Revokes the removed members. `joined` has the nodes that tokens have admitted, by member id,
 /// and was read after `now`: no node is missing that had a certificate by then.
 pub(super) fn revoke(
-    local: &Local,
+    local: &NodeContext,
     joined: BTreeMap<String, KnownNode>,
     now: Timestamp,
 ) -> Result<(), Report> {

@@ -12,10 +12,10 @@ use super::others::id;
 use super::removed;
 use crate::agent::errors::{Kind, Report, store};
 use crate::agent::node::certificates::{self, subject};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::join;
 use crate::agent::pki::{Ledger, Pki, Step};
-use crate::api::PageClient;
+use crate::api::AgentClient;
 use crate::ids::Revision;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::state::StateStore as _;
@@ -43,12 +43,12 @@ struct Stored {
 }
 
 /// Follows the store and the members. It never returns.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(in crate::agent::node) async fn run(local: NodeContext) {
     tokio::join!(watch(&local), act(&local));
 }
 
 /// Merges every value that the key has had, also one that was deleted at once.
-async fn watch(local: &Local) {
+async fn watch(local: &NodeContext) {
     loop {
         let next = Revision(local.replica.reader().revision() + 1);
         merge_applied(local);
@@ -64,7 +64,7 @@ async fn watch(local: &Local) {
     }
 }
 
-async fn act(local: &Local) {
+async fn act(local: &NodeContext) {
     let mut last_failure = None;
     loop {
         let members = local.replica.reader().members();
@@ -88,14 +88,14 @@ async fn act(local: &Local) {
 }
 
 /// Catches up with the cluster, and then does all that is due.
-pub(super) async fn refresh(local: &Local) -> Result<(), Report> {
+pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
     local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
     sync(local).await
 }
 
 /// Does all that is due on this node, and writes to the store what that lacks. A step that fails
 /// does not keep the others from being done.
-pub(in crate::agent::node) async fn sync(local: &Local) -> Result<(), Report> {
+pub(in crate::agent::node) async fn sync(local: &NodeContext) -> Result<(), Report> {
     merge_applied(local);
     let recorded = local.access.record_clients();
     let revoked = revoke_removed(local).await;
@@ -110,7 +110,7 @@ pub(in crate::agent::node) async fn sync(local: &Local) -> Result<(), Report> {
     publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
 }
 
-async fn revoke_removed(local: &Local) -> Result<(), Report> {
+async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
     if !removed::note_members(local) {
         return Ok(());
     }
@@ -123,7 +123,7 @@ async fn revoke_removed(local: &Local) -> Result<(), Report> {
 
 /// Writes the ledger unless the store has all of it. Two nodes may overwrite each other's value:
 /// each then sees the other's, and writes again.
-pub(super) async fn publish(local: &Local) -> Result<(), Report> {
+pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
     let mut wanted = local.access.ledger();
     wanted.advance(&member_ids(local));
     if merge_applied(local) == wanted {
@@ -144,12 +144,12 @@ pub(super) async fn publish(local: &Local) -> Result<(), Report> {
     put.map(drop).map_err(|why| store("store the revocations", &why))
 }
 
-fn member_ids(local: &Local) -> Vec<String> {
+fn member_ids(local: &NodeContext) -> Vec<String> {
     local.replica.reader().members().iter().map(id).collect()
 }
 
 /// Merges the value that the store of this node has, which needs no quorum.
-pub(super) fn merge_applied(local: &Local) -> Ledger {
+pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
     let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
     let found = found.and_then(|found| found.kvs.into_iter().next());
@@ -157,7 +157,7 @@ pub(super) fn merge_applied(local: &Local) -> Ledger {
 }
 
 /// Merges a value of the key. Returns its ledger, which is empty if the value has none of ours.
-fn merge(local: &Local, value: &[u8]) -> Ledger {
+fn merge(local: &NodeContext, value: &[u8]) -> Ledger {
     let is_ours = |stored: &Stored| local.record().is_ok_and(|record| record.uid == stored.uid);
     let Some(stored) = serde_json::from_slice(value).ok().filter(is_ours) else {
         return Ledger::default();
@@ -168,19 +168,19 @@ fn merge(local: &Local, value: &[u8]) -> Ledger {
 }
 
 /// Sends the key of the new CA to the members that wait for it.
-async fn send_key(local: &Local) -> Result<(), Report> {
+async fn send_key(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), member_ids(local));
     let Some(rotation) = ledger.open_rotation() else { return Ok(()) };
     let progress = members.iter().filter_map(|id| rotation.members.get(id));
     let waiting: Vec<_> = progress.filter(|progress| progress.step == Step::Trusts).collect();
     let Some(key) = local.access.new_key()?.filter(|_| !waiting.is_empty()) else { return Ok(()) };
-    let client = PageClient::new(Pki::open(&local.paths.pki_dir)?.tls()?.others);
+    let client = AgentClient::new(Pki::open(&local.paths.pki_dir)?.tls()?.others);
     let body = serde_json::to_vec(&key).expect("a key is text");
     let sends = waiting.iter().map(|progress| send(&client, &progress.url, body.clone()));
     join_all(sends).await.into_iter().collect()
 }
 
-async fn send(client: &PageClient, url: &str, body: Vec<u8>) -> Result<(), Report> {
+async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Report> {
     let failed = |why: &dyn std::fmt::Display| {
         let what = format!("cannot send the key of the new CA to {url}");
         Kind::UNREACHABLE.report(what, "let the nodes reach one another on that port").because(why)

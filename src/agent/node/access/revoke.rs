@@ -6,14 +6,14 @@ use super::others::laggards;
 use super::replicate::{merge_applied, publish};
 use super::wire::Revoked;
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::join;
 
 /// The longest name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 /// Revokes the certificates of a name here, and then on the other nodes.
-pub(super) async fn revoke(local: &Local, name: &str) -> Result<Revoked, Report> {
+pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, Report> {
     let shown = name.escape_debug();
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         let what = format!("the name of a certificate has 1 to {NAME_BYTES_MAX} bytes");

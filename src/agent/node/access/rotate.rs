@@ -9,12 +9,12 @@ use super::others::{ask, id, laggard};
 use super::replicate::{merge_applied, refresh, sync};
 use super::wire::{Cause, Goal, Laggard, RotationState};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::{Ca, Ledger, Phase, Pki, Rotation, Step};
 use crate::proto::etcdserverpb::Member;
 
 /// Sets the goal of the rotation, and returns without waiting for other nodes.
-pub(super) async fn rotate(local: &Local, goal: Goal) -> Result<RotationState, Report> {
+pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationState, Report> {
     if goal != Goal::Look {
         refresh(local).await?;
     }
@@ -33,7 +33,7 @@ pub(super) async fn rotate(local: &Local, goal: Goal) -> Result<RotationState, R
 }
 
 /// Begins a rotation, unless one is open that can go on.
-async fn begin(local: &Local) -> Result<(), Report> {
+async fn begin(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
     if let Some(open) = unfinished(&ledger, &members) {
         // The nodes with its key may have been removed, or lost before a restore.
@@ -74,13 +74,21 @@ fn is_behind(rotation: &Rotation, member: &Member) -> bool {
 }
 
 /// The members that a rotation waits for. Without one: those that could not take part.
-async fn waiting(local: &Local, rotation: Option<&Rotation>, members: &[Member]) -> Vec<Laggard> {
+async fn waiting(
+    local: &NodeContext,
+    rotation: Option<&Rotation>,
+    members: &[Member],
+) -> Vec<Laggard> {
     let behind = members.iter().filter(|member| rotation.is_none_or(|it| is_behind(it, member)));
     let causes = behind.map(|member| cause(local, rotation, member));
     join_all(causes).await.into_iter().flatten().collect()
 }
 
-async fn cause(local: &Local, rotation: Option<&Rotation>, member: &Member) -> Option<Laggard> {
+async fn cause(
+    local: &NodeContext,
+    rotation: Option<&Rotation>,
+    member: &Member,
+) -> Option<Laggard> {
     let cause = match ask(local, member.id).await {
         Err(cause) => cause,
         Ok(_) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => Cause::LacksKey,
@@ -89,7 +97,7 @@ async fn cause(local: &Local, rotation: Option<&Rotation>, member: &Member) -> O
     Some(laggard(member, cause))
 }
 
-async fn state(local: &Local) -> Result<RotationState, Report> {
+async fn state(local: &NodeContext) -> Result<RotationState, Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
     let open = unfinished(&ledger, &members);
     let key = |pem: &str| Ca::parse(pem).map(|ca| ca.key).unwrap_or_default();

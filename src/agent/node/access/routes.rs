@@ -10,12 +10,12 @@ use super::replicate::{NEW_KEY, refresh};
 use super::wire::{Goal, Revoked, RotationState};
 use super::{revoke, rotate};
 use crate::agent::admin::Refusal;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 type Answer<T> = Result<Json<T>, Refusal>;
 
 /// The routes of the admin socket.
-pub(in crate::agent::node) fn for_admin() -> Router<Local> {
+pub(in crate::agent::node) fn for_admin() -> Router<NodeContext> {
     Router::new()
         .route("/certs/publish", post(publish))
         .route("/certs/revoke", post(revoke))
@@ -23,27 +23,27 @@ pub(in crate::agent::node) fn for_admin() -> Router<Local> {
 }
 
 /// The routes of the peer port.
-pub(in crate::agent::node) fn for_members() -> Router<Local> {
-    Router::new().route(DIGEST, get(async |State(local): State<Local>| local.access.digest()))
+pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
+    Router::new().route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
 }
 
 /// The routes of the join port. The sender needs no certificate: only the expected key is taken.
-pub(in crate::agent::node) fn for_join_port() -> Router<Local> {
+pub(in crate::agent::node) fn for_join_port() -> Router<NodeContext> {
     Router::new().route(NEW_KEY, post(receive_key))
 }
 
-async fn publish(State(local): State<Local>) -> Answer<()> {
+async fn publish(State(local): State<NodeContext>) -> Answer<()> {
     Ok(Json(refresh(&local).await?))
 }
 
-async fn revoke(State(local): State<Local>, Json(name): Json<String>) -> Answer<Revoked> {
+async fn revoke(State(local): State<NodeContext>, Json(name): Json<String>) -> Answer<Revoked> {
     Ok(Json(revoke::revoke(&local, &name).await?))
 }
 
-async fn rotate(State(local): State<Local>, Json(goal): Json<Goal>) -> Answer<RotationState> {
+async fn rotate(State(local): State<NodeContext>, Json(goal): Json<Goal>) -> Answer<RotationState> {
     Ok(Json(rotate::rotate(&local, goal).await?))
 }
 
-async fn receive_key(State(local): State<Local>, Json(key): Json<String>) -> Answer<()> {
+async fn receive_key(State(local): State<NodeContext>, Json(key): Json<String>) -> Answer<()> {
     Ok(Json(local.access.receive_key(&key)?))
 }

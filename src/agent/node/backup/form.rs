@@ -74,8 +74,8 @@ impl Form {
     pub(super) fn of(head: &[u8]) -> Form {
         if field(head, BOLT_MAGIC_AT) == Some(BOLT_MAGIC) {
             let page_bytes = field(head, BOLT_PAGE_BYTES_AT).map_or(0, u32::from_le_bytes);
-            let pages = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
-            return Form::Database(pages.saturating_mul(page_bytes.into()));
+            let routes = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
+            return Form::Database(routes.saturating_mul(page_bytes.into()));
         }
         if head.starts_with(b"\x1f\x8b") {
             return Form::Gzip;

@@ -39,7 +39,7 @@ pub(super) mod swap;
 mod unpack;
 pub(super) mod write;
 
-pub(super) use self::routes::pages;
+pub(super) use self::routes::routes;
 pub(super) use ownership::give_back;
 pub use progress::Progress;
 pub(super) use reclaim::{reclaim, reclaimable};

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::write::in_background;
 use crate::agent::admin::Refusal;
 use crate::agent::errors::Kind;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 /// The path of the page.
 pub(crate) const PATH: &str = "/snapshot";
@@ -32,12 +32,12 @@ const PIECE_BYTES: usize = 256 << 10;
 const PIECES_MAX: usize = 8;
 
 /// The pages of this module.
-pub(in crate::agent::node) fn pages() -> Router<Local> {
-    let revision = async |State(local): State<Local>| Json(local.replica.reader().revision());
+pub(in crate::agent::node) fn routes() -> Router<NodeContext> {
+    let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
     Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))
 }
 
-async fn snapshot(State(local): State<Local>) -> Result<Response, Refusal> {
+async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal> {
     let (out, pieces) = mpsc::channel(PIECES_MAX);
     let (size, begun) = oneshot::channel();
     let reader = local.replica.reader().clone();

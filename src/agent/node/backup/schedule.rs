@@ -30,7 +30,7 @@ use super::revision::REVISIONS_SKIPPED;
 use super::write::{Paced, in_background, write_store};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::space::{are_on_one_disk, measure};
 use crate::agent::node::status;
 use crate::replica::Replica;
@@ -59,7 +59,7 @@ struct Earlier {
 }
 
 /// Saves the store of this node as often as the configuration says. It never returns.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(in crate::agent::node) async fn run(local: NodeContext) {
     if let Err(why) = directory::record(&local.paths, &local.paths.data_dir.join(MEMBER)) {
         tracing::debug!(%why, "cannot record the directory of backups");
     }
@@ -92,7 +92,7 @@ pub(in crate::agent::node) async fn run(local: Local) {
 }
 
 /// Makes a backup if the store has changed. Returns whether there is one of the present store.
-async fn attempt(local: &Local, earlier: &mut Earlier) -> bool {
+async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
     if local.peers.is_receiving_snapshot() {
         // The store is about to be replaced, and the new one needs the space.
         return false;
@@ -133,7 +133,7 @@ async fn attempt(local: &Local, earlier: &mut Earlier) -> bool {
 }
 
 /// Finds this node's newest backup, for its status.
-async fn look(local: &Local) {
+async fn look(local: &NodeContext) {
     export(local);
     let Ok(record) = local.record() else { return };
     let directory = local.paths.backup_path.clone();
@@ -156,7 +156,7 @@ async fn look(local: &Local) {
 
 /// Tells Prometheus when the store was last backed up. For a node without any backup that is the
 /// time of its start, so that the first one can be late, too.
-fn export(local: &Local) {
+fn export(local: &NodeContext) {
     let interval = 60 * i64::from(local.config.spec.backup_interval_minutes);
     let is_voter = local.replica.reader().voters().contains(&local.replica.identity().member);
     if interval == 0 || !is_voter {
@@ -226,7 +226,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn new(local: &Local, progress: Progress) -> Result<Attempt, Report> {
+    fn new(local: &NodeContext, progress: Progress) -> Result<Attempt, Report> {
         Ok(Attempt {
             replica: local.replica.clone(),
             owner: Owner::of(&local.record()?),

@@ -23,7 +23,7 @@ use crate::agent::node::data_dir::paths::{Paths, choose};
 use crate::agent::node::data_dir::refusals::{etcd_store, foreign_files, unfinished};
 use crate::agent::node::data_dir::remember::recall;
 use crate::agent::node::data_dir::state_file::{Contents, Earlier, Record, State, Step, inspect};
-use crate::agent::node::join::catch_up::{End, Joining, News, OnNews, interrupted};
+use crate::agent::node::join::catch_up::{End, JoinProgress, Joining, OnJoinProgress, interrupted};
 use crate::agent::node::join::client::{JoinClient, greet};
 use crate::agent::node::join::token::Token;
 use crate::agent::node::join::wire::{
@@ -80,7 +80,7 @@ pub(crate) struct Attempt {
 pub async fn join(
     inputs: Inputs,
     request: JoinRequest,
-    news: OnNews,
+    news: OnJoinProgress,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     let stop = Stop::listen(SecondSignal::Exits)?;
@@ -90,7 +90,7 @@ pub async fn join(
     };
     let attempt = attempt?;
     if request.is_dry_run {
-        attempt.describe().into_iter().for_each(|line| news(News::Note(line)));
+        attempt.describe().into_iter().for_each(|line| news(JoinProgress::Note(line)));
         return Ok(());
     }
     attempt.carry_out(&stop, news, on_ready).await
@@ -101,7 +101,7 @@ impl Attempt {
     pub(crate) async fn prepare(
         inputs: Inputs,
         request: &JoinRequest,
-        news: &OnNews,
+        news: &OnJoinProgress,
     ) -> Result<Attempt, Failure> {
         let token = Token::parse(&request.token)?;
         let url = api_url(&request.url)?;
@@ -120,7 +120,7 @@ impl Attempt {
         let greeting = greet(&url).await?;
         check_authority(&greeting, &token, &url)?;
         check_clock(&greeting, Timestamp::now().as_second())?;
-        news(News::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
+        news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
         let node = NewNode::begin(&paths.pki_dir)?;
@@ -137,7 +137,7 @@ impl Attempt {
         let paths = paths.of_node(&config.spec);
         let ports = Ports::bind(&config).await?;
         let text = format!("Cluster \"{}\" accepts {}", offer.cluster, question.node);
-        news(News::Done(text, begin.elapsed()));
+        news(JoinProgress::Done(text, begin.elapsed()));
         let authority = greeting.authority;
         Ok(Attempt {
             inputs,
@@ -176,7 +176,7 @@ impl Attempt {
     pub(crate) async fn carry_out(
         self,
         stop: &Stop,
-        news: OnNews,
+        news: OnJoinProgress,
         on_ready: OnReady,
     ) -> Result<(), Failure> {
         start_log(&self.config, &self.paths);
@@ -241,7 +241,7 @@ impl Attempt {
     }
 
     /// Moves the store of the node that the directory has had until now out of the way.
-    fn set_aside(&self, news: &OnNews) -> Result<Option<Earlier>, Report> {
+    fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<Earlier>, Report> {
         let Some(previous) = &self.previous else { return Ok(None) };
         if previous.state == State::JoinInProgress {
             return Ok(previous.earlier.clone());
@@ -254,7 +254,7 @@ impl Attempt {
         let store = format!("{MEMBER}-{}", Timestamp::now().as_second());
         let old = data_dir.join(&store);
         fs::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
-        news(News::Note(format!("The old store of this node is in {}", old.display())));
+        news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
         Ok(Some(Earlier { record, store: Some(store) }))
     }
 }

@@ -23,7 +23,7 @@ use crate::agent::node::data_dir::paths::Paths;
 use crate::agent::node::data_dir::place::{self, Place};
 use crate::agent::node::data_dir::remember::start_command;
 use crate::agent::node::data_dir::state_file::{Contents, Record, State};
-use crate::agent::node::join::catch_up::{News, OnNews, interrupted};
+use crate::agent::node::join::catch_up::{JoinProgress, OnJoinProgress, interrupted};
 use crate::agent::node::join::token::Token;
 use crate::agent::node::runtime::lifecycle::OnReady;
 use crate::agent::pki::Pki;
@@ -44,13 +44,13 @@ const RECEIPT: &str = "joined-with";
 pub(crate) async fn join_and_exit(
     inputs: Inputs,
     request: JoinRequest,
-    news: OnNews,
+    news: OnJoinProgress,
 ) -> Result<(), Failure> {
     let token = Token::parse(&request.token)?;
     let is_ours =
         |(file, text): (PathBuf, String)| fs::read_to_string(file).is_ok_and(|it| it == text);
     if receipt(&inputs, &token).is_some_and(is_ours) {
-        news(News::Note(
+        news(JoinProgress::Note(
             "This node has joined with this token already; nothing was changed".into(),
         ));
         return Ok(());
@@ -68,7 +68,9 @@ pub(crate) async fn join_and_exit(
         tracing::warn!(path = %file.display(), %why, "cannot write the file: {text}");
     }
     let start = start_command(&place::of(inputs.clone())?.paths.data_dir, &inputs.environment);
-    news(News::Note(format!("The node has joined, and is stopped. Start it now:   {start}")));
+    news(JoinProgress::Note(format!(
+        "The node has joined, and is stopped. Start it now:   {start}"
+    )));
     Ok(())
 }
 
@@ -182,7 +184,7 @@ async fn prepare(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
     };
     let (url, token) = (url.clone(), read_token(file)?);
     let request = JoinRequest { url, token, allow_degraded: false, is_dry_run: false };
-    let quiet: OnNews = Arc::new(drop);
+    let quiet: OnJoinProgress = Arc::new(drop);
     Attempt::prepare(inputs.clone(), &request, &quiet).await
 }
 
@@ -238,9 +240,11 @@ fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
 }
 
 /// Writes the steps of the join to the log, and its progress to the service manager.
-fn log_news() -> OnNews {
+fn log_news() -> OnJoinProgress {
     Arc::new(|news| match news {
-        News::Done(text, _) | News::Note(text) => tracing::info!(event = "join", "{text}"),
-        News::Progress(text) => notify(&[NotifyState::Status(&text)]),
+        JoinProgress::Done(text, _) | JoinProgress::Note(text) => {
+            tracing::info!(event = "join", "{text}")
+        }
+        JoinProgress::Progress(text) => notify(&[NotifyState::Status(&text)]),
     })
 }

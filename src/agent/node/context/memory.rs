@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::facts::AuthorityFacts;
 use super::facts::{Backup, DiskSpace, LargePrefix, NodeFacts};
-use super::node::Local;
+use super::node::NodeContext;
 
 /// How often the node looks for a raft leader.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub(in crate::agent::node) struct Memory {
 }
 
 /// Fills the memory of a node. It never returns.
-pub(crate) async fn run(local: &Local) {
+pub(crate) async fn run(local: &NodeContext) {
     let memory = &local.memory;
     let mut ticks = interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

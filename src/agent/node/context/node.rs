@@ -1,4 +1,4 @@
-//! [`Local`]: the running node, for its periodic tasks and for the pages of its admin socket.
+//! [`NodeContext`]: the running node, for its periodic tasks and for the pages of its admin socket.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::state::EtcdStore;
 
 /// The running node; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Local {
+pub(crate) struct NodeContext {
     /// The configuration with which it started.
     pub(crate) config: Arc<Config>,
     /// Its address, which may change while it runs.
@@ -37,7 +37,7 @@ pub(crate) struct Local {
     pub(crate) samples: Arc<super::samples::Samples>,
 }
 
-impl Local {
+impl NodeContext {
     /// Reads `kat-state.json` as it is now.
     pub(crate) fn record(&self) -> Result<Record, Report> {
         match inspect(&self.paths.data_dir)? {

@@ -21,4 +21,4 @@ mod kubernetes;
 mod routes;
 mod value;
 
-pub(super) use routes::pages;
+pub(super) use routes::routes;

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 
 use super::{events, keys, value};
 use crate::agent::config::Config;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::status;
 use crate::endpoint::{Endpoint, Socket};
 use crate::store::{Reader, Rejection};
@@ -54,19 +54,19 @@ const HEADERS: [(&str, &str); 5] = [
 static READS: Semaphore = Semaphore::const_new(2);
 
 /// The status page and what its scripts read.
-pub(in crate::agent::node) fn pages() -> Router<Local> {
-    let mut pages = Router::new();
+pub(in crate::agent::node) fn routes() -> Router<NodeContext> {
+    let mut routes = Router::new();
     for (path, kind, text) in FILES {
         // A new version of the program may have new files.
         let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
-        pages = pages.route(path, get(async move || (headers, text)));
+        routes = routes.route(path, get(async move || (headers, text)));
     }
-    pages
+    routes
         .route("/page/samples", get(samples))
         .route("/page/keys", get(list_keys))
         .route("/page/key", get(read_key))
         .route("/page/events", get(read_events))
-        .merge(status::pages())
+        .merge(status::routes())
         .layer(middleware::from_fn(protect))
 }
 
@@ -86,14 +86,14 @@ async fn protect(request: Request, next: Next) -> Response {
     response
 }
 
-async fn samples(State(local): State<Local>, uri: Uri) -> Response {
+async fn samples(State(local): State<NodeContext>, uri: Uri) -> Response {
     match Query::of(&uri).number("after") {
         Some(after) => respond(StatusCode::OK, &local.samples.after(after)),
         None => malformed(),
     }
 }
 
-async fn list_keys(State(local): State<Local>, uri: Uri) -> Response {
+async fn list_keys(State(local): State<NodeContext>, uri: Uri) -> Response {
     let query = Query::of(&uri);
     match (query.bytes("prefix"), query.bytes("from")) {
         (Some(prefix), Some(from)) => {
@@ -103,7 +103,7 @@ async fn list_keys(State(local): State<Local>, uri: Uri) -> Response {
     }
 }
 
-async fn read_key(State(local): State<Local>, uri: Uri) -> Response {
+async fn read_key(State(local): State<NodeContext>, uri: Uri) -> Response {
     let query = Query::of(&uri);
     match (query.bytes("key"), query.number("revision")) {
         (Some(key), Some(revision)) if !key.is_empty() => {
@@ -113,7 +113,7 @@ async fn read_key(State(local): State<Local>, uri: Uri) -> Response {
     }
 }
 
-async fn read_events(State(local): State<Local>, uri: Uri) -> Response {
+async fn read_events(State(local): State<NodeContext>, uri: Uri) -> Response {
     let query = Query::of(&uri);
     match (query.bytes("prefix"), query.number("from")) {
         (Some(prefix), Some(from)) => {
@@ -125,7 +125,7 @@ async fn read_events(State(local): State<Local>, uri: Uri) -> Response {
 
 /// Reads the store on another thread, and responds with what was found.
 async fn read<T: Serialize + Send + 'static>(
-    local: &Local,
+    local: &NodeContext,
     work: impl FnOnce(&Reader) -> Result<T, Rejection> + Send + 'static,
 ) -> Response {
     let turn = READS.acquire().await.expect("the semaphore is never closed");

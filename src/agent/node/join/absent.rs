@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::changes::{change, is_up};
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::ids::MemberId;
 use crate::proto::kat::log::MemberRemove;
 use crate::store::Request;
@@ -24,7 +24,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 type Learners = BTreeMap<u64, Option<Instant>>;
 
 /// Removes absent learners while this member is the raft leader. It never returns.
-pub(crate) async fn run(local: Local) {
+pub(crate) async fn run(local: NodeContext) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen = Learners::new();

@@ -12,7 +12,7 @@ use super::token::Token;
 use super::tokens;
 use super::wire::{NewToken, TokenRow, TokenWish};
 use crate::agent::admin::Refusal;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::Pki;
 
 type Answer<T> = Result<Json<T>, Refusal>;
@@ -26,8 +26,8 @@ pub(crate) struct RemovalWish {
     pub(crate) is_plan: bool,
 }
 
-/// The pages.
-pub(crate) fn pages() -> Router<Local> {
+/// The routes.
+pub(crate) fn routes() -> Router<NodeContext> {
     Router::new()
         .route("/tokens", get(list).post(create))
         .route("/tokens/delete", post(delete))
@@ -35,7 +35,7 @@ pub(crate) fn pages() -> Router<Local> {
         .route("/members/remove", post(remove))
 }
 
-async fn create(State(local): State<Local>, Json(wish): Json<TokenWish>) -> Answer<NewToken> {
+async fn create(State(local): State<NodeContext>, Json(wish): Json<TokenWish>) -> Answer<NewToken> {
     let token = Token::create(Pki::open(&local.paths.pki_dir)?.authority_hash())?;
     let stored = Token { secret: sealed(&local, &token.secret)?, ..token.clone() };
     let expires = tokens::create(&*local.state, &stored, wish.is_learner, wish.seconds).await?;
@@ -43,20 +43,23 @@ async fn create(State(local): State<Local>, Json(wish): Json<TokenWish>) -> Answ
     Ok(Json(NewToken { token: token.to_string(), url, expires }))
 }
 
-async fn list(State(local): State<Local>) -> Answer<Vec<TokenRow>> {
+async fn list(State(local): State<NodeContext>) -> Answer<Vec<TokenRow>> {
     Ok(Json(tokens::list(&*local.state).await?))
 }
 
-async fn delete(State(local): State<Local>, Json(id): Json<String>) -> Answer<bool> {
+async fn delete(State(local): State<NodeContext>, Json(id): Json<String>) -> Answer<bool> {
     Ok(Json(admission::delete_token(&local, &id).await?))
 }
 
 /// The client URLs of each member.
-async fn members(State(local): State<Local>) -> Json<Vec<Vec<String>>> {
+async fn members(State(local): State<NodeContext>) -> Json<Vec<Vec<String>>> {
     let members = local.replica.reader().members().into_iter();
     Json(members.map(|member| member.client_ur_ls).collect())
 }
 
-async fn remove(State(local): State<Local>, Json(wish): Json<RemovalWish>) -> Answer<Removal> {
+async fn remove(
+    State(local): State<NodeContext>,
+    Json(wish): Json<RemovalWish>,
+) -> Answer<Removal> {
     Ok(Json(removal::remove(&local, &wish.member, wish.is_plan).await?))
 }

@@ -12,7 +12,7 @@ use super::changes::{Voters, change, is_up, name, voters_down};
 use super::tokens::{self, Holder, Row};
 use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::{Pki, Subject};
 use crate::agent::process::START;
 use crate::ids::{MemberId, Revision};
@@ -29,19 +29,19 @@ const LOOKS: u32 = 12;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Finds the token that a node shows.
-async fn find(local: &Local, who: &Credentials) -> Result<(Row, Revision), Report> {
+async fn find(local: &NodeContext, who: &Credentials) -> Result<(Row, Revision), Report> {
     let secret = sealed(local, &who.secret)?;
     tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
 }
 
 /// What the row of a token has the hash of. It includes the key of the CA, so that a snapshot of
 /// another cluster that an operator restores brings no tokens along.
-pub(super) fn sealed(local: &Local, secret: &str) -> Result<String, Report> {
+pub(super) fn sealed(local: &NodeContext, secret: &str) -> Result<String, Report> {
     Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.authority_key()?))
 }
 
 /// Answers a node that asks whether it may join. Nothing is changed.
-pub(super) async fn check(local: &Local, question: &Question) -> Result<Offer, Report> {
+pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Offer, Report> {
     let (row, _) = find(local, &question.credentials).await?;
     let replaced = may_join(local, question, &row).await?;
     let record = local.record()?;
@@ -56,7 +56,10 @@ pub(super) async fn check(local: &Local, question: &Question) -> Result<Offer, R
 }
 
 /// Adds a node as a learner.
-pub(super) async fn add(local: &Local, application: &Application) -> Result<Admission, Report> {
+pub(super) async fn add(
+    local: &NodeContext,
+    application: &Application,
+) -> Result<Admission, Report> {
     let Application { question, peer_urls, request, hosts } = application;
     let credentials = &question.credentials;
     let (row, version) = find(local, credentials).await?;
@@ -104,7 +107,7 @@ pub(super) async fn add(local: &Local, application: &Application) -> Result<Admi
 }
 
 /// Tells a node that joins how far the cluster is.
-pub(super) async fn standing(local: &Local, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
     let (row, _) = find(local, who).await?;
     let is_voter = member_of(local, &row).is_some_and(|member| !member.is_learner);
     Ok(Standing {
@@ -116,7 +119,7 @@ pub(super) async fn standing(local: &Local, who: &Credentials) -> Result<Standin
 
 /// Lets a node that has caught up vote, in the place of a dead one of the same name. A node
 /// whose token is for a learner stays one.
-pub(super) async fn complete(local: &Local, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
     let (row, version) = find(local, who).await?;
     let member = member_of(local, &row).ok_or_else(removed_meanwhile)?;
     if member.is_learner && !row.is_learner {
@@ -150,7 +153,7 @@ pub(super) async fn complete(local: &Local, who: &Credentials) -> Result<Standin
 }
 
 /// Undoes a join that is not complete. The token can be used again.
-pub(super) async fn cancel(local: &Local, who: &Credentials) -> Result<Standing, Report> {
+pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
     let (row, version) = find(local, who).await?;
     let now = standing(local, who).await?;
     if now.is_complete {
@@ -166,7 +169,7 @@ pub(super) async fn cancel(local: &Local, who: &Credentials) -> Result<Standing,
 
 /// Deletes a token; tells whether there was one. A node that is joining with it is removed:
 /// without the token it could neither complete the join nor undo it.
-pub(super) async fn delete_token(local: &Local, id: &str) -> Result<bool, Report> {
+pub(super) async fn delete_token(local: &NodeContext, id: &str) -> Result<bool, Report> {
     if let Some((row, _)) = tokens::read(&*local.state, id).await?
         && !row.is_spent
     {
@@ -176,7 +179,7 @@ pub(super) async fn delete_token(local: &Local, id: &str) -> Result<bool, Report
 }
 
 /// Removes the node that is joining with a token, if there is one.
-async fn remove_learner(local: &Local, row: &Row) -> Result<(), Report> {
+async fn remove_learner(local: &NodeContext, row: &Row) -> Result<(), Report> {
     let Some(member) = member_of(local, row).filter(|member| member.is_learner) else {
         return Ok(());
     };
@@ -186,12 +189,12 @@ async fn remove_learner(local: &Local, row: &Row) -> Result<(), Report> {
     Ok(())
 }
 
-fn members(local: &Local) -> Vec<Member> {
+fn members(local: &NodeContext) -> Vec<Member> {
     local.replica.reader().members()
 }
 
 /// The member that a token has brought into the cluster.
-fn member_of(local: &Local, row: &Row) -> Option<Member> {
+fn member_of(local: &NodeContext, row: &Row) -> Option<Member> {
     let id = row.holder.as_ref()?.member;
     members(local).into_iter().find(|member| member.id == id)
 }
@@ -203,7 +206,11 @@ fn removed_meanwhile() -> Report {
 
 /// Refuses a node whose name is in use, or that comes while a voter is down. Returns the dead
 /// node that it replaces, if there is one.
-async fn may_join(local: &Local, question: &Question, row: &Row) -> Result<Option<Member>, Report> {
+async fn may_join(
+    local: &NodeContext,
+    question: &Question,
+    row: &Row,
+) -> Result<Option<Member>, Report> {
     if row.is_spent || member_of(local, row).is_some_and(|member| !member.is_learner) {
         // With an empty store, a voter could elect a raft leader that lacks committed entries.
         let fix = format!(
@@ -241,7 +248,7 @@ async fn may_join(local: &Local, question: &Question, row: &Row) -> Result<Optio
 }
 
 /// The other member with the name of a node. If it is alive, the name is refused.
-fn namesake(local: &Local, node: &str, own: u64) -> Result<Option<Member>, Report> {
+fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
     let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
     match found {
         Some(member) if is_up(&local.replica, &local.peers, member.id) => {
@@ -256,7 +263,7 @@ fn namesake(local: &Local, node: &str, own: u64) -> Result<Option<Member>, Repor
 /// Removes learners that an earlier attempt has left behind. Returns the member whose peer URLs
 /// the new one may have, or 0.
 async fn make_way(
-    local: &Local,
+    local: &NodeContext,
     question: &Question,
     peer_urls: &[String],
     replaced: Option<&Member>,

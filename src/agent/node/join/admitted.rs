@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use super::tokens;
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::KnownNode;
 use crate::ids::MemberId;
 
 /// The nodes that are members or are joining, by member id, as far as their tokens still exist.
 /// The read is linearizable.
 pub(in crate::agent::node) async fn admitted(
-    local: &Local,
+    local: &NodeContext,
 ) -> Result<BTreeMap<String, KnownNode>, Report> {
     let (mut found, reader) = (BTreeMap::new(), local.replica.reader());
     for listed in tokens::list(&*local.state).await? {

@@ -28,7 +28,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// What the operator is told while a node joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum JoinProgress {
     /// A step is complete, and took so long.
     Done(String, Duration),
     /// A step goes on. The next news replaces this one.
@@ -38,7 +38,7 @@ pub enum News {
 }
 
 /// Tells the operator.
-pub type OnNews = Arc<dyn Fn(News) + Send + Sync>;
+pub type OnJoinProgress = Arc<dyn Fn(JoinProgress) + Send + Sync>;
 
 /// A node that has asked the cluster to become a member.
 pub(crate) struct Joining {
@@ -46,7 +46,7 @@ pub(crate) struct Joining {
     pub(crate) credentials: Credentials,
     /// Whether the node stays a learner.
     pub(crate) is_learner: bool,
-    pub(crate) news: OnNews,
+    pub(crate) news: OnJoinProgress,
     pub(crate) end: Mutex<Option<End>>,
 }
 
@@ -152,13 +152,13 @@ impl Joining {
         if standing.voters == 2 {
             let text = "The cluster still tolerates 0 failures, and now either node can stop the \
                         cluster: add a third";
-            (self.news)(News::Note(text.to_owned()));
+            (self.news)(JoinProgress::Note(text.to_owned()));
         }
         Ok(())
     }
 
     pub(crate) fn done(&self, what: &str, begin: Instant) {
-        (self.news)(News::Done(what.to_owned(), begin.elapsed()));
+        (self.news)(JoinProgress::Done(what.to_owned(), begin.elapsed()));
     }
 
     /// Shows how much of the store has arrived. Returns only if no member connects.
@@ -171,9 +171,9 @@ impl Joining {
                     let (since, before) = *first.get_or_insert((Instant::now(), arrived));
                     let text =
                         receiving(arrived, size, arrived - before.min(arrived), since.elapsed());
-                    (self.news)(News::Progress(text));
+                    (self.news)(JoinProgress::Progress(text));
                 }
-                Some(_) => (self.news)(News::Progress("Opening the store".to_owned())),
+                Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
                 None if member.replica().status().leader.is_some() => {}
                 None if begin.elapsed() > SILENCE_MAX => {
                     let urls = config.advertised_peer_urls();
@@ -205,7 +205,7 @@ impl Joining {
                     } else {
                         near = None;
                         let text = format!("Catching up: {lag} entries behind");
-                        (self.news)(News::Progress(text));
+                        (self.news)(JoinProgress::Progress(text));
                     }
                 }
                 Err(why) if heard.elapsed() > SILENCE_MAX => return Err(why),

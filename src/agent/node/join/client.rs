@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::wire::Greeting;
 use crate::agent::errors::{Kind, Report};
 use crate::agent::pki::NODE_NAME;
-use crate::api::{ClientTls, PageClient};
+use crate::api::{AgentClient, ClientTls};
 use crate::endpoint::Endpoint;
 
 /// How long a node of the cluster may take to answer. A change of members needs a quorum.
@@ -25,14 +25,14 @@ const GREET_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) struct JoinClient {
     /// Where the nodes are; the one that has answered last comes first.
     urls: Mutex<Vec<String>>,
-    client: PageClient,
+    client: AgentClient,
 }
 
 /// Asks for the certificate of the CA. It is not trusted yet, and nothing secret is sent.
 pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
     let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
     let url_text = url.to_string();
-    let answer = PageClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
+    let answer = AgentClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
     let (_, body) = answer.map_err(|why| unreachable(&url_text, &why))?;
     serde_json::from_slice(&body).map_err(|why| not_an_agent(url, &why))
 }
@@ -42,7 +42,7 @@ impl JoinClient {
     pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
         let tls = ClientTls::anonymous(Some(authority.as_bytes()));
         let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_NAME);
-        Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: PageClient::new(tls) })
+        Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: AgentClient::new(tls) })
     }
 
     /// Adds nodes, which are asked if the others do not answer.

@@ -13,7 +13,7 @@ use super::admission;
 use super::wire::{Admission, Application, Credentials, Greeting, Offer, Question, Standing};
 use crate::agent::admin::Refusal;
 use crate::agent::node::access;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::pki::Pki;
 use crate::api::{Listener, serve_pages};
 
@@ -23,8 +23,8 @@ type Answer<T> = Result<Json<T>, Refusal>;
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// Serves a listener until the task is dropped.
-pub(crate) async fn serve(local: Local, listener: Listener) {
-    let pages = Router::new()
+pub(crate) async fn serve(local: NodeContext, listener: Listener) {
+    let routes = Router::new()
         .route("/join/authority", get(authority))
         .route("/join/check", post(check))
         .route("/join/add", post(add))
@@ -34,30 +34,39 @@ pub(crate) async fn serve(local: Local, listener: Listener) {
         .merge(access::for_join_port())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(local);
-    serve_pages(listener, pages, CancellationToken::new()).await;
+    serve_pages(listener, routes, CancellationToken::new()).await;
 }
 
-async fn authority(State(local): State<Local>) -> Answer<Greeting> {
+async fn authority(State(local): State<NodeContext>) -> Answer<Greeting> {
     let authority = Pki::open(&local.paths.pki_dir)?.authority()?;
     Ok(Json(Greeting { authority, now: Timestamp::now().as_second() }))
 }
 
-async fn check(State(local): State<Local>, Json(question): Json<Question>) -> Answer<Offer> {
+async fn check(State(local): State<NodeContext>, Json(question): Json<Question>) -> Answer<Offer> {
     Ok(Json(admission::check(&local, &question).await?))
 }
 
-async fn add(State(local): State<Local>, Json(new): Json<Application>) -> Answer<Admission> {
+async fn add(State(local): State<NodeContext>, Json(new): Json<Application>) -> Answer<Admission> {
     Ok(Json(admission::add(&local, &new).await?))
 }
 
-async fn standing(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+async fn standing(
+    State(local): State<NodeContext>,
+    Json(who): Json<Credentials>,
+) -> Answer<Standing> {
     Ok(Json(admission::standing(&local, &who).await?))
 }
 
-async fn complete(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+async fn complete(
+    State(local): State<NodeContext>,
+    Json(who): Json<Credentials>,
+) -> Answer<Standing> {
     Ok(Json(admission::complete(&local, &who).await?))
 }
 
-async fn cancel(State(local): State<Local>, Json(who): Json<Credentials>) -> Answer<Standing> {
+async fn cancel(
+    State(local): State<NodeContext>,
+    Json(who): Json<Credentials>,
+) -> Answer<Standing> {
     Ok(Json(admission::cancel(&local, &who).await?))
 }

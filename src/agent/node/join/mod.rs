@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   the new node                               a node of the cluster
-//!   attempt.rs ── client.rs ═══ wire.rs ═══▶ pages.rs ─ admission.rs ─ tokens.rs
+//!   attempt.rs ── client.rs ═══ wire.rs ═══▶ routes.rs ─ admission.rs ─ tokens.rs
 //!   joining.rs ──────┘                             changes.rs ─┘
 //! ```
 //!
@@ -33,9 +33,9 @@ pub(super) mod token;
 mod tokens;
 pub(super) mod wire;
 
-pub(super) use self::admin_routes::pages;
+pub(super) use self::admin_routes::routes;
 pub(super) use self::catch_up::Joining;
-pub use self::catch_up::{News, OnNews};
+pub use self::catch_up::{JoinProgress, OnJoinProgress};
 pub(super) use self::cluster_routes::serve;
 pub(super) use absent::run;
 pub(super) use admitted::admitted;

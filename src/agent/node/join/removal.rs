@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Voters, change, is_up, name, voters_down};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::{access, election};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::log::MemberRemove;
@@ -35,7 +35,11 @@ pub struct Removal {
 }
 
 /// Removes a member, or only says what would be left.
-pub(crate) async fn remove(local: &Local, wanted: &str, is_plan: bool) -> Result<Removal, Report> {
+pub(crate) async fn remove(
+    local: &NodeContext,
+    wanted: &str,
+    is_plan: bool,
+) -> Result<Removal, Report> {
     let cluster = local.record()?.cluster_name;
     let members = local.replica.reader().members();
     let is_up = |member: &Member| is_up(&local.replica, &local.peers, member.id);

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agent::config::{Address, Config, Tracker};
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::ports::{Ports, Served};
-use crate::agent::node::runtime::web_routes::web_pages;
+use crate::agent::node::runtime::web_routes::web_routes;
 use crate::agent::node::{certificates, join};
 use crate::agent::pki::{NodeTls, log_failure};
 use crate::endpoint::Endpoint;
@@ -29,7 +29,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Follows the address of the machine until the task is dropped. `last` is the address with which
 /// the node ran before this start. `tls` is that of the first listeners: it enforces revocations,
 /// and reads a renewed certificate by itself.
-pub(in crate::agent::node) async fn run(local: Local, last: Option<IpAddr>, tls: Option<NodeTls>) {
+pub(in crate::agent::node) async fn run(
+    local: NodeContext,
+    last: Option<IpAddr>,
+    tls: Option<NodeTls>,
+) {
     let mut tracker = Tracker::new(&local.config.spec.advertise_address, last);
     let mut served = None;
     loop {
@@ -41,7 +45,7 @@ pub(in crate::agent::node) async fn run(local: Local, last: Option<IpAddr>, tls:
 }
 
 /// Waits until the node has moved, and returns the listeners of the new address.
-async fn next_move(local: &Local, tracker: &mut Tracker) -> Ports {
+async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
     let mut failed_at = None;
     loop {
         sleep(CHECK_EVERY).await;
@@ -64,7 +68,7 @@ async fn next_move(local: &Local, tracker: &mut Tracker) -> Ports {
 }
 
 /// Returns the address to move to, if any, and records whether the present one is lost.
-async fn check(local: &Local, tracker: &mut Tracker) -> Option<Address> {
+async fn check(local: &NodeContext, tracker: &mut Tracker) -> Option<Address> {
     let (config, is_unreached) = (local.location.config(), local.location.is_unreached());
     let members = local.replica.reader().members();
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
@@ -88,7 +92,7 @@ async fn check(local: &Local, tracker: &mut Tracker) -> Option<Address> {
 }
 
 /// Binds the ports at a new address, and renews the certificate of the node for it.
-async fn move_to(local: &Local, address: Address) -> Result<Ports, Report> {
+async fn move_to(local: &NodeContext, address: Address) -> Result<Ports, Report> {
     let mut config = Config::clone(&local.config);
     config.address = address;
     let config = Arc::new(config);
@@ -101,7 +105,7 @@ async fn move_to(local: &Local, address: Address) -> Result<Ports, Report> {
 }
 
 /// Serves listeners. It never returns; their connections end when it is dropped.
-async fn serve(local: &Local, served: Option<Served>) {
+async fn serve(local: &NodeContext, served: Option<Served>) {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
     let mut servers = Vec::new();
@@ -110,7 +114,7 @@ async fn serve(local: &Local, served: Option<Served>) {
             servers.push(local.api.serve(listener, stop.clone()).boxed());
         }
         for listener in member.peers {
-            let routes = web_pages(local).peers;
+            let routes = web_routes(local).peers;
             servers.push(local.api.serve_peers(listener, routes, stop.clone()).boxed());
         }
         servers.extend(joining.into_iter().map(|it| join::serve(local.clone(), it).boxed()));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::join::change;
 use crate::endpoint::Endpoint;
 use crate::proto::etcdserverpb::Member;
@@ -27,7 +27,7 @@ const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps the row up to date until the task is dropped. After each move the peer URLs are written
 /// until they are in the list once, so `etcdctl member update` counts until the next start.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(in crate::agent::node) async fn run(local: NodeContext) {
     let mut moves = local.location.subscribe();
     let (mut is_listed, mut has_moved) = (false, false);
     loop {
@@ -76,7 +76,7 @@ pub(in crate::agent::node) async fn peer_urls(replica: &Replica, urls: &[String]
 }
 
 /// Makes one attempt to publish the client URLs, if the row has others.
-async fn client_urls(local: &Local) {
+async fn client_urls(local: &NodeContext) {
     let config = local.location.config();
     let client_urls: Vec<_> =
         config.advertised_client_urls().iter().map(Endpoint::to_string).collect();

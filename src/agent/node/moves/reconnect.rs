@@ -12,7 +12,7 @@ use super::search::{Contact, round};
 use crate::agent::admin::Admin;
 use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::place;
 use crate::agent::node::status::reason;
 use crate::endpoint::{Endpoint, Socket};
@@ -51,7 +51,10 @@ pub(crate) async fn reconnect(
 }
 
 /// Carries out the command in the running node.
-pub(crate) async fn carry_out(local: &Local, addresses: &[String]) -> Result<Reconnection, Report> {
+pub(crate) async fn carry_out(
+    local: &NodeContext,
+    addresses: &[String],
+) -> Result<Reconnection, Report> {
     let (me, members) = (local.replica.identity().member, local.replica.reader().members());
     let listed = members.iter().flat_map(|member| &member.peer_ur_ls);
     let ports = listed.filter_map(|url| Endpoint::parse(url).ok()?.port());

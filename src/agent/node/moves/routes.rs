@@ -7,28 +7,31 @@ use axum::{Json, Router};
 use super::reconnect::{self, Reconnection};
 use super::search::{self, Announcement, Reply};
 use crate::agent::admin::Refusal;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 /// The largest announcement; a larger one is refused.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// Returns the routes of the peer port.
-pub(in crate::agent::node) fn for_members() -> Router<Local> {
+pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
     let route = post(announcement).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX));
     Router::new().route(search::ROUTE, route)
 }
 
 /// Returns the routes of the admin socket.
-pub(in crate::agent::node) fn for_commands() -> Router<Local> {
+pub(in crate::agent::node) fn for_commands() -> Router<NodeContext> {
     Router::new().route(reconnect::ROUTE, post(command))
 }
 
-async fn announcement(State(local): State<Local>, Json(sent): Json<Announcement>) -> Json<Reply> {
+async fn announcement(
+    State(local): State<NodeContext>,
+    Json(sent): Json<Announcement>,
+) -> Json<Reply> {
     Json(search::receive(&local, &sent).await)
 }
 
 async fn command(
-    State(local): State<Local>,
+    State(local): State<NodeContext>,
     Json(addresses): Json<Vec<String>>,
 ) -> Result<Json<Reconnection>, Refusal> {
     Ok(Json(reconnect::carry_out(&local, &addresses).await?))

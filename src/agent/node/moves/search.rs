@@ -11,7 +11,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::endpoint::Endpoint;
 use crate::ids::MemberId;
 
@@ -58,7 +58,7 @@ pub(super) struct Contact {
 }
 
 /// Searches until the task is dropped.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(in crate::agent::node) async fn run(local: NodeContext) {
     let (mut searched, mut is_in_doubt) = (Instant::now(), true);
     loop {
         if is_in_doubt || !is_settled(&local) || searched.elapsed() >= CONFIRM_EVERY {
@@ -74,7 +74,7 @@ pub(in crate::agent::node) async fn run(local: Local) {
 }
 
 /// Tells whether all other members are connected, and the list has the URLs of this one.
-fn is_settled(local: &Local) -> bool {
+fn is_settled(local: &NodeContext) -> bool {
     let (me, own) = (local.replica.identity().member, local.location.peer_urls());
     local.replica.reader().members().iter().all(|member| match MemberId(member.id) {
         id if id == me => member.peer_ur_ls == own,
@@ -83,7 +83,7 @@ fn is_settled(local: &Local) -> bool {
 }
 
 /// Announces this node at all known URLs and at `more`, and then at those that the replies name.
-pub(super) async fn round(local: &Local, more: Vec<String>) -> Vec<Contact> {
+pub(super) async fn round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();
     let mut urls = more;
@@ -98,13 +98,13 @@ pub(super) async fn round(local: &Local, more: Vec<String>) -> Vec<Contact> {
     contacts
 }
 
-async fn wave(local: &Local, urls: &[String], asked: &mut BTreeSet<String>) -> Vec<Contact> {
+async fn wave(local: &NodeContext, urls: &[String], asked: &mut BTreeSet<String>) -> Vec<Contact> {
     let new = usable(urls).filter(|url| asked.insert(url.clone())).take(WAVE_URLS_MAX);
     let new: Vec<String> = new.collect();
     join_all(new.into_iter().map(|url| announce(local, url))).await
 }
 
-async fn announce(local: &Local, url: String) -> Contact {
+async fn announce(local: &NodeContext, url: String) -> Contact {
     let identity = local.replica.identity();
     let announcement = Announcement {
         cluster: identity.cluster.0,
@@ -126,7 +126,7 @@ async fn announce(local: &Local, url: String) -> Contact {
 }
 
 /// Takes the announcement of another node. One from another cluster learns nothing.
-pub(super) async fn receive(local: &Local, announcement: &Announcement) -> Reply {
+pub(super) async fn receive(local: &NodeContext, announcement: &Announcement) -> Reply {
     if announcement.cluster != local.replica.identity().cluster.0 {
         return Reply::default();
     }

@@ -9,17 +9,17 @@ use crate::agent::admin::listener;
 use crate::agent::node::access;
 use crate::agent::node::apply;
 use crate::agent::node::backup;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::join;
 use crate::agent::node::moves;
 use crate::agent::node::status;
 use crate::api::{ETCD_VERSION, serve_calls};
 
-fn pages() -> Router<Local> {
-    let pages = Router::new().route("/version", get(version)).merge(apply::pages());
-    let pages = pages.merge(moves::for_commands());
-    let pages = pages.merge(access::for_admin());
-    pages.merge(backup::pages()).merge(join::pages()).merge(status::pages())
+fn routes() -> Router<NodeContext> {
+    let routes = Router::new().route("/version", get(version)).merge(apply::routes());
+    let routes = routes.merge(moves::for_commands());
+    let routes = routes.merge(access::for_admin());
+    routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
 }
 
 async fn version() -> Json<Value> {
@@ -27,12 +27,12 @@ async fn version() -> Json<Value> {
 }
 
 /// Serves the socket until the task is dropped.
-pub(crate) async fn serve(local: Local) {
+pub(crate) async fn serve(local: NodeContext) {
     match listener(&local.paths.data_dir) {
         Ok(listener) => {
-            let pages = pages().with_state(local);
+            let routes = routes().with_state(local);
             // Some responses take long, such as a snapshot.
-            serve_calls(listener, pages, CancellationToken::new()).await;
+            serve_calls(listener, routes, CancellationToken::new()).await;
         }
         // The store matters more than the commands.
         Err(error) => {

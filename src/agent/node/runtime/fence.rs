@@ -21,7 +21,7 @@ use http::Uri;
 use tokio::time::sleep;
 
 use crate::agent::errors::Report;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::lineage::record_replacement;
 use crate::agent::node::data_dir::refusals::replaced;
 use crate::agent::node::survivors::{Answer, PAGE};
@@ -37,7 +37,7 @@ const PASS_ON_FOR: Duration = Duration::from_secs(4);
 
 /// Runs a node until it ends, or until it learns that its cluster was replaced.
 pub(crate) async fn unless_replaced<T>(
-    local: Local,
+    local: NodeContext,
     node: impl Future<Output = Result<T, Report>>,
 ) -> Result<T, Report> {
     tokio::select! {
@@ -47,7 +47,7 @@ pub(crate) async fn unless_replaced<T>(
 }
 
 /// Returns the reason to exit when the cluster was replaced. The member does not vote then.
-async fn await_replacement(local: Local) -> Report {
+async fn await_replacement(local: NodeContext) -> Report {
     let by = loop {
         match ask_all(&local).await {
             Some(by) => break by,
@@ -72,7 +72,7 @@ async fn await_replacement(local: Local) -> Report {
 }
 
 /// Asks the members that are not connected, and returns the first proof of a replacement.
-async fn ask_all(local: &Local) -> Option<String> {
+async fn ask_all(local: &NodeContext) -> Option<String> {
     let me = local.replica.identity().member.0;
     let mut members = local.replica.reader().members();
     members.retain(|it| it.id != me && local.peers.active_since(MemberId(it.id)).is_none());
@@ -90,7 +90,7 @@ async fn ask_all(local: &Local) -> Option<String> {
     None
 }
 
-async fn ask(local: &Local, member: &Member, url: &str) -> Option<String> {
+async fn ask(local: &NodeContext, member: &Member, url: &str) -> Option<String> {
     let own = local.replica.identity();
     let path = format!("{PAGE}{}?{}", own.cluster, own.member);
     let body = local.peers.read_route(url, &path, ANSWER_WITHIN).await.ok()??;

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 use sd_notify::NotifyState;
 use tokio::time::timeout;
 
-use super::web_routes::web_pages;
+use super::web_routes::web_routes;
 use super::{fence, tasks};
 use crate::agent::config::{Config, Difference, Effect, Inputs, Spec, Stored, differences};
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
 use crate::agent::member::{Checks, Listeners, Lock, Member, Services, Upkeep, transport};
 use crate::agent::node::context::location::Location;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::lineage;
 use crate::agent::node::data_dir::paths::Paths;
 use crate::agent::node::data_dir::refusals::{refused, removed, repair, with_repair};
@@ -112,7 +112,7 @@ impl Node {
         let tls = certificates::prepare(&config, &paths, &record);
         let member = open(&config, &paths, tls.as_ref()).await?;
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
-        let local = Local {
+        let local = NodeContext {
             config: Arc::new(config.clone()),
             location: Arc::new(Location::new(&config)),
             paths: Arc::new(paths.clone()),
@@ -129,7 +129,7 @@ impl Node {
         let upkeep = Upkeep { history: history(&config.spec), checks: Checks::default() };
         member.connect();
         space::yield_to_snapshots(&local);
-        let mut services = Services::start(&member, peers, metrics, &web_pages(&local), upkeep);
+        let mut services = Services::start(&member, peers, metrics, &web_routes(&local), upkeep);
         if let Some(joining) = joining {
             if let Err(report) = joining.finish(&member, &config, stop).await {
                 drop(local);

@@ -11,7 +11,7 @@ use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::time::{sleep, timeout};
 
 use crate::agent::log::printable;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::process::notify;
 use crate::replica::Replica;
 
@@ -22,11 +22,11 @@ const CATCH_UP_SECONDS_MAX: u64 = 10;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Reports a node to the service manager. The node itself reports when it serves.
-pub(crate) async fn report(local: Local) {
+pub(crate) async fn report(local: NodeContext) {
     tokio::join!(report_state(&local), feed_watchdog(&local.replica));
 }
 
-async fn report_state(local: &Local) {
+async fn report_state(local: &NodeContext) {
     let (replica, mut seconds_with_leader) = (&local.replica, 0);
     while local.memory.up_seconds() < START_SECONDS_MAX
         && seconds_with_leader < CATCH_UP_SECONDS_MAX

@@ -5,11 +5,11 @@ use tokio::task::JoinSet;
 use super::{admin_routes, reload, systemd};
 use crate::agent::config::Inputs;
 use crate::agent::member::watch_health;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::{access, backup, certificates, dashboard, join, moves, space, status};
 
 /// Starts the tasks. They end when the set is shut down.
-pub(crate) fn start(local: &Local, inputs: Inputs) -> JoinSet<()> {
+pub(crate) fn start(local: &NodeContext, inputs: Inputs) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(moves::search(local.clone()));
     tasks.spawn(moves::publish(local.clone()));

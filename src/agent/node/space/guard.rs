@@ -24,7 +24,7 @@ use super::quota::{self, SIZE_PERCENT_MAX};
 use super::room;
 use crate::agent::log::printable;
 use crate::agent::node::context::facts::{DiskSpace, LargePrefix, NodeFacts};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -59,7 +59,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
 
 /// Watches the space of a node. It never returns.
-pub(in super::super) async fn run(local: Local) {
+pub(in super::super) async fn run(local: NodeContext) {
     let disk = match Disk::of(&local.paths.data_dir) {
         Ok(disk) => disk,
         Err(why) => {
@@ -78,7 +78,7 @@ pub(in super::super) async fn run(local: Local) {
     );
 }
 
-async fn watch_disk(mut disk: Disk, local: &Local) {
+async fn watch_disk(mut disk: Disk, local: &NodeContext) {
     let path = local.paths.data_dir.display().to_string();
     let mut was_short = false;
     loop {
@@ -112,7 +112,7 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
 }
 
 /// Finds out what takes the most space, while there is an alarm.
-async fn watch_keys(local: &Local) {
+async fn watch_keys(local: &NodeContext) {
     let reader = local.replica.reader();
     // The revision of the last sums; without an alarm there are none.
     let mut known = None;
@@ -145,7 +145,7 @@ fn large_prefixes(reader: &Reader) -> Vec<LargePrefix> {
     largest.map(shown).collect()
 }
 
-async fn keep_alarm(local: &Local) {
+async fn keep_alarm(local: &NodeContext) {
     let reader = local.replica.reader();
     // Up to where the space of a compaction was given back. The last process may have ended
     // before it did that.
@@ -183,7 +183,7 @@ async fn keep_alarm(local: &Local) {
 
 /// Tells whether the files may hold many purged rows, on a disk that needs their space for a
 /// snapshot. The engine alone would keep them until it rewrites those files.
-fn crowds_out_snapshots(local: &Local, peak: i64) -> bool {
+fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
     let Sizes { in_use, quota, .. } = local.replica.reader().sizes();
     let room = local.memory.findings().snapshot_room_bytes;
     peak - in_use >= quota / 4 && room.is_some_and(|room| room / 2 < quota.unsigned_abs())
@@ -202,7 +202,7 @@ fn reaches(percent: i64, bytes: i64, quota: i64) -> bool {
 }
 
 /// Returns the members that have the alarm `NOSPACE`.
-fn raised(local: &Local) -> Vec<MemberId> {
+fn raised(local: &NodeContext) -> Vec<MemberId> {
     let alarms = local.replica.reader().alarms().into_iter();
     let raised = alarms.filter(|raised| raised.alarm == AlarmType::Nospace as i32);
     raised.map(|raised| MemberId(raised.member_id)).collect()
@@ -210,7 +210,7 @@ fn raised(local: &Local) -> Vec<MemberId> {
 
 /// Raises the alarm of this member if the quorum is short of disk space, or clears alarms that have
 /// no reason any more.
-async fn update_alarms(local: &Local, is_full: bool, is_short: bool) {
+async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
     let (own, raised) = (local.replica.identity().member, raised(local));
     if is_short && !raised.contains(&own) {
         propose(local, AlarmAction::Activate, own).await;
@@ -228,7 +228,7 @@ async fn update_alarms(local: &Local, is_full: bool, is_short: bool) {
 
 /// Asks whether the other voters that are connected and have disk space are a quorum. `short`
 /// keeps their last answers, which count while they are slow to answer.
-async fn others_can_write(local: &Local, short: &mut BTreeSet<MemberId>) -> bool {
+async fn others_can_write(local: &NodeContext, short: &mut BTreeSet<MemberId>) -> bool {
     let (voters, own) = (local.replica.reader().voters(), local.replica.identity().member);
     let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
     let others: Vec<_> = voters.iter().copied().filter(is_connected).collect();
@@ -240,20 +240,20 @@ async fn others_can_write(local: &Local, short: &mut BTreeSet<MemberId>) -> bool
     others.len() - short.len() > voters.len() / 2
 }
 
-async fn has_short_disk(local: &Local, member: MemberId) -> Option<bool> {
+async fn has_short_disk(local: &NodeContext, member: MemberId) -> Option<bool> {
     let body = timeout(ANSWER_WITHIN, local.peers.page(member, FACTS)).await.ok()?.ok()??;
     Some(serde_json::from_slice::<NodeFacts>(&body).ok()?.disk?.is_short)
 }
 
 /// Whether a member was removed, or is not connected. An alarm of no member, which an operator
 /// can raise, is not one of these.
-fn is_gone(local: &Local, member: MemberId) -> bool {
+fn is_gone(local: &NodeContext, member: MemberId) -> bool {
     let reader = local.replica.reader();
     let is_listed = reader.members().iter().any(|listed| listed.id == member.0);
     reader.was_removed(member) || is_listed && local.peers.active_since(member).is_none()
 }
 
-async fn propose(local: &Local, action: AlarmAction, member: MemberId) {
+async fn propose(local: &NodeContext, action: AlarmAction, member: MemberId) {
     let (action, alarm) = (action as i32, AlarmType::Nospace as i32);
     let request = AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = local.replica.propose(&Caller::default(), Request::Alarm(request)).await {

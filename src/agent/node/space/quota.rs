@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::disk::{are_on_one_disk, measure};
 use crate::agent::config::Spec;
 use crate::agent::member::MEMBER;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 /// The part of its quota that a store may use without a warning, in percent.
 pub(in super::super) const SIZE_PERCENT_MAX: i64 = 80;
@@ -54,7 +54,7 @@ fn recorded(data_dir: &Path) -> Option<u64> {
 }
 
 /// Lowers the default quota as soon as the store allows it. It never returns.
-pub(super) async fn keep(local: &Local) {
+pub(super) async fn keep(local: &NodeContext) {
     let paths = local.paths.clone();
     // The disk of backups may not answer.
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
@@ -91,7 +91,7 @@ pub(super) async fn keep(local: &Local) {
 }
 
 /// Tells whether `storeQuotaMiB` is 0 in the newest configuration.
-fn is_default(local: &Local) -> bool {
+fn is_default(local: &NodeContext) -> bool {
     let Ok(record) = local.record() else { return false };
     let json = record.newer_config.unwrap_or(record.cluster_config);
     Spec::from_cluster_json(&json).is_ok_and(|spec| spec.store_quota_mib == 0)

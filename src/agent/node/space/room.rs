@@ -14,7 +14,7 @@ use super::disk::{RESERVE_BYTES, measure, remove_reserve, reserved};
 use crate::agent::config::Config;
 use crate::agent::member::MEMBER;
 use crate::agent::node::backup::{reclaim, reclaimable};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::paths::Paths;
 use crate::api::Transport;
 
@@ -27,7 +27,7 @@ const LOW_BYTES: u64 = RESERVE_BYTES;
 const GROWTH_BYTES_MIN: u64 = 8 << 20;
 
 /// Lets snapshots that arrive from now on take the space of the reserve and of old backups.
-pub(in super::super) fn yield_to_snapshots(local: &Local) {
+pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
     // The transport keeps the function, which therefore must not keep the transport.
     let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
     let is_space_held = Mutex::new(false);
@@ -50,7 +50,7 @@ fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &m
 
 /// Publishes the size of the largest snapshot that fits, and makes room for a growing store. It
 /// never returns.
-pub(super) async fn watch(local: &Local) {
+pub(super) async fn watch(local: &NodeContext) {
     let in_use = || local.replica.reader().sizes().in_use.unsigned_abs();
     let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
     for check in 0_u32.. {
@@ -80,7 +80,7 @@ pub(super) async fn watch(local: &Local) {
     }
 }
 
-fn publish(local: &Local, bytes: u64) {
+fn publish(local: &NodeContext, bytes: u64) {
     local.memory.note(|findings| findings.snapshot_room_bytes = Some(bytes));
     let help = "Size of the largest snapshot for which the disk has space.";
     local.api.export("kat_snapshot_room_bytes", help, i64::try_from(bytes).unwrap_or(i64::MAX));

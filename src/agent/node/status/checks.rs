@@ -11,7 +11,7 @@ use futures::future::{join_all, select_ok};
 use tokio::time::timeout;
 
 use crate::agent::node::context::facts::{Checks, Fault};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
 
@@ -32,7 +32,7 @@ pub(super) struct Unreached {
 }
 
 /// Runs all checks, at the same time.
-pub(super) async fn run(local: &Local) -> Checks {
+pub(super) async fn run(local: &NodeContext) -> Checks {
     let me = local.replica.identity().member.0;
     let mut voters = local.replica.reader().members();
     voters.retain(|member| member.id != me && !member.is_learner);
@@ -55,7 +55,7 @@ pub(super) async fn run(local: &Local) -> Checks {
 }
 
 /// Tries a linearizable read, and remembers the result.
-pub(super) async fn read(local: &Local) -> bool {
+pub(super) async fn read(local: &NodeContext) -> bool {
     let replica = &local.replica;
     let is_current = replica.status().leader.is_some()
         && matches!(timeout(APPLY_WITHIN, replica.linearize()).await, Ok(Ok(())));
@@ -65,7 +65,10 @@ pub(super) async fn read(local: &Local) -> bool {
 
 /// Connects to a member, and verifies that this member of this cluster answers. Returns the URL
 /// that works, and the member's applied index.
-pub(super) async fn reach(local: &Local, member: &Member) -> Result<(String, LogIndex), Unreached> {
+pub(super) async fn reach(
+    local: &NodeContext,
+    member: &Member,
+) -> Result<(String, LogIndex), Unreached> {
     if member.peer_ur_ls.is_empty() {
         let reason = "it has no peer URL".to_owned();
         return Err(Unreached { fault: Fault::Unreachable, reason });
@@ -75,7 +78,11 @@ pub(super) async fn reach(local: &Local, member: &Member) -> Result<(String, Log
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
-async fn reach_at(local: &Local, id: MemberId, url: &str) -> Result<(String, LogIndex), Unreached> {
+async fn reach_at(
+    local: &NodeContext,
+    id: MemberId,
+    url: &str,
+) -> Result<(String, LogIndex), Unreached> {
     let (found, applied) = local.peers.identify(url, CONNECT_WITHIN).await?;
     if found.cluster != local.replica.identity().cluster {
         let reason = "a node of another cluster answers there".to_owned();

@@ -11,11 +11,11 @@ use crate::agent::errors::Report;
 use crate::agent::node::context::facts::{
     ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::refusals::replaced;
 
 /// Asks all members, combines their answers, and updates the metrics.
-pub(in crate::agent::node) async fn status(local: &Local) -> Result<ClusterStatus, Report> {
+pub(in crate::agent::node) async fn status(local: &NodeContext) -> Result<ClusterStatus, Report> {
     let record = local.record()?;
     let members = local.replica.reader().members();
     let (facts, mut nodes) = tokio::join!(own::checked_facts(local), others::ask(local, &members));
@@ -54,7 +54,7 @@ fn mark_replaced(status: &mut ClusterStatus, report: Report) {
 }
 
 /// Passes the verdict on to Prometheus and to the service manager.
-fn publish(local: &Local, status: &ClusterStatus) {
+fn publish(local: &NodeContext, status: &ClusterStatus) {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let gauges = [
         ("kat_cluster_health", "0: OK; 1: degraded; 2: critical.", status.health as i64),

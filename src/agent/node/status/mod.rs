@@ -15,7 +15,7 @@
 //! - A member that does not answer, or does not replicate, delays the status by a second or two.
 //! - What is not known is `None`, never zero.
 //!
-//! `memory.rs` remembers what only time shows, and `units.rs` writes numbers. `pages.rs` serves
+//! `memory.rs` remembers what only time shows, and `units.rs` writes numbers. `routes.rs` serves
 //! the results, and `signal.rs` logs them at SIGUSR1. The command reads them, or, if the node is
 //! stopped, its data directory (`stopped.rs`). `monitor.rs` takes the status for the metrics.
 
@@ -34,7 +34,7 @@ mod tally;
 pub(super) mod units;
 pub(super) mod voters;
 
-pub(super) use self::routes::{for_members, pages};
+pub(super) use self::routes::{for_members, routes};
 pub(super) use checks::reason;
 #[cfg(test)]
 pub(crate) use cluster::combine;

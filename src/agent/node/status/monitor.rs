@@ -11,7 +11,7 @@ use super::tally::ELECTION_MAX;
 use super::{checks, cluster};
 use crate::agent::node::context::facts::Health;
 use crate::agent::node::context::memory;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 /// The pause between two reads.
 const READ_EVERY: Duration = Duration::from_secs(2);
@@ -20,11 +20,11 @@ const STATUS_EVERY: Duration = Duration::from_secs(15);
 const STATUS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Monitors the cluster. It never returns.
-pub(in crate::agent::node) async fn run(local: Local) {
+pub(in crate::agent::node) async fn run(local: NodeContext) {
     tokio::join!(memory::run(&local), try_reads(&local), take_status(&local));
 }
 
-async fn take_status(local: &Local) {
+async fn take_status(local: &NodeContext) {
     loop {
         let is_ok = cluster::status(local).await.is_ok_and(|status| status.health == Health::Ok);
         sleep(if is_ok { STATUS_EVERY } else { STATUS_AGAIN_AFTER }).await;
@@ -32,7 +32,7 @@ async fn take_status(local: &Local) {
 }
 
 /// Tries reads, and logs when a member with a raft leader stops and resumes replicating.
-async fn try_reads(local: &Local) {
+async fn try_reads(local: &NodeContext) {
     let (mut is_logged, mut had_leader) = (false, false);
     loop {
         sleep(READ_EVERY).await;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::checks::{APPLY_WITHIN, Unreached, reach};
 use crate::agent::node::context::facts::{Fault, MemberState, NodeFacts, NodeStatus, Role};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
 
@@ -28,13 +28,13 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(2500);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Asks all members but this one.
-pub(super) async fn ask(local: &Local, members: &[Member]) -> Vec<NodeStatus> {
+pub(super) async fn ask(local: &NodeContext, members: &[Member]) -> Vec<NodeStatus> {
     let me = local.replica.identity().member.0;
     let others = members.iter().filter(|member| member.id != me);
     join_all(others.map(|member| look(local, member))).await
 }
 
-async fn look(local: &Local, member: &Member) -> NodeStatus {
+async fn look(local: &NodeContext, member: &Member) -> NodeStatus {
     let id = MemberId(member.id);
     let mut node = NodeStatus {
         name: member.name.clone(),
@@ -68,7 +68,11 @@ async fn look(local: &Local, member: &Member) -> NodeStatus {
 }
 
 /// Adds the response of a member to its row.
-async fn fill(local: &Local, member: &Member, node: &mut NodeStatus) -> Result<(), Unreached> {
+async fn fill(
+    local: &NodeContext,
+    member: &Member,
+    node: &mut NodeStatus,
+) -> Result<(), Unreached> {
     let commit = local.replica.status().commit;
     let (url, applied) = reach(local, member).await?;
     let answer = timeout(ANSWER_WITHIN, async {
@@ -82,7 +86,7 @@ async fn fill(local: &Local, member: &Member, node: &mut NodeStatus) -> Result<(
     Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
 }
 
-async fn describe(local: &Local, url: &str, node: &mut NodeStatus) -> io::Result<()> {
+async fn describe(local: &NodeContext, url: &str, node: &mut NodeStatus) -> io::Result<()> {
     let (sent, begin) = (Timestamp::now(), Instant::now());
     let path = format!("{OWN_PAGE}?{WITH_CHECKS}");
     let Some(body) = local.peers.read_route(url, &path, ANSWER_WITHIN).await? else {
@@ -107,7 +111,7 @@ async fn describe(local: &Local, url: &str, node: &mut NodeStatus) -> io::Result
 }
 
 /// Whether a member applies the log up to an index in time.
-async fn catches_up(local: &Local, member: &Member, commit: LogIndex) -> bool {
+async fn catches_up(local: &NodeContext, member: &Member, commit: LogIndex) -> bool {
     let poll = async {
         while !reach(local, member).await.is_ok_and(|(_, applied)| applied >= commit) {
             sleep(POLL_EVERY).await;

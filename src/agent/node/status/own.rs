@@ -9,7 +9,7 @@ use super::checks;
 use crate::agent::member::alarm_name;
 use crate::agent::node::context::facts::{Alarm, KatLeader, NodeFacts, Role};
 use crate::agent::node::context::memory::Findings;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::state_file::Record;
 use crate::proto::etcdserverpb::{AlarmMember, RangeRequest, range_request};
 use crate::replica::Replica;
@@ -19,7 +19,7 @@ use crate::state::LEADER_ELECTION;
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Collects them. They need no quorum, and no disk but that of the store.
-pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
+pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
     let (replica, spec) = (&local.replica, &local.config.spec);
     let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
     let matched = async { if raft.is_leader { replica.matched().await } else { None } };
@@ -69,13 +69,13 @@ pub(in crate::agent::node) async fn facts(local: &Local) -> NodeFacts {
 }
 
 /// Runs the checks of the node, and collects the facts after them.
-pub(super) async fn checked_facts(local: &Local) -> NodeFacts {
+pub(super) async fn checked_facts(local: &NodeContext) -> NodeFacts {
     let checks = Some(checks::run(local).await);
     NodeFacts { checks, ..facts(local).await }
 }
 
 /// The KAT Leader. Its own node knows since when it leads.
-fn kat_leader(local: &Local) -> Option<KatLeader> {
+fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
     let name = leader_name(&local.replica)?;
     let held = |record: Record| record.election_key;
     let held = (name == local.config.node_name).then(|| local.record().ok().and_then(held));

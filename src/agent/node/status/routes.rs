@@ -11,23 +11,23 @@ use super::others::{OWN_PAGE, WITH_CHECKS};
 use super::own;
 use crate::agent::admin::Refusal;
 use crate::agent::node::context::facts::{ClusterStatus, NodeFacts};
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 
 /// The pages of the admin socket and of the metrics listener.
-pub(in crate::agent::node) fn pages() -> Router<Local> {
+pub(in crate::agent::node) fn routes() -> Router<NodeContext> {
     Router::new().route("/status", get(status))
 }
 
 /// The pages of the peer port.
-pub(in crate::agent::node) fn for_members() -> Router<Local> {
+pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
     Router::new().route(OWN_PAGE, get(own_facts))
 }
 
-async fn status(State(local): State<Local>) -> Result<Json<ClusterStatus>, Refusal> {
+async fn status(State(local): State<NodeContext>) -> Result<Json<ClusterStatus>, Refusal> {
     Ok(Json(cluster::status(&local).await?))
 }
 
-async fn own_facts(State(local): State<Local>, uri: Uri) -> Json<NodeFacts> {
+async fn own_facts(State(local): State<NodeContext>, uri: Uri) -> Json<NodeFacts> {
     Json(match uri.query() {
         Some(WITH_CHECKS) => own::checked_facts(&local).await,
         _ => own::facts(&local).await,

@@ -4,11 +4,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::own::facts;
-use crate::agent::node::context::node::Local;
+use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::election::Role;
 
 /// Logs the status of a node with a member at each SIGUSR1. It never returns.
-pub(in crate::agent::node) async fn log_on_signal(local: Local) {
+pub(in crate::agent::node) async fn log_on_signal(local: NodeContext) {
     let Ok(mut signals) = signal(SignalKind::user_defined1()) else { return };
     while signals.recv().await.is_some() {
         log_status(&local).await;
@@ -32,7 +32,7 @@ pub(in crate::agent::node) async fn log_on_signal_without_member(
     }
 }
 
-async fn log_status(local: &Local) {
+async fn log_status(local: &NodeContext) {
     let (facts, reader) = (facts(local).await, local.replica.reader());
     let alarms: Vec<_> = facts.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
     let text = match (&facts.raft_leader, alarms.is_empty()) {
