@@ -122,8 +122,3 @@ pub mod store;
 mod net;
 mod small_file;
 mod transport;
-
-/// Compiles the examples of the manual.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
-struct Manual;

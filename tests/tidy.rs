@@ -18,15 +18,29 @@ use std::path::Path;
 use scanner::{File, Finding, read_house, words};
 
 /// Which floors a floor may import besides itself, from the top down.
-const FLOORS: &[(&str, &[&str])] = &[
+const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["cli", "agent"]),
     ("cli", &["agent", "ids", "proto", "small_file"]),
     ("fuzz", &["api", "store", "engine", "ids", "proto"]),
     (
         "agent",
-        &["state", "api", "replica", "store", "engine", "endpoint", "ids", "proto", "small_file"],
+        &[
+            "state",
+            "api",
+            "transport",
+            "net",
+            "replica",
+            "store",
+            "engine",
+            "endpoint",
+            "ids",
+            "proto",
+            "small_file",
+        ],
     ),
-    ("api", &["replica", "store", "endpoint", "ids", "proto", "small_file"]),
+    ("transport", &["net", "replica", "store", "endpoint", "ids", "proto"]),
+    ("net", &["endpoint", "small_file", "proto"]),
+    ("api", &["transport", "net", "replica", "store", "endpoint", "ids", "proto", "small_file"]),
     ("state", &["endpoint", "ids", "proto"]),
     ("replica", &["consensus", "store", "engine", "endpoint", "ids", "proto"]),
     ("consensus", &["engine", "ids", "proto::kat"]),
@@ -38,26 +52,32 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("small_file", &[]),
 ];
 
+/// The root, and a test that serves the transport on listeners of the API.
+const UNLAYERED: &[&str] = &["src/lib.rs", "src/transport/tests/nodes.rs"];
+
 /// Each large dependency, and the only places in `src/` that may name it.
-const DOORS: &[(&str, &[&str])] = &[
+const WRAPPERS: &[(&str, &[&str])] = &[
     ("raft", &["src/consensus/"]),
     ("protobuf", &["src/consensus/"]),
     ("slog", &["src/consensus/"]),
     ("rocksdb", &["src/engine/rocks.rs"]),
-    ("prometheus", &["src/api/", "src/replica/counters.rs"]),
-    ("hyper", &["src/api/", "src/agent/admin/client.rs"]),
+    (
+        "prometheus",
+        &["src/api/", "src/transport/", "src/replica/counters.rs", "src/replica/families.rs"],
+    ),
+    ("hyper", &["src/api/", "src/transport/", "src/net/", "src/agent/admin/client.rs"]),
     ("bcrypt", &["src/api/services/"]),
-    ("rsa", &["src/api/tokens/keys.rs", "src/api/tls/"]),
-    ("p256", &["src/api/tokens/keys.rs", "src/api/tls/"]),
-    ("p384", &["src/api/tokens/keys.rs", "src/api/tls/"]),
-    ("p521", &["src/api/tokens/keys.rs", "src/api/tls/"]),
+    ("rsa", &["src/api/tokens/keys.rs", "src/net/tls/"]),
+    ("p256", &["src/api/tokens/keys.rs", "src/net/tls/"]),
+    ("p384", &["src/api/tokens/keys.rs", "src/net/tls/"]),
+    ("p521", &["src/api/tokens/keys.rs", "src/net/tls/"]),
     ("ed25519_dalek", &["src/api/tokens/keys.rs"]),
     ("x509_cert", &["src/api/tokens/keys.rs"]),
-    ("rustls", &["src/api/tls/"]),
-    ("tokio_rustls", &["src/api/tls/"]),
-    ("x509_parser", &["src/api/tls/"]),
-    ("rcgen", &["src/agent/etcd/self_signed.rs", "src/agent/pki/", "src/api/tls/"]),
-    ("axum", &["src/api/", "src/agent/"]),
+    ("rustls", &["src/net/tls/"]),
+    ("tokio_rustls", &["src/net/tls/"]),
+    ("x509_parser", &["src/net/tls/"]),
+    ("rcgen", &["src/agent/etcd/self_signed.rs", "src/agent/pki/", "src/net/tls/"]),
+    ("axum", &["src/api/", "src/transport/", "src/net/", "src/agent/"]),
     ("saphyr_parser", &["src/agent/config/"]),
     ("clap", &["src/cli/"]),
     ("etcd_client", &["src/state/"]),
@@ -65,6 +85,8 @@ const DOORS: &[(&str, &[&str])] = &[
         "tonic",
         &[
             "src/api/",
+            "src/transport/",
+            "src/net/",
             "src/replica/peers.rs",
             "src/agent/",
             "src/cli/",
@@ -73,7 +95,19 @@ const DOORS: &[(&str, &[&str])] = &[
             "src/proto.rs",
         ],
     ),
-    ("tokio", &["src/main.rs", "src/cli/", "src/agent/", "src/state/", "src/api/", "src/replica/"]),
+    (
+        "tokio",
+        &[
+            "src/main.rs",
+            "src/cli/",
+            "src/agent/",
+            "src/state/",
+            "src/api/",
+            "src/transport/",
+            "src/net/",
+            "src/replica/",
+        ],
+    ),
 ];
 
 /// Words of code that are not wanted in some places, and what to do instead.
@@ -220,10 +254,10 @@ fn inspect(files: &[File]) -> Vec<String> {
 
 fn floors(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
-    for file in files.iter().filter(|file| file.is_source() && file.path != "src/lib.rs") {
+    for file in files.iter().filter(|file| file.is_source() && !UNLAYERED.contains(&&*file.path)) {
         let floor = file.floor();
-        let Some((_, open)) = FLOORS.iter().find(|(name, _)| *name == floor) else {
-            found.push(file.at(0, format!("`{floor}` is on no floor: add a row to FLOORS")));
+        let Some((_, open)) = LAYERS.iter().find(|(name, _)| *name == floor) else {
+            found.push(file.at(0, format!("`{floor}` is on no floor: add a row to LAYERS")));
             continue;
         };
         let root = if floor == "main" { "kat" } else { "crate" };
@@ -245,7 +279,7 @@ fn floors(files: &[File]) -> Vec<Finding> {
 fn doors(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| file.is_source()) {
-        for (dependency, open) in DOORS {
+        for (dependency, open) in WRAPPERS {
             let shut = !open.iter().any(|place| file.path.starts_with(place));
             for at in file.uses_of(dependency).into_iter().filter(|_| shut) {
                 let open = open.join(", ");
@@ -456,7 +490,7 @@ fn machines(files: &[File]) -> Vec<Finding> {
 fn manifest(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| file.path == "Cargo.toml") {
-        for (dependency, _) in DOORS {
+        for (dependency, _) in WRAPPERS {
             let line = format!("\n{} = ", dependency.replace('_', "-"));
             if !file.text.contains(&line) {
                 found.push(file.at(0, format!("`{dependency}` is gone: take down its door")));

@@ -77,6 +77,7 @@ impl Kind {
     pub(super) const BAD_SNAPSHOT: Kind = Kind("KAT-E0401", 11);
     pub(super) const FILE_EXISTS: Kind = Kind("KAT-E0402", 8);
     pub(super) const INTERRUPTED: Kind = Kind("KAT-E0403", 130);
+    pub(super) const SNAPSHOT_FORM: Kind = Kind("KAT-E0404", 11);
     pub(super) const CLOCK: Kind = Kind("KAT-E0501", 7);
     pub(super) const NAME_TAKEN: Kind = Kind("KAT-E0502", 8);
     pub(super) const TOKEN: Kind = Kind("KAT-E0503", 9);
@@ -135,6 +136,11 @@ impl Report {
     /// Tells whether data on disk is missing or corrupt.
     pub(super) fn is_damage(&self) -> bool {
         self.code == Kind::DAMAGED.0
+    }
+
+    /// Tells whether a file is damaged, or is no snapshot.
+    pub(crate) fn is_bad_snapshot(&self) -> bool {
+        self.code == Kind::BAD_SNAPSHOT.0
     }
 
     /// Tells whether there is too little space.

@@ -49,6 +49,8 @@ mod tokens;
 pub use self::access::{Access, Names};
 pub use self::net::http_server::{serve_calls, serve_pages};
 pub use self::net::listener::{Listener, ListenerConfig, Protocols, probe};
+#[cfg(test)]
+pub(crate) use self::net::peer_server::serve_peers;
 pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::Api;

@@ -143,7 +143,7 @@ impl Shared {
 }
 
 /// The store at a revision, for as long as this lives.
-pub(super) struct View {
+pub(crate) struct View {
     shared: Arc<Shared>,
     pub(super) published: Published,
     pub(super) at: i64,

@@ -1,10 +1,10 @@
-//! Which modules of a floor may import which, and how large a circle of imports may be.
+//! Which modules of a layer may import which, and how large a circle of imports may be.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::scanner::{File, Finding};
 
-/// The modules of a floor in their order: each may import only those behind it. Modules in one
+/// The modules of a layer in their order: each may import only those after it. Modules in one
 /// entry do not import each other.
 const ORDER: &[(&str, &[&str])] = &[
     (
@@ -12,36 +12,62 @@ const ORDER: &[(&str, &[&str])] = &[
         &["node embed", "etcd", "admin", "member", "pki", "process", "log", "errors", "config"],
     ),
     (
+        "agent::node",
+        &[
+            "commands",
+            "runtime",
+            "apply dashboard moves survivors",
+            "backup",
+            "access",
+            "options",
+            "status",
+            "space",
+            "join",
+            "certificates",
+            "election keys ports",
+            "context",
+            "data_dir",
+        ],
+    ),
+    (
         "api",
         &[
             "fuzz",
             "server proxy",
             "net",
-            "pages",
+            "http",
             "gateway",
             "grpc",
             "services",
             "member",
-            "peers",
-            "dial",
-            "resolver",
             "metrics",
-            "unsent",
-            "budget",
-            "pieces",
+            "memory",
             "status",
-            "respond",
-            "version",
             "options",
             "access",
             "client",
-            "io",
-            "blocking",
             "methods",
             "tokens",
-            "tls",
         ],
     ),
+    (
+        "net",
+        &[
+            "agent_client forwarder",
+            "channel client",
+            "connector",
+            "dial",
+            "blocking io refusals resolver respond tls version",
+        ],
+    ),
+];
+
+/// Files that import a module above their own, and that module. This list only shrinks.
+const UPWARD: &[(&str, &str)] = &[
+    ("src/agent/node/join/cluster_routes.rs", "access"),
+    ("src/agent/node/join/removal.rs", "access"),
+    ("src/agent/node/moves/follow.rs", "runtime"),
+    ("src/agent/node/space/room.rs", "backup"),
 ];
 
 /// The most files that may import one another in a circle; this number only falls.
@@ -55,26 +81,26 @@ pub(super) fn order(files: &[File]) -> Vec<Finding> {
     let by_path = sources(files);
     let mut found = Vec::new();
     for file in by_path.values() {
-        let path = module(file);
-        let Some((floor, order)) = ORDER.iter().find(|(floor, _)| path.first() == Some(floor))
-        else {
-            continue;
-        };
-        let Some(from) = path.get(1) else { continue };
-        let Some(at_from) = place(order, from) else { continue };
-        for (at, imported) in imports(file, &by_path) {
-            let imported = module(by_path[imported]);
-            let is_shut =
-                |to: &&&str| **to != *from && place(order, to).is_some_and(|at| at <= at_from);
-            if imported[0] == *floor
-                && let Some(to) = imported.get(1).filter(is_shut)
-            {
-                let advice = format!("`{from}` may not import `{to}`, which is not below it");
-                found.push(file.at(at, advice));
+        for (parent, order) in ORDER {
+            let Some(from) = child(parent, file) else { continue };
+            let Some(at_from) = place(order, from) else { continue };
+            for (at, imported) in imports(file, &by_path) {
+                let Some(to) = child(parent, by_path[imported]) else { continue };
+                let is_upward = to != from && place(order, to).is_some_and(|at| at <= at_from);
+                if is_upward && !UPWARD.contains(&(&file.path, to)) {
+                    let advice = format!("`{from}` may not import `{to}`, which is not below it");
+                    found.push(file.at(at, advice));
+                }
             }
         }
     }
     found
+}
+
+/// The module directly below `parent` that a file belongs to.
+fn child<'a>(parent: &str, file: &'a File) -> Option<&'a str> {
+    let mut path = module(file).into_iter();
+    parent.split("::").all(|part| path.next() == Some(part)).then(|| path.next())?
 }
 
 /// The position of a module in an order.
@@ -82,12 +108,11 @@ fn place(order: &[&str], module: &str) -> Option<usize> {
     order.iter().position(|entry| entry.split(' ').any(|name| name == module))
 }
 
-/// Modules of a floor that its order does not name.
+/// Modules of a layer that its order does not name.
 pub(super) fn unordered(files: &[File]) -> Vec<&str> {
     let mut modules: Vec<&str> = Vec::new();
-    for (floor, order) in ORDER {
-        let below = sources(files).into_values().map(module).filter(|path| path[0] == *floor);
-        let below = below.filter_map(|path| path.get(1).copied());
+    for (parent, order) in ORDER {
+        let below = sources(files).into_values().filter_map(|file| child(parent, file));
         modules.extend(below.filter(|module| place(order, module).is_none()));
     }
     modules
@@ -141,7 +166,7 @@ fn module(file: &File) -> Vec<&str> {
 }
 
 /// The files that a file's code names, tests aside. What a `mod.rs` re-exports is not
-/// followed: within a floor, files name one another directly.
+/// followed: within a layer, files name one another directly.
 fn imports<'a>(file: &File, files: &Files<'a>) -> Vec<(usize, &'a str)> {
     let own = module(file);
     let mut found = Vec::new();

@@ -106,7 +106,7 @@ fn sizes_have_a_limit_that_can_be_passed() {
 #[test]
 fn a_fourth_test_binary_is_refused() {
     let doors: String =
-        DOORS.iter().map(|(name, _)| format!("\n{} = \"1\"", name.replace('_', "-"))).collect();
+        WRAPPERS.iter().map(|(name, _)| format!("\n{} = \"1\"", name.replace('_', "-"))).collect();
     let tests = |name: &str| format!("{doors}\n[[test]]\nname = \"{name}\"\n");
     assert_eq!(rules("Cargo.toml", &tests("sim")), [""; 0]);
     assert_eq!(rules("Cargo.toml", &tests("more")), ["manifest"]);

@@ -168,3 +168,8 @@ async fn close(replica: Replica) {
     }
     tokio::task::spawn_blocking(move || drop(replica)).await.ok();
 }
+
+/// Compiles the example of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/embedding.md")]
+struct Manual;

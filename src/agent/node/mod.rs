@@ -1,34 +1,21 @@
-//! `kat-agent init`, `run` and `recover`: a node of a KAT cluster.
-//!
-//! A node either has a member of the store in its process, or uses a store elsewhere:
+//! A node of a KAT cluster: a member of the store, with certificates, backups and a status.
 //!
 //! ```text
-//!   init.rs ───┬─ restart.rs ─ lifecycle.rs ─ election.rs      with a member
-//!   run.rs ────┘
-//!   client_only.rs ─────────────────────────── election.rs     with a store elsewhere
-//!   recover.rs ─ survivors.rs                                  after a lost quorum
-//!   fence.rs ─ lineage.rs                                      after the cluster was replaced
+//!   commands/     one file for each command: init, join, run, recover, snapshot, status …
+//!   runtime/      the running node: lifecycle, periodic tasks, HTTP routes
+//!   features      apply · dashboard/ · moves/ · survivors · backup/ · access/ · options ·
+//!                 status/ · space/ · join/ · certificates · election · keys · ports
+//!   context/      the state that the features share
+//!   data_dir/     paths, `kat-state.json`, and the errors for an unusable directory
 //! ```
 //!
-//! - Only `init` creates a cluster. A data directory that belongs to something else is
-//!   refused before anything in it changes.
-//! - Each completed step is written to `kat-state.json` (`state_file.rs`) before the next
-//!   one begins, so that the same command continues after an interruption.
+//! Imports go down, and to the right among the features; `tests/tidy/modules.rs` checks that.
+//!
+//! - Only `init` creates a cluster. A data directory that belongs to something else is refused
+//!   before anything in it changes.
+//! - Each completed step is written to `kat-state.json` before the next one begins, so that the
+//!   same command resumes after an interruption.
 //! - The node uses its own store like any client, through `crate::state`.
-//!
-//! What a node works with: its directories (`paths.rs`), its listeners (`ports.rs`), the
-//! options of its member (`options.rs`), the keys of the cluster (`keys.rs`), and what
-//! `kat-state.json` adds to the configuration (`remember.rs`). `reload.rs` handles SIGHUP;
-//! `systemd.rs` reports to systemd. `apply.rs` changes the
-//! configuration, and `space` watches the quota and the disk. The failures that `init` and `run`
-//! share are in `refusals.rs`. `moves/` keeps the nodes connected when their addresses change.
-//!
-//! While the node runs, its parts share a [`local::NodeContext`]: the periodic tasks (`tasks.rs`), and
-//! the pages that commands on the same machine read (`admin_routes.rs`, over `crate::agent::admin`).
-//! Such a command finds its data directory with `place.rs`. `web_routes.rs` has the pages that
-//! browsers and other members read. `status/` combines what the nodes know about their cluster,
-//! and `page/` shows it in a browser, with the last hour and the keys.
-//! `access/` revokes certificates and rotates the CA.
 
 mod access;
 mod apply;

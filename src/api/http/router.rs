@@ -24,7 +24,7 @@ use crate::api::client::ClientInfo;
 use crate::api::gateway::{Gateway, websocket};
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
-use crate::net::respond::{self, not_allowed, not_found, refuse, respond};
+use crate::net::respond::{not_allowed, not_found, refuse, respond};
 use crate::transport::version_response;
 
 /// The error for a client of the gateway whose certificate names a user. The gateway makes

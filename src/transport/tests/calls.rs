@@ -65,7 +65,7 @@ async fn members_tell_their_cluster_and_their_checksums() {
     let cluster = nodes[0].replica.identity().cluster;
     assert_eq!((listed.cluster, listed.members), (cluster, members));
     assert!(listed.applied > LogIndex(0) && listed.applied <= nodes[1].replica.reader().applied());
-    assert_eq!(ask.version(&urls).await.unwrap().server, crate::api::ETCD_VERSION);
+    assert_eq!(ask.version(&urls).await.unwrap().server, crate::net::version::ETCD_VERSION);
     assert_eq!(ask.members(&urls[..1]).await.unwrap_err().code(), Code::Unavailable);
 
     let revision = nodes[0].replica.reader().revision();

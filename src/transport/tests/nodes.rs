@@ -8,8 +8,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::net::listener::{Listener, ListenerConfig};
-use crate::api::net::peer_server::serve_peers;
+use crate::api::{Listener, ListenerConfig, serve_peers};
 use crate::ids::MemberId;
 use crate::net::tls::{ClientTls, Tls, TlsOptions};
 use crate::proto::etcdserverpb as pb;

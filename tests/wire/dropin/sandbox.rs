@@ -3,9 +3,10 @@
 //! No packet leaves it, and every port is free. Packets to `198.18.0.9` and `2001:db8::9` are
 //! dropped. The default route has the source address `198.18.0.1`. Root is needed.
 
+#![allow(clippy::print_stderr, reason = "a skipped test says so")]
+
 use std::cell::Cell;
 use std::fs;
-use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::process::Command;
 
@@ -50,7 +51,7 @@ impl Sandbox {
             (holder.log().contains("prepared") || holder.has_ended()).then_some(())
         });
         if holder.has_ended() {
-            writeln!(stderr(), "SKIPPED: no network namespace: {}", holder.log()).unwrap();
+            eprintln!("SKIPPED: no network namespace: {}", holder.log());
             return None;
         }
         Some(Sandbox { holder, folder, started: Cell::new(0) })

@@ -76,12 +76,12 @@ fn an_embedded_member_and_two_processes_fail_over_with_tls() {
         let second = crate::server::connect(&running[1].endpoint()).await;
         let clients = [server.client(), first, second];
         let lead = async |id: u64| {
-            until_async("raft leadership is transferred", async || {
+            Box::pin(until_async("raft leadership is transferred", async || {
                 for mut client in clients.clone() {
                     client.move_leader(id).await.ok();
                 }
                 (clients[2].clone().status().await.ok()?.leader() == id).then_some(())
-            })
+            }))
             .await;
         };
 

@@ -139,12 +139,5 @@ fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
 
 /// Reports a file that may be intact, in a form that cannot be read here.
 fn other_form(what: String, fix: impl Into<String>) -> Report {
-    Report { code: "KAT-E0404".into(), ..Kind::BAD_SNAPSHOT.report(what, fix) }
-}
-
-impl Report {
-    /// Tells whether a file is damaged, or is no snapshot.
-    pub(crate) fn is_bad_snapshot(&self) -> bool {
-        self.code == "KAT-E0401"
-    }
+    Kind::SNAPSHOT_FORM.report(what, fix)
 }

@@ -11,7 +11,7 @@ const SECONDS_A_DAY: i64 = 86_400;
 
 /// How many backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Retention {
+pub(crate) struct Retention {
     /// The newest ones; at least one.
     pub(super) keep: usize,
     /// Days of which the last backup is kept.

@@ -32,7 +32,6 @@ use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::space::{are_on_one_disk, measure};
-use crate::agent::node::status;
 use crate::replica::Replica;
 
 /// The pause before another attempt after a failure. No interval is shorter.

@@ -243,7 +243,7 @@ fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
 fn log_news() -> OnJoinProgress {
     Arc::new(|news| match news {
         JoinProgress::Done(text, _) | JoinProgress::Note(text) => {
-            tracing::info!(event = "join", "{text}")
+            tracing::info!(event = "join", "{text}");
         }
         JoinProgress::Progress(text) => notify(&[NotifyState::Status(&text)]),
     })

@@ -17,15 +17,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::facts::AuthorityFacts;
 use super::facts::{Backup, DiskSpace, LargePrefix, NodeFacts};
 use super::node::NodeContext;
+use super::sync_times::{SyncTimes, percentile, since};
 
 /// How often the node looks for a raft leader.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Looks between two counts of the syncs, and how many counts are kept: those of five minutes.
 const LOOKS_PER_COUNT: u64 = 15;
 const COUNTS_MAX: usize = 21;
-
-/// How many syncs took at most so many seconds. Each number includes those before it.
-pub(in crate::agent::node) type SyncTimes = Vec<(f64, u64)>;
 
 /// What the periodic tasks of a node have found last.
 #[derive(Clone, Debug, Default)]
@@ -154,26 +152,6 @@ impl Memory {
         let seconds = counts.front().and_then(|before| percentile(&since(now, before)));
         Some(1000.0 * seconds.or_else(|| percentile(now))?)
     }
-}
-
-/// The syncs between two counts.
-pub(in crate::agent::node) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> SyncTimes {
-    let pairs = now.iter().zip(before);
-    pairs.map(|((seconds, now), (_, before))| (*seconds, now.saturating_sub(*before))).collect()
-}
-
-/// The time in which 99 of 100 syncs were done, if they are spread evenly between two bounds.
-pub(in crate::agent::node) fn percentile(times: &[(f64, u64)]) -> Option<f64> {
-    let (_, all) = *times.last()?;
-    let wanted = (all * 99).div_ceil(100);
-    let at = times.iter().position(|(_, count)| *count >= wanted && *count > 0)?;
-    let (upper, count) = times[at];
-    let (lower, before) = if at == 0 { (0.0, 0) } else { times[at - 1] };
-    if upper.is_infinite() {
-        return Some(lower);
-    }
-    let part = |count: u64| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-    Some(lower + (upper - lower) * part(wanted - before) / part(count - before))
 }
 
 #[cfg(test)]

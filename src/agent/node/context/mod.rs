@@ -9,3 +9,4 @@ pub(super) mod location;
 pub(super) mod memory;
 pub(super) mod node;
 pub(super) mod samples;
+pub(super) mod sync_times;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::memory::{SyncTimes, percentile, since};
+use super::sync_times::{SyncTimes, percentile, since};
 use crate::replica::Replica;
 
 /// The time between two samples.

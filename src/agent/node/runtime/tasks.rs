@@ -6,7 +6,8 @@ use super::{admin_routes, reload, systemd};
 use crate::agent::config::Inputs;
 use crate::agent::member::watch_health;
 use crate::agent::node::context::node::NodeContext;
-use crate::agent::node::{access, backup, certificates, dashboard, join, moves, space, status};
+use crate::agent::node::context::samples;
+use crate::agent::node::{access, backup, certificates, join, moves, space, status};
 
 /// Starts the tasks. They end when the set is shut down.
 pub(crate) fn start(local: &NodeContext, inputs: Inputs) -> JoinSet<()> {
@@ -25,10 +26,7 @@ pub(crate) fn start(local: &NodeContext, inputs: Inputs) -> JoinSet<()> {
     tasks.spawn(join::run(local.clone()));
     tasks.spawn(space::run(local.clone()));
     if local.config.metrics_address().is_some() {
-        tasks.spawn(crate::agent::node::context::samples::run(
-            local.replica.clone(),
-            local.samples.clone(),
-        ));
+        tasks.spawn(samples::run(local.replica.clone(), local.samples.clone()));
     }
     tasks
 }

@@ -1,7 +1,6 @@
 //! The CA in the status: what a node says about it, and the problems that follow.
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
 use super::units::duration;
 use crate::agent::node::context::facts::AuthorityFacts;
