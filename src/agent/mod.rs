@@ -1,4 +1,4 @@
-//! The server side of `kat-agent`: a node of a KAT cluster, or a drop-in for etcd.
+//! The server side of `kat-agent`: a node of a KAT cluster, or a drop-in replacement for etcd.
 //!
 //! The commands in `crate::cli` parse the command line and call this module.
 //!
@@ -8,17 +8,17 @@
 //!   embed ┘
 //! ```
 //!
-//! - `node` runs `kat-agent init`, `run` and `recover`.
-//! - `etcd` runs `kat-agent etcd`, which takes the place of an etcd server.
+//! - `node` implements a KAT node and its commands, such as `init`, `join`, `run` and `recover`.
+//! - `etcd` implements `kat-agent etcd`, which replaces an etcd server.
 //! - [`embed`] starts a member inside another Rust program.
-//! - `admin` lets the commands on a machine talk to its running node.
-//! - `member` is what all three run: one member of an etcd cluster.
-//! - `pki` makes the certificates of nodes and clients.
-//! - `process` handles signals, limits and panics; `log` formats and writes log lines.
-//! - `errors` has the failures that the operator sees, with their exit codes.
-//! - [`config`] parses `cluster.kat`, and what overrides it.
+//! - `member` runs one member of an etcd cluster, for each of these three.
+//! - `admin` is the Unix socket through which local commands reach the running node.
+//! - `pki` issues and revokes node and client certificates.
+//! - `process` handles signals, resource limits and panics; `log` formats and writes log lines.
+//! - `errors` defines the errors that the operator sees, and their exit codes.
+//! - [`config`] parses `cluster.kat` and its overrides.
 //!
-//! Imports go to the right only; `tests/tidy/modules.rs` checks it.
+//! Imports go to the right only; `tests/tidy/modules.rs` checks this.
 
 mod admin;
 pub mod config;

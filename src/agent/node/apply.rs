@@ -20,7 +20,7 @@ use crate::agent::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem
 use crate::agent::errors::{Failure, Kind as Reason, store};
 use crate::ids::Revision;
 
-/// The page of the admin socket.
+/// The route of the admin socket.
 const PAGE: &str = "/config";
 
 /// What the command sends.
@@ -56,7 +56,7 @@ pub async fn apply_config(
     Admin::of(&data_dir).post(PAGE, &request).await
 }
 
-/// The page that applies a configuration.
+/// The route that applies a configuration.
 pub(super) fn routes() -> Router<NodeContext> {
     Router::new().route(PAGE, post(apply))
 }

@@ -97,7 +97,7 @@ pub(super) struct Other {
     answer: Result<Answer, String>,
 }
 
-/// The page of the peer port.
+/// The route on the peer port.
 pub(super) fn for_members() -> Router<NodeContext> {
     Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
 }
@@ -159,7 +159,7 @@ async fn question(
     for url in &member.peer_ur_ls {
         match client.ask(url, page, None, ANSWER_WITHIN).await {
             Ok((StatusCode::OK, body)) => return Answer::parse(&body, member),
-            Ok((status, _)) => failure = format!("it has no such page ({status})"),
+            Ok((status, _)) => failure = format!("it has no such route ({status})"),
             Err(why) => failure = reason(&why.to_string()),
         }
     }
@@ -277,7 +277,7 @@ impl Advice {
                 ),
             ),
             Advice::Choose { recovered, position, of_others } => (
-                format!("two clusters exist: {recovered} was recovered, and the others go on"),
+                format!("two clusters exist: {recovered} was recovered, and the others still run"),
                 format!(
                     "choose the one to keep, and stop the nodes of the other one\n\
                      {recovered} has {position}\n\

@@ -1,19 +1,18 @@
-//! Takes access away: `kat-agent cert list`, `revoke` and `rotate-ca`, and the revocation of
-//! removed nodes.
+//! Certificate revocation and CA rotation, including the revocation of removed nodes.
 //!
 //! ```text
-//!   commands.rs ═══ wire.rs ═══▶ routes.rs ─┬─ rotate.rs ─┬─ replicate.rs ─ removed.rs
-//!   list.rs                                 └─ revoke.rs ─┴─ others.rs
+//!   commands/cert.rs ═══ wire.rs ═══▶ routes.rs ─┬─ rotate.rs ─┬─ replicate.rs ─ removed.rs
+//!                                                └─ revoke.rs ─┴─ others.rs
 //! ```
 //!
-//! Each node has the ledger of `crate::agent::pki` in a file, and enforces that. Nodes exchange it
-//! through one key of the store, which clients cannot write. If the key lacks something, because a
+//! Each node keeps the ledger of `crate::agent::pki` in a file, and enforces that copy. Nodes
+//! replicate it through one key, which clients cannot write. If the key lacks entries, because a
 //! client has deleted it or a snapshot was restored, the nodes write it again.
 //!
-//! A rotation of the CA is state in the ledger, too. Every node does its own steps and reports
-//! them, and a phase ends when all members have. So any node can continue a rotation, and a member
-//! that is down or runs an older version holds it up without harm. The new key goes from node to
-//! node over TLS, to the join port, and cannot be asked for.
+//! The ledger also holds the state of a CA rotation. Every node performs and reports its own steps,
+//! and a phase completes when all members have reported. Any node can therefore resume a rotation,
+//! and a member that is down or runs an older version only delays it. Nodes push the new CA key to
+//! each other's join port over TLS; no route returns it.
 
 mod others;
 mod removed;

@@ -88,7 +88,7 @@ fn add_revocation(
     let (event, member) = ("node_revoked", id.as_str());
     if is_ambiguous {
         let hint = "kat-agent cert rotate-ca   takes its access away";
-        let text = "the certificate of a removed node cannot be told from that of its successor";
+        let text = "a removed node's certificate cannot be distinguished from its successor's";
         tracing::warn!(event, name, member, hint, "{text}");
     } else {
         tracing::info!(event, name, member, "revoked the certificate of a removed node");

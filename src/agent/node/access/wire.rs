@@ -28,7 +28,7 @@ impl std::fmt::Display for Laggard {
         let cause = match self.cause {
             Cause::Silent => "does not answer",
             Cause::OldVersion => "runs an older version of kat",
-            Cause::Slow => "has not confirmed it; its log may say why",
+            Cause::Slow => "has not confirmed it; check its log",
             Cause::LacksKey => "has not received the new key on its join port (apiPort)",
         };
         write!(f, "{} {cause}", self.name.escape_debug())

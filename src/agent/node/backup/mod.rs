@@ -1,24 +1,23 @@
-//! Backups of a node's store, and the commands `kat-agent snapshot save`, `list` and `restore`.
+//! Scheduled backups, and the building blocks of the `commands/snapshot_*.rs` commands.
 //!
 //! ```text
-//!   schedule ─┬─ write ─ partial          every voter saves its own store
-//!   save ─────┤     └─── check
-//!   pages     │                           the running node sends its store to `save`
-//!   list ─────┴─ names                    restore ─ destination ─ swap
-//!   retention ─ reclaim                   input ─ unpack ─ form
+//!   save      schedule.rs, routes.rs ─ write.rs ─ partial.rs ─ check.rs
+//!   list      directory.rs ─ names.rs
+//!   delete    retention.rs, reclaim.rs
+//!   read      input.rs ─ unpack.rs ─ form.rs
+//!   restore   keys.rs, revision.rs, destination.rs ─ swap.rs
 //! ```
 //!
-//! - A backup is a snapshot as etcd writes it, so that `etcdutl` reads it.
-//! - Each voter saves the store that it has on disk. That needs no other member, no leader and no
-//!   space in the quota.
-//! - A file gets its name when it is complete, synced and read back. Whatever has another name is
-//!   no backup.
-//! - A restore writes a new data directory beside the old one, and exchanges the two.
+//! - A backup is a snapshot in etcd's format, so `etcdutl` can read it.
+//! - Each voter backs up its local store. This needs no other member, no leader and no free quota.
+//! - A file gets its final name only after it is written, synced and verified. A file with any
+//!   other name is not a backup.
+//! - A restore writes a new data directory next to the old one, and swaps the two.
 //!
-//! `names.rs` has the names of the files, `retention.rs` says which of them are deleted, and
-//! `reclaim.rs` deletes more when space is needed. `input.rs` opens the snapshot that a command
-//! reads, `revision.rs` finds the revision that a restore must exceed, and `progress.rs` is what a
-//! command shows meanwhile.
+//! `retention.rs` selects the backups to keep, and `reclaim.rs` deletes more when space is needed.
+//! `routes.rs` streams a snapshot from the running node. `revision.rs` finds the revision that a
+//! restore must exceed, `ownership.rs` sets the owner of new files, and `progress.rs` reports the
+//! progress of a command.
 
 pub(super) mod check;
 pub(super) mod destination;

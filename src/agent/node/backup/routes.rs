@@ -1,4 +1,4 @@
-//! The page of the admin socket from which `kat-agent snapshot save` reads the store.
+//! The admin socket route that streams a snapshot to `kat-agent snapshot save`.
 //!
 //! A thread writes the database into a short queue, and waits there for the command. Nothing is
 //! written to disk, and writes to the store go on. The command adds the hash.
@@ -19,7 +19,7 @@ use crate::agent::admin::Refusal;
 use crate::agent::errors::Kind;
 use crate::agent::node::context::node::NodeContext;
 
-/// The path of the page.
+/// The path of the route.
 pub(crate) const PATH: &str = "/snapshot";
 /// The route with the revision of the store.
 pub(crate) const REVISION_PATH: &str = "/snapshot/revision";
@@ -31,7 +31,7 @@ const PIECE_BYTES: usize = 256 << 10;
 /// Pieces that wait for the command; then the thread waits.
 const PIECES_MAX: usize = 8;
 
-/// The pages of this module.
+/// The routes of this module.
 pub(in crate::agent::node) fn routes() -> Router<NodeContext> {
     let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
     Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))

@@ -203,7 +203,7 @@ impl<'a> Unpacker<'a> {
             }
             copied += chunk.len() as u64;
             if copied > limit {
-                return Err(io::Error::other("it is far longer than its first page says").into());
+                return Err(io::Error::other("it is far longer than its meta page declares").into());
             }
             if !has_space(directory, 0) {
                 return Err(full());

@@ -1,4 +1,4 @@
-//! Writes a store as a snapshot: etcd's database, and behind it the SHA-256 of the database.
+//! Writes a store as a snapshot: etcd's database, followed by its SHA-256.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};

@@ -60,7 +60,7 @@ pub(crate) async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationStat
             let fix = "the cluster works meanwhile. When all members are up with this version, \
                        kat-agent cert rotate-ca --dry-run   shows what is left to do";
             let why = match state.waiting.is_empty() {
-                true => "the store has not taken the next step: is there a quorum?".to_owned(),
+                true => "the next step was not committed: is there a quorum?".to_owned(),
                 false => lines(&state.waiting),
             };
             return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());

@@ -40,7 +40,7 @@ use crate::ids::{ClusterId, MemberId};
 const API_PORT: u16 = 9115;
 
 /// How far the clock of this machine may be from that of the cluster, in seconds. Certificates
-/// need clocks that agree.
+/// need synchronized clocks.
 const CLOCK_DRIFT_MAX: u64 = 60;
 
 /// What the operator asks for.
@@ -332,7 +332,7 @@ fn gone(removed: io::Result<()>) -> io::Result<()> {
 
 /// The node has become a voter, but this process cannot run it.
 fn incomplete() -> Report {
-    let fix = "run the same command again: it goes on where it was interrupted";
+    let fix = "run the same command again: it resumes where it was interrupted";
     Kind::STORE.report("the node is a member of the cluster, but it does not run", fix)
 }
 
@@ -417,7 +417,7 @@ fn check_clock(greeting: &Greeting, now: i64) -> Result<(), Report> {
     let direction = if now < greeting.now { "behind" } else { "ahead of" };
     let what = format!("the clock of this machine is {apart} s {direction} that of the cluster");
     let fix = "set the clock, for example with an NTP service, and run the same command again";
-    Err(Kind::CLOCK.report(what, fix).because("certificates and tokens need clocks that agree"))
+    Err(Kind::CLOCK.report(what, fix).because("certificates and tokens need synchronized clocks"))
 }
 
 #[cfg(test)]

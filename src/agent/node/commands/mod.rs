@@ -1,8 +1,9 @@
-//! The commands that an operator runs on a node, one file each.
+//! The commands that an operator runs on a node.
 //!
-//! `init`, `join` and `run` prepare a data directory, and then start the runtime; `restart.rs`
-//! chooses the configuration of an existing node, and `client_only.rs` runs one without a member.
-//! The other commands ask the running node over its admin socket, or read a stopped node's files.
+//! `init.rs`, `join.rs` and `run.rs` prepare a data directory and start the runtime. `restart.rs`
+//! chooses the configuration of an existing node, and `client_only.rs` runs a node without a
+//! member. `join_unattended.rs` joins from scripts and the service, and `token_file.rs` reads the
+//! token. The other commands call the running node over its admin socket, or work on its files.
 
 pub(super) mod cert;
 pub(super) mod cert_list;

@@ -2,7 +2,7 @@
 //!
 //! The other members are removed by commands in the raft log of this node, without their
 //! consent, and the cluster gets another id: members that come back are refused, and stop for good
-//! (`fence.rs`). Everything that this node has acknowledged stays; writes
+//! (`runtime/fence.rs`). Everything that this node has acknowledged stays; writes
 //! that only the other members have are lost. The operator is therefore shown how much this node
 //! has, and the members that answer (`survivors.rs`), and confirms with the name of the cluster.
 
@@ -186,7 +186,7 @@ fn describe(
     }
     if let Some(by) = replaced_by {
         let text =
-            format!("{by} has replaced this cluster: join it, unless it is given up for good");
+            format!("{by} has replaced this cluster: join it, unless it is permanently retired");
         line("Warning", text);
     }
     text

@@ -342,7 +342,7 @@ impl PlannedRestore {
         }
         let what = format!("the disk of {} has too little space", self.plan.data_dir.display());
         let fix = "free space there, and run the same command again: nothing was changed";
-        let why = format!("the restored store takes {} MiB beside the old one", needed >> 20);
+        let why = format!("the restored store takes {} MiB in addition to the old", needed >> 20);
         Err(Kind::NO_SPACE.report(what, fix).because(why))
     }
 }

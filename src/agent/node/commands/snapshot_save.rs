@@ -204,7 +204,7 @@ impl Source {
         };
         let response = admin.open(Method::GET, PATH, Vec::new()).await?;
         let size = response.headers().get(SIZE).and_then(|size| size.to_str().ok()?.parse().ok());
-        let size: u64 = size.ok_or_else(|| cut_off("the node does not tell the size"))?;
+        let size: u64 = size.ok_or_else(|| cut_off("the node did not send the snapshot size"))?;
         let mut pieces = Body::new(response.into_body()).into_data_stream();
         let (mut out, mut received) = (Hashing::begin(out, size, progress), 0);
         loop {
@@ -233,5 +233,5 @@ impl Source {
 
 fn cut_off(why: impl std::fmt::Display) -> Report {
     let fix = "read the log of the node, and try again";
-    Kind::UNREACHABLE.report("the node has stopped sending its store", fix).because(why)
+    Kind::UNREACHABLE.report("the node has stopped sending the snapshot", fix).because(why)
 }

@@ -1,8 +1,11 @@
 //! The state that the features of a running node share.
 //!
-//! `node.rs` is the handle that each task and route gets. It holds the observations for the status
-//! (`memory.rs`, in the forms of `facts.rs`), the samples for the charts (`samples.rs`), and the
-//! current address (`location.rs`).
+//! - `node.rs`: `NodeContext`, the handle that each task and route receives.
+//! - `facts.rs`: the status types, as nodes exchange them and as `status -o json` prints them.
+//! - `memory.rs`: observations over time, for the status.
+//! - `samples.rs`: the time series for the dashboard's charts.
+//! - `sync_times.rs`: percentiles of the raft log's fsync latency.
+//! - `location.rs`: the current address of the node.
 
 pub(super) mod facts;
 pub(super) mod location;

@@ -1,4 +1,4 @@
-//! [`NodeContext`]: the running node, for its periodic tasks and for the pages of its admin socket.
+//! [`NodeContext`]: the state of a running node that its tasks and routes share.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! [`Samples`]: what the member did in the last hour, in steps of ten seconds.
 //!
-//! The node takes the samples all the time, so that the page shows what happened before it was
+//! The node takes the samples all the time, so the dashboard shows what happened before it was
 //! opened. A sample reads a few counters that exist anyway.
 
 use std::collections::VecDeque;

@@ -1,19 +1,21 @@
-//! The status page of a node, on its metrics listener: `http://127.0.0.1:2381/`.
+//! The dashboard: a node's status page, on its metrics listener (`http://127.0.0.1:2381/`).
 //!
 //! ```text
 //!   browser: page.html, page.css, page.js ─ charts.js, keys.js ─ elements.js
 //!      │ GET only
-//!   routes.rs ─┬─ samples.rs      the last hour, one sample every ten seconds
-//!              ├─ keys.rs         the folders of the keys, page by page
-//!              ├─ value.rs        a key: its value and its versions
-//!              └─ events.rs       the newest changes below a prefix
+//!   routes.rs ─┬─ context/samples.rs   the last hour, one sample every ten seconds
+//!              ├─ keys.rs              keys grouped by prefix, paginated
+//!              ├─ value.rs             the value and the versions of a key
+//!              └─ events.rs            the latest changes under a prefix
 //! ```
 //!
-//! - The page changes nothing, and each request reads a limited part of the store. Without an
-//!   open page, the node only takes the samples.
-//! - The page has no password. It shows keys only if any user of the machine can read them
-//!   anyway (`routes.rs`), and never the tokens with which nodes join (`keys.rs`).
-//! - The files are part of the program. The browser loads nothing from elsewhere.
+//! `kubernetes.rs` identifies the Kubernetes object in a value.
+//!
+//! - The dashboard is read-only, and each request reads a bounded part of the store. While no
+//!   browser has it open, the node only takes the samples.
+//! - It has no authentication. It shows keys only if any local user can read them anyway
+//!   (`routes.rs`), and never shows join tokens (`keys.rs`).
+//! - The assets are embedded in the binary. The browser loads nothing from other hosts.
 
 mod events;
 mod keys;

@@ -1,7 +1,7 @@
-//! The routes of the status page, and who may read what.
+//! The routes of the status page, and their access control.
 //!
-//! The pages of the metrics listener are for browsers and monitoring on this machine: the
-//! listener checks host and origin (`api/pages/guard.rs`). Here, the headers keep scripts of
+//! The routes of the metrics listener are for browsers and monitoring on this machine: the
+//! listener checks host and origin (`api/http/guard.rs`). Here, the headers keep scripts of
 //! other pages out, and [`refusal`] decides whether keys are shown.
 
 use axum::Router;
@@ -151,13 +151,13 @@ async fn read<T: Serialize + Send + 'static>(
 fn refusal(config: &Config, reader: &Reader) -> Option<&'static str> {
     if reader.is_auth_on() {
         return Some(
-            "The store has users and passwords, and this page asks for none. \
+            "The store has users and passwords, and this page has no login. \
              Read keys with: etcdctl --user NAME get KEY",
         );
     }
     let is_open = config.client_urls().iter().any(is_open);
     (!is_open).then_some(
-        "Clients of the store need a certificate, and this page asks for none. \
+        "Clients of the store need a certificate, and this page does not check for one. \
          Read keys with etcdctl.",
     )
 }

@@ -1,8 +1,11 @@
-//! The data directory of a node: where it is, and what it records beside the member.
+//! The data directory of a node: its location, and the node's own state files in it.
 //!
-//! `paths.rs` chooses the directories, and `place.rs` finds the one that a command means.
-//! `state_file.rs` is `kat-state.json`, which `remember.rs` adds to the configuration.
-//! `lineage.rs` records replaced clusters. `refusals.rs` has the errors for unusable directories.
+//! - `paths.rs`: chooses the system or user directories.
+//! - `place.rs`: resolves the data directory of a command.
+//! - `state_file.rs`: reads and writes `kat-state.json`.
+//! - `remember.rs`: merges that file into the configuration.
+//! - `lineage.rs`: records which cluster has replaced which.
+//! - `refusals.rs`: the errors for an unusable directory.
 
 pub(super) mod lineage;
 pub(super) mod paths;

@@ -112,7 +112,7 @@ pub fn choose(
     if are_nested(&paths.data_dir, &paths.backup_path) {
         let (data, backups) = (paths.data_dir.display(), paths.backup_path.display());
         let what = format!("dataDir {data} and backupPath {backups} lie inside one another");
-        let fix = "set both, to directories that are apart";
+        let fix = "set both, to separate directories";
         let why = "backups must outlive the store";
         return Err(Problem::new(Kind::CONFLICT, what, fix).because(why).into());
     }

@@ -48,10 +48,10 @@ pub(crate) fn lost_data(paths: &Paths) -> Report {
 
 /// The directory holds a cluster that `init` has not completed.
 pub(crate) fn unfinished(data_dir: &Path) -> Report {
-    let what = format!("the cluster in {} is only half made", data_dir.display());
+    let what = format!("the cluster in {} is only partly initialized", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
-        "kat-agent init --config cluster.kat --data-dir {dir}   goes on where it was interrupted"
+        "kat-agent init --config cluster.kat --data-dir {dir}   resumes where it was interrupted"
     );
     Kind::UNFINISHED.report(what, fix).because("run never makes a cluster")
 }
@@ -80,7 +80,7 @@ pub(crate) fn joining(data_dir: &Path) -> Report {
     let what = format!("{} belongs to a node that is joining a cluster", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
-        "run the same join again: it goes on where it was interrupted\n\
+        "run the same join again: it resumes where it was interrupted\n\
          kat-agent join URL --token-file FILE --data-dir {dir}"
     );
     Kind::JOINING.report(what, fix).because("a join that is not finished never makes a cluster")

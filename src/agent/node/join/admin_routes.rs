@@ -1,4 +1,4 @@
-//! The pages of the admin socket about tokens and members.
+//! The admin socket routes for tokens and members.
 
 use axum::Router;
 use axum::extract::State;

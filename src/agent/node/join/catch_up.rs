@@ -145,7 +145,7 @@ impl Joining {
         let begin = Instant::now();
         let standing: Standing = self.client.post("/join/complete", &self.credentials).await?;
         if self.is_learner {
-            self.done("Stays a learner, as the token says", begin);
+            self.done("Stays a learner, as the token specifies", begin);
             return Ok(());
         }
         self.done(&format!("Became voter {} of the cluster", standing.voters), begin);

@@ -1,4 +1,4 @@
-//! The pages for new nodes, on the port for them (`apiPort`), over TLS.
+//! The routes that joining nodes call, over TLS on the join port (`apiPort`).
 //!
 //! The clients have no certificate yet. Each request but the first shows a token.
 

@@ -1,24 +1,24 @@
-//! How nodes join a cluster and leave it: tokens, `kat-agent join` and `kat-agent member remove`.
+//! Membership changes: join tokens, and the protocol of `kat-agent join` and `member remove`.
 //!
 //! ```text
-//!   the new node                               a node of the cluster
-//!   attempt.rs ── client.rs ═══ wire.rs ═══▶ routes.rs ─ admission.rs ─ tokens.rs
-//!   joining.rs ──────┘                             changes.rs ─┘
+//!   the new node                                a node of the cluster
+//!   commands/join.rs ─┬─ client.rs ═ wire.rs ═▶ cluster_routes.rs ─ admission.rs ─┬─ tokens.rs
+//!   catch_up.rs ──────┘                                                           └─ changes.rs
 //! ```
 //!
-//! The operator creates a token on a node (`token.rs`). It holds the hash of the CA, so that the
-//! new node recognises the cluster before it sends a secret. The new node becomes a learner,
-//! receives the store, and becomes a voter once it has caught up.
+//! The operator creates a token on a node (`token.rs`). It contains the hash of the CA, so the new
+//! node authenticates the cluster before it sends a secret. The new node is added as a learner,
+//! receives a snapshot, and is promoted to voter once it has caught up.
 //!
-//! - A token is bound to the key of the node that uses it first. So an interrupted join can go
-//!   on, and no other node can use the token.
-//! - A join that fails is undone: first the membership, then the files of the new node.
-//! - No change is made that could cost the cluster its quorum, unless the operator insists.
-//! - Only agents write tokens: a client of the store could otherwise use an old one again.
+//! - A token is bound to the key of the first node that uses it. An interrupted join can therefore
+//!   resume, and no other node can use the token.
+//! - A failed join is rolled back: first the membership, then the files of the new node.
+//! - A change that could cost the cluster its quorum is refused, unless the operator forces it.
+//! - Only agents write tokens: a client could otherwise reuse an old one.
 //!
-//! `unattended.rs` joins for scripts and for the service; `token_file.rs` reads their tokens.
-//! `absent.rs` removes learners that never came. `admin.rs` serves the commands on this machine,
-//! which `commands.rs` sends. `removal.rs` decides which members may be removed.
+//! `admin_routes.rs` serves the requests of `commands/members.rs`. `removal.rs` decides which
+//! members may be removed, and `absent.rs` removes learners that never connected. `admitted.rs`
+//! provides the names and keys of admitted nodes, for revocation.
 
 mod absent;
 pub(super) mod admin_routes;

@@ -1,20 +1,20 @@
-//! Keeps a cluster together when the addresses of its nodes change.
+//! Keeps a cluster connected when the addresses of its nodes change.
 //!
 //! ```text
 //!   follow.rs ─▶ Location ─┬─▶ search.rs ═══▶ routes.rs (another node)
-//!                          └─▶ publish.rs ──▶ the list of members
+//!                          └─▶ publish.rs ──▶ the member list
 //! ```
 //!
-//! A node that loses its address listens on the new one without a restart (`follow.rs`). It
-//! announces its URLs to every URL that it knows, and learns from the replies where the others
-//! are (`search.rs`). That needs no quorum. Once there is a raft leader, the node writes its URLs
-//! to the list of members (`publish.rs`).
+//! A node whose address changes rebinds its listeners without a restart (`follow.rs`), and records
+//! the address in `context/location.rs`. It announces its URLs to every URL that it knows, and
+//! learns the other nodes' addresses from the responses (`search.rs`). This needs no quorum. Once
+//! there is a raft leader, the node updates its URLs in the member list (`publish.rs`).
 //!
-//! - A member is dialled at a new URL only after it has answered there with its id, and has not
-//!   answered at the old one.
-//! - A node changes no row in the list of members but its own.
-//! - No address is guessed. If no node knows a current address of another one, the operator names
-//!   one with `kat-agent reconnect` (`reconnect.rs`).
+//! - A member is dialled at a new URL only after it has responded there with its id, and has not
+//!   responded at the old one.
+//! - A node updates only its own entry in the member list.
+//! - Addresses are never guessed. If no node knows a current address of another, the operator
+//!   supplies one with `kat-agent reconnect` (`reconnect.rs`).
 
 mod follow;
 mod publish;

@@ -1,4 +1,4 @@
-//! Serves the pages of the admin socket, each from the module of its subject.
+//! Serves the admin socket, with the routes that each feature provides.
 
 use axum::routing::get;
 use axum::{Json, Router};

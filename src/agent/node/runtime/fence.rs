@@ -1,4 +1,4 @@
-//! Stops a node for good once it learns that `recover` or `snapshot restore` has replaced its
+//! Stops a node permanently once it learns that `recover` or `snapshot restore` has replaced its
 //! cluster. Otherwise a majority of the old nodes would take writes beside the new cluster.
 //!
 //! A node asks the members to which it has no connection. It believes only a response

@@ -1,9 +1,10 @@
-//! Runs a node: starts its member, its periodic tasks and its HTTP routes, and stops them.
+//! Runs a node: starts and stops its member, its background tasks and its HTTP routes.
 //!
-//! `lifecycle.rs` has the order of all steps, and `options.rs` the options of the member.
-//! `tasks.rs`, `admin_routes.rs` and `web_routes.rs` collect what each feature adds to a node.
-//! `reload.rs` handles SIGHUP, `systemd.rs` reports to systemd, and `fence.rs` stops a node whose
-//! cluster was replaced.
+//! - `lifecycle.rs`: the startup and shutdown sequence.
+//! - `tasks.rs`, `admin_routes.rs`, `web_routes.rs`: collect the tasks and routes of the features.
+//! - `reload.rs`: reloads the configuration on SIGHUP.
+//! - `systemd.rs`: notifies systemd.
+//! - `fence.rs`: stops a node whose cluster was replaced by a recovery or a restore.
 
 pub(super) mod admin_routes;
 pub(super) mod fence;

@@ -1,4 +1,4 @@
-//! The tasks that run beside a node's member, each in the module of its subject.
+//! The background tasks of a node. Each feature implements its own.
 
 use tokio::task::JoinSet;
 

@@ -1,13 +1,13 @@
-//! The pages that a node adds to its other listeners, each from the module of its subject.
+//! Collects the HTTP routes that the features add to a node's other listeners.
 //!
-//! Those of the metrics listener are for browsers on this machine, which the API checks as for
-//! its own routes. They are left out if the listener can be reached from elsewhere.
+//! The routes on the metrics listener are for local browsers; the API checks host and origin as it
+//! does for its own routes. They are omitted if the listener is reachable from other machines.
 
 use crate::agent::member::Routes;
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::{access, dashboard, moves, status, survivors};
 
-/// The pages of a node.
+/// The routes of a node.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
         local: dashboard::routes().with_state(local.clone()),

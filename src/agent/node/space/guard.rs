@@ -64,7 +64,7 @@ pub(in super::super) async fn run(local: NodeContext) {
         Ok(disk) => disk,
         Err(why) => {
             let hint = "watch the space of the data directory yourself";
-            tracing::warn!(event = "no_disk_space", %why, hint, "the disk does not tell its space");
+            tracing::warn!(event = "no_disk_space", %why, hint, "cannot read the free disk space");
             tokio::join!(keep_alarm(&local), watch_keys(&local));
             return;
         }

@@ -1,11 +1,11 @@
-//! Disk space: the reserve file, the default quota, room for snapshots, and the alarm NOSPACE.
+//! Disk space: the reserve file, the default quota, space for snapshots, and the NOSPACE alarm.
 //!
-//! - `disk.rs`: the file system that holds the store, and the reserve on it.
-//! - `quota.rs`: the default quota, which leaves room for a snapshot.
-//! - `room.rs`: frees space for a snapshot that arrives, and measures how large one could be.
+//! - `disk.rs`: the file system that holds the store, and its reserve file.
+//! - `quota.rs`: the default quota, which leaves space for a snapshot.
+//! - `room.rs`: frees space for an incoming snapshot, and computes the largest one that fits.
 //! - `guard.rs`: the task that releases the reserve, and raises and clears the alarm.
 //!
-//! Deliberately not here: enforcing the quota, which the store compares with each write.
+//! The store, not this module, enforces the quota on each write.
 
 mod disk;
 mod guard;

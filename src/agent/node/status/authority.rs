@@ -44,7 +44,7 @@ pub(super) fn findings(
     if nodes.iter().any(|(_, facts)| facts.is_renewed) {
         let text = "the CA had expired or was not yet valid, and the nodes have renewed it: \
                     clients with the old ca.crt cannot connect";
-        let fix = "give them the ca.crt of a node; this notice ends with: kat-agent cert rotate-ca";
+        let fix = "give them the ca.crt of a node; to clear this notice: kat-agent cert rotate-ca";
         add(Urgency::Notice, text.to_owned(), fix);
     }
     if nodes.iter().any(|(_, facts)| facts.is_rotating) {

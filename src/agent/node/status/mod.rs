@@ -1,23 +1,24 @@
-//! `kat-agent status`: the state of the cluster, as one of its nodes sees it.
+//! The cluster status, as one node sees it: the data behind `kat-agent status`.
 //!
 //! ```text
 //!   checks.rs ─▶ own.rs ─┐                                  ┌─ tally.rs
-//!              others.rs ─┴─ cluster.rs ─▶ ClusterStatus ◀──┴─ problems.rs ─ voters.rs
+//!             others.rs ─┴─ cluster.rs ─▶ ClusterStatus ◀───┴─ problems.rs ─ voters.rs
 //! ```
 //!
-//! Each node collects facts about itself (`own.rs`), checks that it replicates and reaches the
-//! voters (`checks.rs`), and reports both on its peer port. A node that is asked for the status
-//! asks all others at the same time (`others.rs`), counts the voters (`tally.rs`), and adds a list
-//! of what is wrong (`problems.rs`, `voters.rs`). The forms of all this are in `facts.rs`.
+//! Each node collects its own state (`own.rs`), checks that it replicates and reaches the voters
+//! (`checks.rs`), and serves both on its peer port. For a status request, a node queries all others
+//! concurrently (`others.rs`), counts the healthy voters (`tally.rs`), and lists the problems:
+//! general ones (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA
+//! (`authority.rs`) and disk space (`room.rs`). The types are in `context/facts.rs`.
 //!
-//! - If the status says that N failures are tolerated, writes go on after any N nodes stop.
-//! - The status needs no quorum: it is what this node and those that answer know.
-//! - A member that does not answer, or does not replicate, delays the status by a second or two.
-//! - What is not known is `None`, never zero.
+//! - If the status reports N tolerated failures, writes continue after any N nodes stop.
+//! - The status needs no quorum: it combines the state of this node and of those that respond.
+//! - A member that does not respond, or does not replicate, delays the status by a second or two.
+//! - An unknown value is `None`, never zero.
 //!
-//! `memory.rs` remembers what only time shows, and `units.rs` writes numbers. `routes.rs` serves
-//! the results, and `signal.rs` logs them at SIGUSR1. The command reads them, or, if the node is
-//! stopped, its data directory (`stopped.rs`). `monitor.rs` takes the status for the metrics.
+//! `routes.rs` serves the status, `signal.rs` logs it on SIGUSR1, and `monitor.rs` polls it for the
+//! metrics. `units.rs` formats durations and sizes. Observations over time are in
+//! `context/memory.rs`, and the command is in `commands/status.rs`.
 
 mod authority;
 mod checks;

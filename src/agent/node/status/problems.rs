@@ -121,7 +121,7 @@ fn disk(facts: &NodeFacts) -> Option<Problem> {
     let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
     let free = short_disk(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
     let text = format!(
-        "the disk of {} is nearly full: {} are free, and the node ends when it is full",
+        "the disk of {} is nearly full: {} are free, and the node exits when it is full",
         facts.name,
         size(free)
     );
@@ -200,7 +200,7 @@ fn learner(node: &NodeStatus) -> Option<Problem> {
 fn unfinished_join(node: &NodeStatus) -> Option<Problem> {
     node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
     let text = format!("{} has not finished joining, and has no vote", node.name);
-    let fix = "stop it there, and run its join again, which goes on where it was interrupted: \
+    let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
                kat-agent join URL --token TOKEN";
     Some(Problem::new(Health::Degraded, text, fix))
 }

@@ -1,4 +1,4 @@
-//! The pages with the status: for commands and browsers on this machine, and for other members.
+//! The status routes: for local commands and browsers, and for other members.
 
 use axum::Json;
 use axum::Router;
@@ -13,12 +13,12 @@ use crate::agent::admin::Refusal;
 use crate::agent::node::context::facts::{ClusterStatus, NodeFacts};
 use crate::agent::node::context::node::NodeContext;
 
-/// The pages of the admin socket and of the metrics listener.
+/// The routes of the admin socket and of the metrics listener.
 pub(in crate::agent::node) fn routes() -> Router<NodeContext> {
     Router::new().route("/status", get(status))
 }
 
-/// The pages of the peer port.
+/// The routes of the peer port.
 pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
     Router::new().route(OWN_PAGE, get(own_facts))
 }

@@ -15,7 +15,7 @@ use crate::agent::process::START;
 pub(in crate::agent::node) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
 
-const COMPARE: &str = "wait for the election. If it lasts, compare what the members say: eval \
+const COMPARE: &str = "wait for the election. If none succeeds, compare the members: eval \
                        \"$(kat-agent env --all)\" && etcdctl endpoint status -w table";
 const READ_LOG: &str = "read its log: journalctl -u kat-agent";
 
@@ -41,7 +41,7 @@ fn quorum(status: &ClusterStatus) -> Option<Problem> {
             "no quorum: {needed} of {voters} voters are needed to write. This is only what \
              {seen_by} knows"
         );
-        let fix = "bring the others back, as described for each; if they are lost for good, stop \
+        let fix = "bring the others back, as described for each; if they are permanently lost, stop \
                    this node, and look at: kat-agent recover --dry-run";
         return Some(Problem::new(Health::Critical, text, fix));
     }
@@ -119,7 +119,7 @@ fn remedy(node: &NodeStatus, status: &ClusterStatus) -> String {
             status.seen_by
         ),
         Fault::OtherCluster => format!(
-            "{name} has lost its address, or was set up anew; {look}, or free the address for it"
+            "{name} has lost its address, or was reinstalled; {look}, or free the address for it"
         ),
         Fault::OtherMember => format!("{name} has lost its address to that node; {look}"),
         Fault::Refused | Fault::Unreachable | Fault::Behind | Fault::Partitioned => {
