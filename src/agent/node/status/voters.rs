@@ -41,8 +41,8 @@ fn quorum(status: &ClusterStatus) -> Option<Problem> {
             "no quorum: {needed} of {voters} voters are needed to write. This is only what \
              {seen_by} knows"
         );
-        let fix = "bring the others back, as described for each; if they are permanently lost, stop \
-                   this node, and look at: kat-agent recover --dry-run";
+        let fix = "bring the others back, as described for each; if they are permanently lost, \
+                   stop this node, and look at: kat-agent recover --dry-run";
         return Some(Problem::new(Health::Critical, text, fix));
     }
     if !has_quorum && *voters_up < needed {
