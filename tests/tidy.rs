@@ -1,4 +1,4 @@
-//! Code about the code: floors, doors, sizes, names and bans.
+//! Code about the code: layers, wrappers, sizes, names and bans.
 //!
 //! The tables come first: they are the rules of the house as data, and a change
 //! of a rule is a change of a row. Then the rules, each a function from source
@@ -17,7 +17,7 @@ use std::path::Path;
 
 use scanner::{File, Finding, read_house, words};
 
-/// Which floors a floor may import besides itself, from the top down.
+/// Which layers a layer may import besides itself, from the top down.
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["cli", "agent"]),
     ("cli", &["agent", "ids", "proto", "small_file"]),
@@ -257,7 +257,7 @@ fn floors(files: &[File]) -> Vec<Finding> {
     for file in files.iter().filter(|file| file.is_source() && !UNLAYERED.contains(&&*file.path)) {
         let floor = file.floor();
         let Some((_, open)) = LAYERS.iter().find(|(name, _)| *name == floor) else {
-            found.push(file.at(0, format!("`{floor}` is on no floor: add a row to LAYERS")));
+            found.push(file.at(0, format!("`{floor}` is in no layer: add a row to LAYERS")));
             continue;
         };
         let root = if floor == "main" { "kat" } else { "crate" };
@@ -266,11 +266,11 @@ fn floors(files: &[File]) -> Vec<Finding> {
             if !covers(floor) && !open.iter().any(|open| covers(open)) {
                 let open = if open.is_empty() { "nothing".into() } else { open.join(", ") };
                 let advice = format!("`{floor}` may import {open}; not `{path}`");
-                found.push(file.at(at, advice + ": move the code, or the need, to another floor"));
+                found.push(file.at(at, advice + ": move the code, or its use, to another layer"));
             }
         }
         for at in file.climbs_to_root() {
-            found.push(file.at(at, "`super` leaves the floor: write `crate::`".into()));
+            found.push(file.at(at, "`super` leaves the layer: write `crate::`".into()));
         }
     }
     found
@@ -486,14 +486,14 @@ fn machines(files: &[File]) -> Vec<Finding> {
     found
 }
 
-/// What the tables name must exist, or a slip of the pen would open a door.
+/// What the tables name must exist, or a typo would disable the check of a wrapper.
 fn manifest(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| file.path == "Cargo.toml") {
         for (dependency, _) in WRAPPERS {
             let line = format!("\n{} = ", dependency.replace('_', "-"));
             if !file.text.contains(&line) {
-                found.push(file.at(0, format!("`{dependency}` is gone: take down its door")));
+                found.push(file.at(0, format!("`{dependency}` is gone: remove it from WRAPPERS")));
             }
         }
         for (at, section) in file.text.match_indices("[[test]]\nname = \"") {
