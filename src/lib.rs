@@ -1,25 +1,35 @@
-//! kat: a replicated store that speaks etcd's v3 API, and the agent that runs it.
+//! kat is a replicated key-value store that serves etcd's v3 API, and the agent that runs it.
 //!
-//! # The floors
+//! The library has two public modules:
+//!
+//! - [`embed`] runs a member inside your program, alone or as part of a cluster.
+//! - [`state`] is a client for kat and etcd: keys, transactions, watches and leader election.
+//!
+//! The rest of this page is a map of the source, for contributors.
+//!
+//! # Layers
 //!
 //! ```text
-//!  6  main · cli            one file per command
-//!  5  agent                 runs a member: as a node of kat (node/), in place of etcd (etcd/),
-//!                           or inside another program (embed.rs)
-//!  4  api ∥ state           etcd's services, one file each ∥ the agent's client of the store
-//!  3  replica               the running member: threads, clock, watchers, leases
-//!  2  consensus ∥ store     how members agree ∥ what the data means; both are pure
-//!  1  engine                ordered bytes on disk
-//!  0  proto · ids ·         generated messages, typed numbers,
-//!     endpoint ·            the URLs of listeners,
-//!     small_file            and the reader of files with a size limit
+//!  8  main · cli          the program: one file per command
+//!  7  agent               runs a member: as a node of kat (node/), in place of etcd (etcd/),
+//!                         or inside another program (embed/)
+//!  6  api · state         etcd's gRPC services and HTTP routes · the client of the store
+//!  5  transport           the peer protocol: raft messages and snapshots between members
+//!  4  replica · net       the running member: threads, clock, watchers, leases ·
+//!                         TLS, dialling, HTTP and gRPC clients
+//!  3  consensus · store   raft and its log · the state machine; both are deterministic
+//!  2  engine              sorted rows on disk
+//!  1  proto · ids ·       generated messages · typed numbers ·
+//!     endpoint ·          the URLs of listeners ·
+//!     small_file          file reads with a size limit
 //! ```
 //!
-//! Imports go down, never up or sideways; `replica` is the only bridge between `consensus` and
-//! `store`. Each large dependency is named in one place only: raft in `consensus`, RocksDB in
-//! `engine/rocks.rs`, clap in `cli`, etcd-client in `state`. `tests/tidy.rs` checks all this.
+//! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
+//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `engine/rocks.rs`,
+//! rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy.rs` lists the allowed
+//! imports and checks them.
 //!
-//! # A put, from the socket to the response
+//! # The path of a put
 //!
 //! ```text
 //!  tokio tasks           driver (thread)       writer (thread)      applier (thread)
@@ -34,60 +44,62 @@
 //!                                                                  notify the watchers
 //! ```
 //!
-//! The thread that has work for the driver runs it, most often the writer; and the writer
-//! applies a small batch itself, so that a single put changes threads twice
-//! (`replica/runtime.rs`). The thread of the connections to other members (`api/peers/`) runs
-//! the driver for their messages. A connection of a client and all its requests stay on one
-//! thread (`api/net/workers.rs`).
+//! The thread that has work for the driver runs it, usually the writer. The writer also applies
+//! a small batch itself, so a single put changes threads twice (`replica/runtime.rs`). The thread
+//! of the peer connections (`transport/`) runs the driver for incoming raft messages. A client
+//! connection and all its requests stay on one thread (`api/net/workers.rs`).
 //!
-//! A read never enters the log. It waits until everything that was acknowledged before it is
-//! applied (an only member need not wait), and reads at that revision.
+//! A read never enters the log. A linearizable read waits until every write acknowledged before
+//! it is applied (the only member of a cluster need not wait), and reads at that revision.
 //!
 //! # Rules
 //!
-//! 1. State changes only in [`store::Store::apply`]. Lease expiry, compaction, alarms and
-//!    membership are commands in the log.
-//! 2. `store` and `consensus` have no clock, no randomness, no threads, no sockets, and no
-//!    unordered iteration.
-//! 3. `store` knows nothing of raft, and `consensus` nothing of etcd.
+//! 1. State changes only in `Store::apply`. Lease expiry, compaction, alarms and membership
+//!    changes are commands in the log.
+//! 2. `store` and `consensus` use no clock, randomness, threads, sockets or unordered iteration.
+//! 3. `store` does not depend on raft, and `consensus` does not depend on etcd's API.
 //! 4. A message that depends on a write is sent after the write is synced. A response is sent
 //!    after its command is committed, and applied on this member.
-//! 5. The member that received a call answers it: a command carries its [`ids::ProposalId`],
-//!    and the applier of that member completes the call.
-//! 6. One log entry is one engine batch, which includes the applied index: after a crash the
-//!    store is exactly at some index, and the log supplies the rest.
-//! 7. Every queue is bounded, and the constant that bounds it says what happens when it is full.
-//! 8. A disk that fails ends the process.
+//! 5. The member that received a call responds to it: a command carries its `ProposalId`, and
+//!    the applier of that member completes the call.
+//! 6. One log entry is one engine batch, which includes the applied index. After a crash the
+//!    store is exactly at some index, and the member replays the log from there.
+//! 7. Every queue is bounded, and the comment of its limit says what happens when it is full.
+//! 8. A disk failure stops the member (`replica/crash.rs`); `kat-agent` then exits.
 //!
 //! # Where to change something
 //!
 //! | to change | go to |
 //! |---|---|
-//! | what a request does | `store/` (`txn.rs`, `range.rs` …); scripts: `store/testscripts/` |
-//! | which requests are refused, and the text | `api/services/validate.rs`, `api/status.rs` |
-//! | how client certificates are checked | `api/tls/` (`verifier.rs`, `chain.rs`) |
-//! | a field or a service of the API | `proto/etcd/`, then `api/services/` |
-//! | a row on disk | `store/schema.rs`, `consensus/log.rs` |
-//! | snapshots, to etcd and from it | `store/snapshot.rs`, `store/import.rs` |
-//! | snapshots between members | `store/stream.rs`, `api/peers/` (`upload.rs`, `download.rs`) |
-//! | what a log entry holds | `proto/kat/log.proto`, `store/command.rs` |
-//! | the protocol between members | `api/peers/`, `proto/kat/peer.proto` |
+//! | what a request does | `store/` (`txn.rs`, `write.rs`, `read/`); tests: `store/testscripts/` |
+//! | which requests are rejected | `api/services/validate.rs` |
+//! | the code and text of an error | `net/refusals.rs`, `api/status.rs` |
+//! | a field of the API | `proto/etcd/`, then `api/services/` |
+//! | a new RPC | `proto/etcd/rpc.proto`, `api/services/`; steps in `docs/contributing.md` |
+//! | an HTTP route | `api/http/router.rs`; for the JSON gateway, `api/gateway/routes.rs` |
+//! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
+//! | a row on disk | `store/schema.rs`, `consensus/rows.rs` |
+//! | snapshot files, to and from etcd | `store/snapshot/` (`export.rs`, `import.rs`) |
+//! | snapshots between members | `store/snapshot/stream.rs`, `transport/snapshot/` |
+//! | the content of a log entry | `proto/kat/log.proto`, `store/command.rs` |
+//! | the peer protocol | `transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `replica/` |
-//! | a command or its help | `cli/` |
+//! | a command or its help | `cli/`, `agent/node/commands/` |
 //! | a field of `cluster.kat` | `agent/config/fields.rs` |
-//! | what `init` and `run` do, in which order | `agent/node/init.rs`, `agent/node/lifecycle.rs` |
-//! | backups, and how they are restored | `agent/node/backup/` |
-//! | the status page in the browser | `agent/node/page/` |
+//! | the steps of `init` | `agent/node/commands/init.rs` |
+//! | how a node starts and stops | `agent/node/runtime/lifecycle.rs` |
+//! | backup and restore | `agent/node/backup/`, `agent/node/commands/snapshot_restore.rs` |
+//! | the dashboard | `agent/node/dashboard/` |
 //! | a flag of etcd | `agent/etcd/flags.rs` |
 //! | a rule about the code | `tests/tidy.rs` |
 //!
 //! # Tests
 //!
-//! Scripts stand beside the store. `tests/sim` runs a cluster in one thread from one seed.
-//! `tests/wire` starts kat and stock etcd, sends both the same requests and compares the
-//! responses; its `main.rs` says where a new test goes, and `rows.md` which test shows what.
-//! `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and stock etcd
-//! in the same run.
+//! The store has test scripts in `store/testscripts/`. `tests/sim` runs a cluster in one thread
+//! from one seed. `tests/wire` starts kat and stock etcd, sends both the same requests and
+//! compares the responses; its `main.rs` says where a new test goes, and `rows.md` which test
+//! covers what. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and
+//! stock etcd in the same run.
 
 #[doc(inline)]
 pub use agent::embed;

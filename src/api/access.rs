@@ -88,7 +88,7 @@ impl Access {
 }
 
 /// The error for a page from another machine.
-pub(crate) const FOREIGN: &str = "requests of pages from other machines are not served";
+pub(crate) const FOREIGN: &str = "requests from web pages of other hosts are rejected";
 
 fn is_local(host: &str) -> bool {
     LOCAL.iter().any(|name| name.eq_ignore_ascii_case(host))

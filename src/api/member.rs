@@ -306,7 +306,7 @@ impl Member {
             // The client gets the same error even if the alarm cannot be raised.
             if let Err(why) = self.propose(Request::Alarm(request)).await {
                 let failure = why.message();
-                tracing::warn!(failure, "the quota is used up, but no alarm could be raised");
+                tracing::warn!(failure, "the quota is exceeded, but raising the alarm failed");
             }
         }
         Err(status::NO_SPACE.into())
@@ -345,9 +345,9 @@ impl Begin {
     }
 }
 
-/// Panics: the store's reply does not fit the request, which is a bug.
+/// Panics: the store's reply does not match the request, which is a bug.
 pub(crate) fn unexpected_reply(reply: &Reply) -> ! {
-    panic!("the store's reply does not fit the request: {reply:?}");
+    panic!("the store's reply does not match the request: {reply:?}");
 }
 
 /// Unwraps the reply of the given kind; any other is a bug.

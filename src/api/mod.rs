@@ -1,31 +1,28 @@
-//! The API of etcd: gRPC services, the JSON gateway, and the HTTP routes.
+//! etcd's client API: the gRPC services, the JSON gateway and the HTTP routes.
 //!
 //! ```text
 //!  server ── net ──┬── grpc ──── services ── member ── replica
-//!                  ├── pages ─── gateway ──▶ grpc
-//!                  └── peers: the other members of the cluster
+//!                  ├── http ──── gateway ──▶ grpc
+//!                  └── crate::transport: the routes of the peer port
 //! ```
 //!
-//! A request comes in on a connection (`net/`; client certificates are checked in `tls/`).
-//! gRPC calls go to the dispatcher (`grpc/dispatch.rs`) and from there to their service
-//! (`services/`), everything else to the pages (`pages/`). The JSON gateway (`gateway/`) is a
-//! client of the gRPC services. `member.rs` is what all services share.
+//! `net/` accepts connections, and `crate::net::tls` verifies client certificates. gRPC calls go
+//! through the dispatcher (`grpc/dispatch.rs`) to their service (`services/`), all other requests
+//! to the HTTP routes (`http/`). The JSON gateway (`gateway/`) is a client of the gRPC services.
+//! `member.rs` holds the state that all services share. `proxy.rs` forwards the calls of clients
+//! to a remote cluster.
 //!
-//! `proxy.rs` serves clients with the members of a cluster elsewhere. `dial.rs` opens TCP
-//! connections to hosts, whose names `resolver.rs` looks up.
+//! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
+//! `tokens/` signs and verifies tokens, `client.rs` identifies the caller, `options.rs` has the
+//! operator's settings, and `access.rs` the hosts and origins that browsers may use. `memory/`
+//! limits the memory of responses: large ones wait for a share of a budget, and small ones are
+//! counted until the client has read them.
 //!
-//! The other modules serve all of these: `peers/` talks to the other members, `methods.rs` lists
-//! the gRPC methods, `metrics/` counts their calls, `tokens/` signs and verifies tokens,
-//! `options.rs` has what an operator may set, and `access.rs` the hosts and origins that browsers
-//! may use.
-//!
-//! - Imports go down only, in the order that `tests/tidy/modules.rs` lists and checks.
-//! - A request that is refused for its shape has cost nothing but its parsing.
-//! - Every error is a row of one table (`status.rs`), with etcd's exact text.
-//! - The API does not decide what a request does to the data: the store does.
-//!
-//! The memory of responses is limited in two ways: large ones wait for a share of the budget
-//! (`budget.rs`), small ones are counted until their client has read them (`unsent.rs`).
+//! - Modules import in one direction, in the order that `tests/tidy/modules.rs` checks.
+//! - A malformed request costs only its parsing.
+//! - Errors have etcd's exact texts. `crate::net::refusals` is their table, and `status.rs` maps
+//!   failures to gRPC statuses.
+//! - The store, not the API, decides what a request does to the data.
 
 mod access;
 mod client;

@@ -53,9 +53,9 @@ async fn update(forwarder: &Forwarder, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         match forwarder.update().await {
-            Ok(Some(endpoints)) => tracing::info!(?endpoints, "the members have changed"),
+            Ok(Some(endpoints)) => tracing::info!(?endpoints, "the member list changed"),
             Ok(None) => {}
-            Err(why) => tracing::warn!(why = why.message(), "cannot ask for the members"),
+            Err(why) => tracing::warn!(why = why.message(), "cannot fetch the member list"),
         }
     }
 }

@@ -57,7 +57,7 @@ impl Change {
             (0, [Single { kind: 0, member }]) => Ok(Change::Vote(MemberId(*member))),
             (0, [Single { kind: 1, member }]) => Ok(Change::Leave(MemberId(*member))),
             (0, [Single { kind: 2, member }]) => Ok(Change::Listen(MemberId(*member))),
-            _ => Err(format!("{} changes of members at once", changes.len())),
+            _ => Err(format!("{} membership changes in one entry", changes.len())),
         }
     }
 

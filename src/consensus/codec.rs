@@ -153,7 +153,7 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
     let ours =
         peer::MessageType::try_from(message.r#type).map_err(|unknown| unknown.to_string())?;
     let kind = KINDS.iter().find(|(_, kind)| *kind == ours);
-    let (kind, _) = kind.ok_or_else(|| format!("{ours:?} is not a message of raft"))?;
+    let (kind, _) = kind.ok_or_else(|| format!("{ours:?} is not a raft message"))?;
     if raft::raw_node::is_local_msg(*kind) {
         return Err(format!("{ours:?} does not come from a peer"));
     }
@@ -197,12 +197,12 @@ fn check_append(message: &peer::Message) -> Result<(), String> {
     let (mut index, mut term) = (message.index, message.log_term);
     // No entry has this term, but raft takes it for that of any index behind its log.
     if term == 0 && index > 0 {
-        return Err(format!("an append behind entry {index} without a term"));
+        return Err(format!("an append after entry {index} without a term"));
     }
     for entry in &message.entries {
         if index.checked_add(1) != Some(entry.index) || !(term..=message.term).contains(&entry.term)
         {
-            return Err(format!("entry {} of term {} behind {index}", entry.index, entry.term));
+            return Err(format!("entry {} of term {} after {index}", entry.index, entry.term));
         }
         (index, term) = (entry.index, entry.term);
     }

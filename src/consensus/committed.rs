@@ -33,7 +33,7 @@ impl Committed {
                 let change = change.unwrap_or_else(|why| panic!("entry {index}: {why}"));
                 Committed { index, term, data: entry.context, change: Some(change) }
             }
-            EntryType::EntryConfChange => panic!("entry {index} is of a kind never proposed"),
+            EntryType::EntryConfChange => panic!("entry {index} has an unexpected type"),
         }
     }
 }

@@ -181,7 +181,7 @@ impl Core {
             return;
         }
         if self.is_gone(message.from) {
-            tracing::debug!(from = message.from, "the sender is no member");
+            tracing::debug!(from = message.from, "the sender is not a member");
             return;
         }
         let last = self.node.raft.raft_log.last_index();
@@ -215,7 +215,7 @@ impl Core {
                     tracing::debug!(%why, "raft dropped a message");
                 }
             }
-            Err(why) => tracing::warn!(%why, "a peer sent what this version does not know"),
+            Err(why) => tracing::warn!(%why, "a peer sent an unsupported message"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`History`]: tells clusters apart that have the same ids.
+//! [`History`]: distinguishes clusters that have the same ids.
 //!
 //! Raft takes two logs with the same index and term for equal. That holds only within one run of
 //! one cluster. Ids follow from the flags, so every bootstrap and every `etcdutl snapshot restore`

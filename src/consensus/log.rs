@@ -336,7 +336,7 @@ impl Log {
             self.fetches.get_mut().clear();
         }
         for entry in entries {
-            assert_eq!(entry.index, self.last.0 + 1, "raft appended with a hole");
+            assert_eq!(entry.index, self.last.0 + 1, "raft appended with a gap");
             self.push(entry.clone());
         }
         replaces
@@ -400,7 +400,7 @@ impl Log {
     fn read(&self, index: u64) -> Entry {
         let key = index.to_be_bytes();
         let value = self.engine.get(ENTRIES, &key);
-        let value = value.unwrap_or_else(|| panic!("raft log: entry {index} is gone from disk"));
+        let value = value.unwrap_or_else(|| panic!("raft log: entry {index} is missing on disk"));
         decode_entry(&key, &value).unwrap_or_else(|why| panic!("raft log: entry {index}: {why}"))
     }
 

@@ -1,8 +1,8 @@
-//! Consensus: raft, and the log that it writes.
+//! Raft and its log.
 //!
-//! Pure: no clock, no randomness (except for raft's election timeout, which the
-//! simulator fixes), no thread, no socket, and nothing of etcd. An entry is a
-//! term, an index and bytes; only the store knows what the bytes mean.
+//! The layer is deterministic: it uses no clock, thread or socket, and no randomness except
+//! raft's election timeout, which the simulator fixes. It does not depend on etcd's API. An entry
+//! is a term, an index and bytes, which only the store interprets.
 //!
 //! ```text
 //!   ticks, messages, proposals, reads        what the disk has done
@@ -13,17 +13,17 @@
 //!                 Log ◀── reads ──           └─▶ persist(engine) ─▶ Persisted
 //! ```
 //!
-//! - Nothing that depends on a write leaves before [`persist`] returned.
-//! - Entries are readable by raft before they are on disk, and only then.
-//! - The log is cut only behind what the store holds durably.
-//! - No other folder uses the dependency `raft` or its types.
+//! - A message that depends on a write is sent only after [`persist`] has returned.
+//! - Only raft reads entries before they are on disk.
+//! - The log is truncated only up to the index that the store holds durably.
+//! - No other folder uses the `raft` crate or its types.
 //!
-//! Membership is what the store says that it is; it changes by entries of their
-//! own kind, one at a time, each in force where the store has carried it out.
+//! The store is the source of truth for membership. A membership change is an entry of its own
+//! type. One is in progress at a time, and it takes effect when the store has applied it.
 //!
-//! A follower that needs entries which the log has no more receives the whole store of
-//! its leader, apart from raft: here are only the place that it stands for
-//! ([`Core::restore`]) and the row that makes it take the place of the log.
+//! A follower that needs truncated entries receives a snapshot of the leader's whole store,
+//! outside raft. This layer handles only the snapshot's log position ([`Core::restore`]) and the
+//! row that makes the snapshot replace the log.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 mod appends;

@@ -1,18 +1,18 @@
-//! The storage engine: families of sorted rows on disk, written in batches.
+//! The storage engine: column families of sorted rows on disk, written in batches.
 //!
-//! There are two engines in a member, each a folder of its own: the raft log's,
-//! whose every batch is synced, and the state's, which has no write-ahead log
-//! (the raft log is one) and becomes durable by flushes over all its families at
-//! once. The trait has exactly two implementations, [`Rocks`] and, for tests,
-//! [`Memory`], which can simulate a crash.
+//! A member has two engines, each in its own directory. The log engine syncs every batch. The
+//! state engine has no write-ahead log, because the raft log serves as one; it becomes durable by
+//! atomic flushes of all its families. The trait has two implementations: [`Rocks`] and, for
+//! tests, [`Memory`], which can simulate a crash.
 //!
-//! - A batch is atomic, and batches take effect in the order of their writing.
-//! - After a crash an engine is exactly as some batch left it: with a write-ahead
-//!   log at or after the last synced one, without at or after the last flush.
-//!   Discarded rows are the exception.
-//! - A disk that fails ends the process: only opening returns an error.
+//! - A batch is atomic, and batches take effect in the order in which they are written.
+//! - After a crash an engine is exactly at some batch: at or after the last synced one with a
+//!   write-ahead log, at or after the last flush without. Discarded rows are the exception.
+//! - Only opening returns an error. A later disk failure panics, and `replica/crash.rs` stops
+//!   the member.
 //!
-//! [`bolt`] writes and reads the files of bbolt, etcd's engine, for snapshots.
+//! `generations.rs` manages the successive state engines of a member, and `wal.rs` removes a torn
+//! write after a power failure. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
 
 pub mod bolt;
 mod generations;

@@ -165,7 +165,7 @@ fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
         }
         cut(path, end)?;
         let event = "torn_write_removed";
-        tracing::warn!(event, file, end, size, "removed a write that a power cut left unfinished");
+        tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
         return Ok(());
     }
     Ok(())

@@ -1,15 +1,13 @@
-//! The targets of `make fuzz`: functions that parse what a client may send, or an operator
-//! may pass as a file.
+//! The targets of `make fuzz`: the parsers of client requests and of files that an operator
+//! supplies.
 //!
-//! A target takes any bytes and panics when it finds an error. It has seeds, which are made
-//! here from valid messages; the fuzzer (`tests/fuzz/`) changes them and keeps the inputs that
-//! reach new code.
+//! A target takes arbitrary bytes and panics when it finds a bug. Its seeds are built here from
+//! valid messages. The fuzzer (`tests/fuzz/`) mutates them and keeps inputs that reach new code.
 //!
-//! - Nothing here is part of the program: it is compiled for tests and for the fuzzer only.
-//! - Inputs that found an error are kept in `tests/fuzz/corpus/`, and every test run passes
-//!   them to their target again (`tests.rs`).
-//! - The result of a target depends on its bytes alone: it uses no clock, no randomness and no
-//!   threads.
+//! - This module is compiled only for tests and for the fuzzer.
+//! - Inputs that found a bug are kept in `tests/fuzz/corpus/`, and every test run replays them
+//!   (`tests.rs`).
+//! - A target is deterministic: it uses no clock, randomness or threads.
 
 mod bolt;
 mod json;

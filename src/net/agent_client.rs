@@ -1,4 +1,4 @@
-//! [`AgentClient`]: sends requests to the pages of agents, with JSON in both directions.
+//! [`AgentClient`]: sends requests to the routes of agents, with JSON in both directions.
 
 use std::io;
 use std::time::Duration;
@@ -21,7 +21,7 @@ impl AgentClient {
         AgentClient(Client::new(Some(tls), None))
     }
 
-    /// Sends a body to a page, or reads the page if there is no body. The whole response must
+    /// Sends a body to a route, or reads the route if there is no body. The whole response must
     /// arrive within `patience`.
     ///
     /// # Errors

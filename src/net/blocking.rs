@@ -8,5 +8,5 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Status::internal(format!("the work was not done: {error}")))
+    done.map_err(|error| Status::internal(format!("a blocking task failed: {error}")))
 }

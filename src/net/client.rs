@@ -27,7 +27,7 @@ const IDLE_MAX: Duration = Duration::from_secs(3);
 /// Unused connections to one member.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// The largest response of most pages: a version, or why a message is refused. The server may be
+/// The largest response of most routes: a version, or why a message is refused. The server may be
 /// any that an unknown sender has named.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 
@@ -71,7 +71,7 @@ impl Client {
         Client { connections }
     }
 
-    /// Sends a request to a page of a member. The response must begin within `patience`.
+    /// Sends a request to a route of a member. The response must begin within `patience`.
     pub(crate) async fn send(
         &self,
         peer_url: &str,
@@ -141,7 +141,8 @@ async fn read(
     // Not a deadline: the time for a snapshot is `Duration::MAX`, which no instant can hold.
     let left = patience.saturating_sub(began.elapsed());
     let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;
-    let body = body.map_err(|_elapsed| timed_out("no whole response from", peer_url, patience))?;
+    let body =
+        body.map_err(|_elapsed| timed_out("no complete response from", peer_url, patience))?;
     Ok(Answer { status: head.status, headers: head.headers, body: body.map_err(|why| of(&why))? })
 }
 

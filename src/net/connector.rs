@@ -69,7 +69,7 @@ pub(crate) fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
     Some((host, uri.port_u16()?))
 }
 
-/// The path of a socket from the address of a page.
+/// The path of a socket from the URL of a request.
 fn socket_path(host: &str) -> Option<String> {
     let digits = |at: usize| u8::from_str_radix(host.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..host.len()).step_by(2).map(digits).collect();

@@ -1,13 +1,15 @@
-//! Connections, for every layer above: TLS, dialling, HTTP and gRPC clients, and the parts that
-//! all HTTP responses share. Nothing here knows the store or the members of a cluster.
+//! Networking shared by the upper layers: TLS, dialling, HTTP and gRPC clients, and HTTP
+//! responses. It does not depend on the store or on cluster membership.
 //!
 //! ```text
 //!   client · agent_client · channel · forwarder ── connector ─┬─ dial ── resolver
 //!                                                             └─ tls/
 //! ```
 //!
-//! `respond.rs` builds HTTP responses, `refusals.rs` is the table of etcd's error texts, and
-//! `version.rs` has the versions that a member announces.
+//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `respond.rs`
+//! builds HTTP responses, `refusals.rs` is the table of error codes and texts, and `version.rs`
+//! has the versions that a member announces. `io.rs` boxes a connection of any type, and
+//! `blocking.rs` moves long computations off a connection's thread.
 
 pub(crate) mod agent_client;
 pub(crate) mod blocking;

@@ -1,4 +1,4 @@
-//! Makes the responses of the HTTP pages, for clients and for other members.
+//! Makes the responses of the HTTP routes, for clients and for other members.
 
 use axum::body::Body;
 use axum::response::Response;
@@ -11,7 +11,7 @@ pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
 /// The content type of JSON.
 pub(crate) const JSON: &str = "application/json";
 
-/// The response for an unknown page.
+/// The response for an unknown route.
 pub(crate) fn not_found() -> Response {
     refuse(StatusCode::NOT_FOUND, "404 page not found")
 }

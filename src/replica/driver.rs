@@ -291,7 +291,7 @@ impl Driver {
     fn on_message(&mut self, message: peer::Message, now: Duration) {
         if !is_known(&message) {
             let from = MemberId(message.from);
-            tracing::warn!(%from, "a member of another version proposes what is unknown here");
+            tracing::warn!(%from, "a member of another version proposed an unknown command");
             return;
         }
         let changes = Change::forwarded(&message);

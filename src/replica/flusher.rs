@@ -1,5 +1,5 @@
 //! [`Flusher`]: makes the state durable from time to time, on a thread of its
-//! own, and tells the driver, which may then cut the log.
+//! own, and notifies the driver, which may then truncate the log.
 //!
 //! A flush is due behind so many bytes of applied entries (the applier counts
 //! them), or after a while with anything applied at all.

@@ -27,7 +27,10 @@ impl Forwarded {
     pub(super) fn push(&mut self, message: Message, now: Duration) {
         let bytes = message.encoded_len();
         if self.bytes + bytes > BYTES_MAX {
-            tracing::debug!(from = message.from, "dropped a proposal: too many wait for a leader");
+            tracing::debug!(
+                from = message.from,
+                "dropped a proposal: too many are waiting for a leader"
+            );
             return;
         }
         self.bytes += bytes;

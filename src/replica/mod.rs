@@ -1,7 +1,7 @@
 //! A running member: its threads, clock, leases and watchers.
 //!
-//! The only code that uses both pure layers: `consensus`, how members agree, and
-//! `store`, what the data means. A put on its way:
+//! This is the only layer that uses both `consensus` (raft) and `store` (the state machine).
+//! The path of a put:
 //!
 //! ```text
 //!  callers              driver                 writer               applier
@@ -13,26 +13,23 @@
 //!                                                              Watchers, Lessor
 //! ```
 //!
-//! Around them: `lessor.rs` renews and expires leases, `checkpoints.rs` records how long they
-//! have left, `compactor.rs` removes compacted rows,
-//! `flusher.rs` makes the state durable, `reads.rs` orders linearizable reads, `watchers/`
-//! sends events, and `tokens.rs` remembers logins. `open.rs` builds all parts from the disk.
+//! `lessor.rs` renews and expires leases, and `checkpoints.rs` records their remaining TTLs.
+//! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` orders
+//! linearizable reads, `watchers/` sends events, and `tokens.rs` holds authentication tokens.
+//! `open.rs` builds all parts from disk. `counters.rs` and `families.rs` hold and register metrics.
 //!
-//! - Driver, writer and applier are `turn` functions; [`start`] gives threads to
-//!   them, the simulator calls them by itself.
-//! - The driver never waits for a sync; the writer does for the log's, the
-//!   flusher for the state's.
-//! - A call is answered after its command is applied on this member: the applier that finds
-//!   an id of its own member and boot completes the call.
-//! - The log is cut behind what was flushed, and later than that by one flush.
-//! - Time enters through [`Clock`], randomness only through raft's election
-//!   timeout.
+//! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
+//!   simulator calls them directly.
+//! - The driver never waits for a sync. The writer syncs the log, and the flusher the state.
+//! - A call returns after its command is applied on this member: the applier completes the calls
+//!   whose ids have its own member and boot.
+//! - The log is truncated only up to the flushed index, with a delay of one flush.
+//! - Time comes only from [`Clock`], randomness only from raft's election timeout.
+//! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
+//!   A member that is far behind gets a snapshot (`snapshots.rs`).
+//! - A panic, such as that of a disk failure, stops the member (`crash.rs`).
 //!
-//! - Messages to other members leave through [`Peers`], and come in through the handle
-//!   ([`Replica::receive`]); a member that is far behind gets a store (`snapshots.rs`).
-//!
-//! Deliberately not here: sockets, and the name and client URLs of a member, which the
-//! agent proposes.
+//! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
 
 mod applier;
 mod changes;

@@ -300,15 +300,14 @@ impl Replica {
         self.shared.watchers.lag()
     }
 
-    /// Events that watchers were told.
+    /// Events sent to watchers.
     pub fn events_sent(&self) -> u64 {
         self.shared.watchers.told()
     }
 
     /// Renews a lease: its TTL, or 0 if there is no such lease (any more).
     ///
-    /// - Where no raft leader is, renewals are not forwarded yet, and fail with
-    ///   "no raft leader".
+    /// Only the raft leader renews leases; the API forwards renewals to it.
     ///
     /// # Errors
     /// This member does not lead, or its store does not catch up in time.
@@ -448,7 +447,7 @@ impl Replica {
         let reader = self.shared.reader.clone();
         // This may take hours, so it has a thread of its own.
         let compacted = tokio::task::spawn_blocking(move || reader.defragment()).await;
-        let is_done = compacted.expect("a disk that fails ends the process");
+        let is_done = compacted.expect("defragmentation panics only on a disk failure");
         if is_done {
             self.settle().await;
         }

@@ -324,7 +324,7 @@ fn spawn<T: Send + 'static>(
     thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || shared.contain(body))
-        .unwrap_or_else(|why| panic!("the system refuses thread {name}: {why}"))
+        .unwrap_or_else(|why| panic!("cannot start thread {name}: {why}"))
 }
 
 fn join<T>(thread: JoinHandle<Option<T>>) -> Option<T> {

@@ -112,7 +112,7 @@ impl Connection {
     /// Does not connect yet. Must run within the async runtime.
     pub(super) fn to(endpoints: &[String], options: Options) -> Result<Connection> {
         if endpoints.is_empty() {
-            return Err(Error::misuse("no endpoint of the store is given"));
+            return Err(Error::misuse("no store endpoint is configured"));
         }
         let limit = CONNECT_TIMEOUT.min(options.request_timeout);
         let new = |(index, url): (usize, &String)| {
@@ -354,8 +354,8 @@ impl Endpoint {
         for client in [&self.plain, &self.with_leader] {
             match timeout_at(until, client.refresh_token()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%error, "cannot sign in again"),
-                Err(_) => tracing::debug!("signing in again takes too long"),
+                Ok(Err(error)) => tracing::debug!(%error, "cannot reauthenticate"),
+                Err(_) => tracing::debug!("reauthentication timed out"),
             }
         }
     }

@@ -185,7 +185,7 @@ async fn win(
             place = enqueue(connection, session.lease, leader_id) => place?,
         };
         let Some((key, create_revision)) = place else {
-            tracing::debug!(lease = %session.lease, "the candidacy died; starting over");
+            tracing::debug!(lease = %session.lease, "the candidacy was lost; campaigning again");
             continue;
         };
         let leadership = Leadership {
@@ -263,7 +263,7 @@ async fn rival(connection: &Connection, mine: Revision) -> Result<Option<(KeyVal
             .with_limit(1);
         clients.kv.get(format!("{LEADER_ELECTION}/"), Some(options)).await
     };
-    let answer = connection.read("look for a rival", call).await?;
+    let answer = connection.read("check for another candidate", call).await?;
     let Some(kv) = answer.kvs().first() else {
         return Ok(None);
     };

@@ -138,7 +138,7 @@ impl StateStore for EtcdStore {
 
     async fn campaign(&self, leader_id: &str, lease_ttl_seconds: i64) -> Result<Leadership> {
         if leader_id.is_empty() || lease_ttl_seconds < 1 {
-            return Err(Error::misuse("a candidate has a name and a lease of at least a second"));
+            return Err(Error::misuse("a candidate needs a name and a lease of at least a second"));
         }
         self.candidacy.campaign(&self.connection()?, leader_id, lease_ttl_seconds).await
     }
@@ -236,7 +236,7 @@ fn result(response: &TxnOpResponse) -> Result<OpResult> {
         TxnOpResponse::Delete(deleted) => OpResult::Delete { existed: deleted.deleted() > 0 },
         TxnOpResponse::Get(found) => OpResult::Get(found.kvs().first().map(key_value).transpose()?),
         TxnOpResponse::Txn(_) => {
-            return Err(Error::misuse("the store answered what was not asked"));
+            return Err(Error::misuse("the response does not match the request"));
         }
     })
 }

@@ -1,9 +1,8 @@
-//! The agent's client of the store: keys, watches and leader election.
+//! A client of the store: keys, watches and leader election.
 //!
-//! The agent sees its data through one trait, [`StateStore`], and the trait has
-//! one implementation, [`EtcdStore`], which is an etcd client like any other.
-//! Whether the store is embedded in this very process, runs in another member
-//! or is stock etcd is a question of which connection it was given:
+//! The agent accesses its data through the trait [`StateStore`]. Its one implementation,
+//! [`EtcdStore`], is an ordinary etcd client. The connection decides whether it reaches a store
+//! in this process, another member or stock etcd:
 //!
 //! ```text
 //!   agent ── StateStore ── EtcdStore ─┬─ in-memory duplex ── our own api
@@ -11,18 +10,16 @@
 //!                                     └─ tcp ── stock etcd
 //! ```
 //!
-//! So this folder imports nothing else of the crate but the ids. It gives four
-//! guarantees that a bare client does not:
+//! The module does not depend on the server's code. It adds four guarantees to a plain client:
 //!
-//! - Every call ends within the request timeout, and an error says who must act.
-//! - A read is tried again elsewhere; a write that may have arrived is not sent
+//! - Every call returns within the request timeout, and an error says who must act.
+//! - A failed read is retried on another endpoint. A write that may have arrived is not sent
 //!   twice, and its error says so.
-//! - A watch survives reconnects without a gap and without a duplicate.
-//! - Leadership ends in time: the holder of a [`Leadership`] learns of its loss
-//!   before the store can have given it to another candidate, unless the process
-//!   itself was paused. That last case is what [`Leadership::fence`] is for.
+//! - A watch survives reconnects without missing or repeating an event.
+//! - The holder of a [`Leadership`] learns of its loss before the store can elect another
+//!   candidate, unless its process was paused. [`Leadership::fence`] covers that case.
 //!
-//! Deliberately not here: what is stored under `/kat/`. That is the agent's.
+//! The agent, not this module, defines what is stored under `/kat/`.
 
 mod connection;
 mod election;

@@ -161,7 +161,7 @@ async fn revoke(connection: &Connection, lease: LeaseId) -> Result<()> {
 
 /// Whether the store still knows the lease.
 pub(super) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
-    let doing = format!("look at lease {lease}");
+    let doing = format!("read lease {lease}");
     let call = |mut clients: Clients| async move {
         Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() > 0)
     };

@@ -187,7 +187,7 @@ fn read_command(bytes: Bytes) -> Result<Command, String> {
         Some(_) => true,
     };
     let request = command.request.filter(|_| is_known);
-    let request = request.ok_or("a command is unknown here: a newer member wrote it")?;
+    let request = request.ok_or("unknown command: a newer member wrote it")?;
     let log::Command { user, auth_revision, is_agent, .. } = command;
     let caller = Caller { user, auth_revision, is_agent };
     Ok((name(command.id), Some((caller, request))))

@@ -1,5 +1,5 @@
 //! Events: what an applied entry did to keys, and how to find them again later
-//! (`history.rs`).
+//! (`read/history.rs`).
 
 use bytes::Bytes;
 

@@ -1,40 +1,38 @@
-//! What the data means: etcd's keyspace, leases, accounts, alarms and members,
-//! as a function of the log.
+//! The state machine: etcd's keyspace, leases, accounts, alarms and members, as a function of
+//! the log.
 //!
-//! A store takes entries of the log in order, and nothing else changes it. It has
-//! no clock, no randomness, no thread and no socket, and does not know raft: two
-//! stores that took the same entries are the same store.
+//! A store changes only by applying log entries in order. It uses no clock, randomness, thread
+//! or socket, and does not depend on raft: two stores that applied the same entries are equal.
 //!
 //! ```text
 //!   entry ──▶ apply ──▶ gate ──▶ put · delete · txn · lease · compact · alarm
 //!                                  │
-//!                     keyspace  ◀──┴──▶  batch ──▶ engine
-//!                  (index, cache)                    ▲
+//!                       index/  ◀──┴──▶  batch ──▶ engine
+//!                   (keys, cache)                    ▲
 //!                         ▲                          │
 //!                         └────────── view ──────────┘
 //!                                      ▲
-//!              range · txn · history · hash · snapshot · reader
+//!              reader · txn · read/ (range, history, hash) · snapshot/
 //! ```
 //!
-//! Each change of a key is a row of its own, under the revision that made it;
-//! the rows together are the history, from which everything else follows. In
-//! memory there is an index of all keys, and of each key the revisions at which
-//! it changed: a read asks the index which row it wants, and finds the newest
-//! rows in the cache and the others in the engine.
+//! Each change of a key is one row, stored under its revision. These rows are the history, from
+//! which everything else is derived. The in-memory index (`index/`) holds all keys and the
+//! revisions at which each changed. A read looks up its row in the index, and gets recent rows
+//! from the cache and older ones from the engine.
 //!
-//! - One entry is one batch, with the place in the log in it: after a crash the
-//!   store is exactly as some entry left it.
-//! - A reader sees whole entries. What it looks at is pinned, so that a read
-//!   may go in slices, and neither a reader nor a writer waits for a long one.
-//!   A client that is slow to take a list does not hold up a purge either.
-//! - A refusal changes nothing, and is the same on all members. Nothing that
-//!   can be decoded makes `apply` panic; a row that is missing does.
-//! - A store begins empty ([`Store::found`]) or as the copy of another one
-//!   ([`Store::import`]): the snapshots that it writes and reads are databases of etcd.
-//!   Another member gets the same rows as a stream ([`Store::import_stream`]).
-//! - A compaction is a number, effective at once. The space comes back in
-//!   slices, between entries, and after a restart where it was left.
-//! - What differs between members (purge, cache, quota) changes no answer.
+//! - One entry is one batch, which includes the applied index: after a crash the store is
+//!   exactly at some entry.
+//! - A reader sees whole entries. Its revision is pinned, so a long read runs in slices and
+//!   blocks neither readers nor the writer. A client that reads a list slowly does not delay a
+//!   purge either.
+//! - A rejected command changes nothing, and all members reject it alike. No command that can be
+//!   decoded makes `apply` panic; a missing row does.
+//! - A store starts empty ([`Store::found`]) or from a snapshot ([`Store::import`]). Snapshot
+//!   files are etcd databases. Another member receives the same rows as a stream
+//!   ([`Store::import_stream`]).
+//! - A compaction sets a revision and takes effect at once. The purge frees the space in slices
+//!   between entries, and resumes after a restart.
+//! - State that differs between members (purge, cache, quota) changes no response.
 
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
@@ -53,28 +51,28 @@ mod write;
 
 // The keys: their index, and the views through which they are read.
 mod body;
+mod index;
 mod key_range;
 mod pins;
 mod view;
 
 // Reading keys and their history.
+mod events;
+mod read;
 mod reader;
 
-// Everything but the keys.
+// Alarms, accounts, leases and members.
 mod alarm;
 mod auth;
 mod lease;
 mod members;
+mod permissions;
 
-// Opening a store, and removing old rows.
+// Compaction, opening a store, and snapshots.
 mod compaction;
 mod open;
-
-mod events;
-mod index;
-mod permissions;
-mod read;
 mod snapshot;
+
 #[cfg(test)]
 mod tests;
 

@@ -137,7 +137,7 @@ impl Rows<'_> {
         if (FIRST_FORMAT..=FORMAT).contains(&format) {
             return Ok(());
         }
-        Err(Damaged(format!("format {format} is not known here")))
+        Err(Damaged(format!("format {format} is not supported")))
     }
 
     fn optional<T>(

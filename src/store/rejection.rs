@@ -49,7 +49,7 @@ pub enum Rejection {
     #[error("not enough started members")]
     LastVoter,
     /// The answer is longer than a message can be.
-    #[error("answer is too long")]
+    #[error("response is too large")]
     TooLong,
     /// Users, roles or rights forbid it.
     #[error(transparent)]

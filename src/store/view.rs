@@ -282,7 +282,7 @@ impl Source<'_> {
             for ((place, _), body) in part.iter().zip(bodies) {
                 let version = picks[*place].version;
                 picks[*place].body =
-                    Some(body.unwrap_or_else(|| panic!("the row of {version:?} is gone")));
+                    Some(body.unwrap_or_else(|| panic!("the row of {version:?} is missing")));
             }
         }
     }

@@ -35,7 +35,7 @@ use crate::proto::etcdserverpb as pb;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renewals of leases that are under way at a time. Each call takes a connection, and the
-/// engines end the process if no file descriptor is left. Further calls wait.
+/// engines panic if no file descriptor is left. Further calls wait.
 static RENEWALS: Semaphore = Semaphore::const_new(64);
 
 /// The same for other calls of clients. The leader's store may take long for them, and no
@@ -191,7 +191,7 @@ impl Transport {
         serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))
     }
 
-    /// A page of the program that runs a member; `None` if it has no such page.
+    /// Reads a route of the program that runs a member; `None` if it has no such route.
     ///
     /// # Errors
     /// The member does not answer, or refuses.
@@ -311,7 +311,7 @@ fn decode<M: Message + Default>(answer: &Answer) -> Result<M, Status> {
 }
 
 fn malformed(why: &dyn std::fmt::Display) -> Status {
-    Status::internal(format!("a member's answer makes no sense: {why}"))
+    Status::internal(format!("invalid response from a member: {why}"))
 }
 
 fn unavailable(answer: &Answer) -> Status {

@@ -152,7 +152,7 @@ impl Decoder {
                 HEARTBEAT => continue,
                 ENTRIES => self.entries().await?,
                 MESSAGE => take_message(&mut self.input, MESSAGE_BYTES_MAX).await?,
-                _ => return Err(malformed(format!("an unknown form of message: {kind}"))),
+                _ => return Err(malformed(format!("unknown message type: {kind}"))),
             };
             self.last = Place::behind(&message);
             if !is_heartbeat(&message) {

@@ -1,5 +1,5 @@
 //! [`Input`]: reads the body of a request or response of another member, by size or in
-//! pieces.
+//! chunks.
 
 use std::io;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! [`Known`]: what this member knows of another one, and how it tells the member from a copy.
+//! [`Known`]: what this member knows of another one, and how it detects a copy of that member.
 //!
 //! A data directory that was copied, or put back from a backup, has the id of its member, but
 //! not the votes and log entries that the member has promised to keep since. A raft leader that
-//! counts on it can lose writes that clients were told are done. Two rules find it, whenever a
+//! counts on it can lose writes that were acknowledged to clients. Two rules find it, whenever a
 //! member is run by another process than before:
 //!
 //! 1. While a process answers at the member's peer URL, that process is the member.
@@ -177,7 +177,7 @@ impl Known {
 }
 
 /// Whether the member with these headers runs kat, and not stock etcd. During an upgrade from a
-/// version without such a header, the page `/version` at its peer URL says so.
+/// version without such a header, the route `/version` at its peer URL says so.
 pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
     if crate::net::version::is_kat(headers) {
         return true;

@@ -1,4 +1,4 @@
-//! The pages `/leases` and `/leases/internal`: the raft leader keeps the clock of leases, and
+//! The routes `/leases` and `/leases/internal`: the raft leader keeps the clock of leases, and
 //! renews or reads them for the clients of other members.
 
 use axum::extract::{Request, State};

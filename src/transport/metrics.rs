@@ -71,7 +71,7 @@ impl Metrics {
             round_trips: histograms(
                 on,
                 &name("peer_round_trip_time_seconds"),
-                "Time until a member answers.",
+                "Round-trip time to a member.",
                 buckets,
                 &["To"],
             ),
@@ -101,12 +101,12 @@ impl Snapshots {
         let buckets = exponential_buckets(0.1, 2.0, 10).expect("the bounds rise");
         Snapshots {
             succeeded: counters(on, &name("success"), "Snapshots that arrived.", &label),
-            failed: counters(on, &name("failures"), "Snapshots that did not.", &label),
+            failed: counters(on, &name("failures"), "Snapshot transfers that failed.", &label),
             running: gauges(on, &name("inflights_total"), "Snapshots under way.", &label),
             seconds: histograms(
                 on,
                 &name("total_duration_seconds"),
-                "Time for a snapshot.",
+                "Duration of a snapshot transfer.",
                 buckets,
                 &label,
             ),

@@ -1,5 +1,5 @@
-//! The connections between the members of a cluster, in the form of etcd's own peer
-//! protocol.
+//! The peer transport: connections between the members of a cluster, in the format of etcd's
+//! peer protocol.
 //!
 //! ```text
 //!   driver ── Transport ── Peer ─┬ appends, proposals ─ Queue ─ Outgoing ──▶ its stream
@@ -8,16 +8,18 @@
 //!   driver ◀── Replica::receive ──── incoming.rs ◀── two streams, which this member opens
 //! ```
 //!
-//! A stream is a response that does not end: the member that wants messages asks for it, and
-//! the other one writes them. So there are four streams between two members.
+//! A stream is an HTTP response that stays open: the receiver requests it, and the sender writes
+//! messages to its body. Each pair of members has four streams.
 //!
-//! - Nothing here waits for another member on behalf of the driver: a message that finds no
-//!   connection or no room is lost, and raft is told.
+//! `routes.rs` serves the peer port, with `raft_routes.rs`, `lease_routes.rs` and
+//! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
+//! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
+//!
+//! - The transport never blocks the driver on another member. Without a connection or queue
+//!   space it drops the message and reports that to raft.
 //! - Every queue is bounded in bytes.
-//! - A message is never sent twice: it may hold a proposal, which the store would carry out
-//!   again.
-//! - The peer URLs are those in the list of members, as it is now, unless the member has moved
-//!   (`relocation.rs`).
+//! - A message is never sent twice: it may hold a proposal, which the store would apply again.
+//! - Peer URLs come from the current member list, unless the member has moved (`relocation.rs`).
 
 mod activity;
 mod calls;

@@ -69,7 +69,7 @@ async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duratio
     let round_trip = begin.elapsed();
     let health: Health = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;
     if answer.status != StatusCode::OK || !health.is_ok {
-        return Err(io::Error::other("it is not well"));
+        return Err(io::Error::other("it is unhealthy"));
     }
     // Its clock was read about half way.
     let here = Timestamp::now() - round_trip / 2;

@@ -1,4 +1,4 @@
-//! The pages below `/raft`, on which other members send messages of raft, and receive them.
+//! The routes below `/raft`, on which other members send messages of raft, and receive them.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The pages for other members, as etcd serves them on its peer port.
+//! The routes for other members, as etcd serves them on its peer port.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -35,7 +35,7 @@ const HASH_REQUEST_BYTES_MAX: usize = 4 << 10;
 type Page = Result<Response, Refused>;
 
 impl Transport {
-    /// The pages for other members.
+    /// The routes for other members.
     pub(crate) fn routes(&self) -> Router {
         let of_raft = Router::new()
             .route("/raft", post(message))

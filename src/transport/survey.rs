@@ -34,7 +34,7 @@ impl Transport {
         }
         let id = |name| text(&headers, name).and_then(member_id);
         let (Some(cluster), Some(member)) = (id(&CLUSTER), id(&FROM)) else {
-            let text = format!("a program that is no member answers there ({status})");
+            let text = format!("the server there is not a member ({status})");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         };
         let applied = text(&headers, &APPLIED).and_then(|index| index.parse().ok());

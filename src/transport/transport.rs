@@ -287,7 +287,7 @@ impl Transport {
         running.close();
         drop(self.shared.members.write().take());
         if tokio::time::timeout(STOP_TIMEOUT, running.wait()).await.is_err() {
-            tracing::debug!("connections to other members did not end in time");
+            tracing::debug!("timed out closing the peer connections");
         }
     }
 

@@ -1,6 +1,6 @@
 //! JSON calls over WebSockets, for browsers.
 //!
-//! Each message of the client is a piece of the request's body, and each line of the
+//! Each message of the client is a chunk of the request's body, and each line of the
 //! response is a message to the client. As in etcd, the call is always a POST. The token is
 //! sent as a protocol or as a cookie, because browsers cannot set other headers. The
 //! connection is closed after the response, without a close frame.

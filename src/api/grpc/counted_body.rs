@@ -1,5 +1,5 @@
 //! [`CountedBody`]: counts the bytes of a response until they are written to the socket, so
-//! that a client that does not read cannot fill the memory (`unsent.rs`).
+//! that a client that does not read cannot fill the memory (`memory/unsent.rs`).
 
 use std::pin::Pin;
 use std::sync::Arc;

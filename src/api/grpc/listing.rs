@@ -1,8 +1,8 @@
 //! [`Listing`]: the response with a long list, which is read from the store while it is
 //! sent.
 //!
-//! The next piece is read when the connection can send it, so a client that does not read
-//! takes the memory of one piece. If the store runs out of space in the meantime, the rest
+//! The next chunk is read when the connection can send it, so a client that does not read
+//! takes the memory of one chunk. If the store runs out of space in the meantime, the rest
 //! of the list may be lost.
 
 use std::pin::Pin;
@@ -72,7 +72,8 @@ impl Listing {
     }
 
     fn take(&mut self, step: Result<Step, JoinError>) -> Result<Bytes, Status> {
-        let step = step.map_err(|error| Status::internal(format!("a list broke off: {error}")));
+        let step = step
+            .map_err(|error| Status::internal(format!("a range response was aborted: {error}")));
         let (mut piece, rest) = step??;
         match rest {
             Some(rows) => self.state = State::Idle(rows, Vec::new()),

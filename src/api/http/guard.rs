@@ -1,4 +1,4 @@
-//! Checks the host and origin of requests for pages and the JSON gateway (`access.rs`), and
+//! Checks the host and origin of requests for routes and the JSON gateway (`access.rs`), and
 //! adds the CORS headers that let web pages read responses.
 //!
 //! gRPC calls are not checked by host, because their `:authority` has many forms, for
@@ -19,7 +19,7 @@ use crate::api::access::{Access, FOREIGN, without_port};
 use crate::api::member::Member;
 use crate::net::respond::refuse;
 
-/// The member whose pages are read.
+/// The member whose routes are served.
 pub(crate) type Here = State<Arc<Member>>;
 
 /// The error for a request that a web page from another machine may have sent.
@@ -39,11 +39,11 @@ fn refusal(access: &Access, request: &Request) -> Option<Response> {
                 "names that --host-whitelist lists are served, and any name over TLS"
             }
         };
-        let text = format!("this server does not go by the name {host:?}\n{served}");
+        let text = format!("this server does not accept the host name {host:?}\n{served}");
         return Some(refuse(StatusCode::MISDIRECTED_REQUEST, &text));
     }
     let origin = headers.get(ORIGIN).filter(|origin| !access.covers_origin(origin))?;
-    tracing::warn!(?origin, "rejecting HTTP request of a page from another machine");
+    tracing::warn!(?origin, "rejecting cross-origin HTTP request from another host");
     Some(refuse(StatusCode::FORBIDDEN, FOREIGN))
 }
 
@@ -52,7 +52,7 @@ fn refusal(access: &Access, request: &Request) -> Option<Response> {
 #[derive(Clone, Copy)]
 pub(crate) struct Secured;
 
-/// Checks a request for a page of the client port, and adds the CORS headers.
+/// Checks a request for a route of the client port, and adds the CORS headers.
 pub(crate) async fn admit(State(member): Here, request: Request, next: Next) -> Response {
     let web = &member.options.web;
     if let Some(refused) = refusal(&web.access, &request) {
@@ -78,7 +78,7 @@ pub(crate) async fn admit(State(member): Here, request: Request, next: Next) -> 
     response
 }
 
-/// Checks a request for a page of the metrics listener. As in etcd, those pages are served
+/// Checks a request for a route of the metrics listener. As in etcd, those routes are served
 /// to every client if flags list the hosts.
 pub(crate) async fn admit_probe(State(member): Here, request: Request, next: Next) -> Response {
     let refused = match &member.options.web.access {

@@ -11,7 +11,7 @@ use crate::api::member::Member;
 use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use crate::proto::etcdserverpb as pb;
 
-/// The page `/health`: one result for all checks.
+/// The route `/health`: one result for all checks.
 pub(crate) async fn health(State(member): Here, method: Method, uri: Uri) -> Response {
     if method != Method::GET {
         return not_allowed();

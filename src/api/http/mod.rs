@@ -1,9 +1,9 @@
 //! HTTP routes: version, metrics, health checks, and the entry to the JSON gateway.
 //!
-//! - `router.rs` finds the page of a request. The health checks are in `health.rs`, and
-//!   `respond.rs` makes responses.
-//! - Requests of browsers are checked by host and origin (`guard.rs`).
-//! - The body of a refused request is read to its end (`drain.rs`), or the client might
+//! - `router.rs` routes requests. `health.rs` has the health checks, and `promotion.rs` promotes
+//!   learners. `crate::net::respond` builds the responses.
+//! - `guard.rs` checks the host and origin of requests from browsers.
+//! - `drain.rs` reads the body of a rejected request to its end; otherwise the client might
 //!   never see the response.
 
 pub(super) mod drain;

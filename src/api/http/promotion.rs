@@ -1,4 +1,4 @@
-//! The page `/members/promote/ID`: other members ask the raft leader to promote a learner.
+//! The route `/members/promote/ID`: other members ask the raft leader to promote a learner.
 
 use axum::extract::{Path, State};
 use axum::response::Response;

@@ -32,14 +32,14 @@ use crate::transport::version_response;
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be \
                                ignored and not used as expected";
 
-/// The pages on the client port.
+/// The routes on the client port.
 pub(crate) struct Routes {
     router: Router,
     member: Arc<Member>,
 }
 
 impl Routes {
-    /// The pages of a member.
+    /// The routes of a member.
     pub(crate) fn new(member: Arc<Member>) -> Routes {
         Routes { router: client_port(Arc::clone(&member)), member }
     }
@@ -85,7 +85,7 @@ fn without_empty_parts(uri: &Uri) -> Option<Uri> {
 
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
-/// All pages of the client port.
+/// All routes of the client port.
 fn client_port(member: Arc<Member>) -> Router {
     let web = member.options.web.clone();
     let mut routes = routes().route("/version", any(version)).route("/debug/vars", any(variables));
@@ -100,7 +100,7 @@ fn client_port(member: Arc<Member>) -> Router {
         .with_state(member)
 }
 
-/// The pages of the metrics listener, and `more` pages of the program.
+/// The routes of the metrics listener, and `more` routes of the program.
 pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
     routes()
         .with_state(Arc::clone(&member))
@@ -109,7 +109,7 @@ pub(crate) fn probes(member: Arc<Member>, more: Router) -> Router {
         .layer(middleware::from_fn_with_state(member, guard::admit_probe))
 }
 
-/// The pages for other members, and `more` pages of the program.
+/// The routes for other members, and `more` routes of the program.
 pub(crate) fn for_members(member: Arc<Member>, more: Router) -> Router {
     let promotion = Router::new()
         .route("/members/promote/{id}", post(promotion::promote))
@@ -144,7 +144,7 @@ async fn gateway(Extension(gateway): Extension<Gateway>, request: Request) -> Re
     gateway.respond(request).await
 }
 
-/// The page `/debug/vars`: the state of the process, under the names of etcd's variables.
+/// The route `/debug/vars`: the state of the process, under the names of etcd's variables.
 async fn variables(State(member): Here, method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();

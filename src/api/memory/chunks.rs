@@ -1,5 +1,5 @@
-//! Encodes responses as gRPC messages, with their prefix. Large ranges are encoded piece by
-//! piece, so that their values are not in memory twice.
+//! Encodes responses as gRPC messages, with their prefix. Large ranges are encoded chunk by
+//! chunk, so that their values are not in memory twice.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;

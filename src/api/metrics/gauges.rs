@@ -64,7 +64,7 @@ fn of_raft(counters: &Counters) -> Vec<Named<'_>> {
         ),
         (
             "etcd_server_leader_changes_seen_total",
-            "Changes of the raft leader that this member saw.",
+            "Raft leader changes seen by this member.",
             &counters.leader_changes,
         ),
         (
@@ -103,12 +103,12 @@ fn of_requests(counters: &Counters) -> Vec<Named<'_>> {
         ),
         (
             "etcd_server_slow_apply_total",
-            "Operations whose application was slow.",
+            "Operations that were slow to apply.",
             &counters.slow_applies,
         ),
         (
             "etcd_server_slow_read_indexes_total",
-            "Requests for a read index that timed out.",
+            "Read index requests that timed out.",
             &counters.slow_reads,
         ),
         (
@@ -134,7 +134,7 @@ fn of_leases(counters: &Counters) -> Vec<Named<'_>> {
         ),
         (
             "etcd_debugging_lease_renewed_total",
-            "Number of renewals of leases.",
+            "Number of lease renewals.",
             &counters.leases_renewed,
         ),
         (
@@ -278,7 +278,7 @@ fn identity(replica: &Replica) -> Vec<MetricFamily> {
         named("etcd_server_id", "Id of this member.", "server_id", id.clone()),
         named(
             "etcd_server_go_version",
-            "Version of Go; there is none.",
+            "Go version; kat does not use Go.",
             "server_go_version",
             "none".to_owned(),
         ),

@@ -2,7 +2,7 @@
 //!
 //! The API counts its calls (`calls.rs`) and a few events (`registry.rs`). The state of the
 //! replica and of the machine is read when a client asks for the metrics (`gauges.rs`).
-//! `families.rs` registers metrics. `unmeasured.rs` lists those that are always zero.
+//! `replica/families.rs` registers metrics. `unmeasured.rs` lists those that are always zero.
 
 pub(super) mod calls;
 pub(super) mod gauges;

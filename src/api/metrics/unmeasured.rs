@@ -6,7 +6,7 @@
 
 use prometheus::proto::{Counter, Gauge, Histogram, Metric, MetricFamily, MetricType, Summary};
 
-const HELP: &str = "Always 0: this server has no such part.";
+const HELP: &str = "Always 0: kat does not measure this.";
 
 /// The names, by type.
 const NAMES: &[(MetricType, &[&str])] = &[

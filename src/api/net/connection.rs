@@ -124,7 +124,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Makes the pages and settings for the services of a member.
+    /// Makes the routes and settings for the services of a member.
     pub(crate) fn new(services: Arc<Services>) -> Shared {
         let routes = Routes::new(Arc::clone(&services.member));
         let protocol = protocol(&services.member.options);
@@ -177,7 +177,7 @@ impl Connection {
             if is_call {
                 return self.dispatcher.respond(request).await;
             }
-            // In a box of its own, or every call would take as much memory as a page.
+            // In a box of its own, or every call would take as much memory as an HTTP request.
             let page = self.shared.routes.respond(request, &self.gateway, &self.client);
             Box::pin(page).await
         });

@@ -1,5 +1,5 @@
-//! Serves HTTP pages on listeners of their own: metrics and health, the pages for nodes that
-//! join, and the calls of clients that come as routes.
+//! Serves HTTP routes on listeners of their own: metrics and health, the routes for joining
+//! nodes, and client calls over plain HTTP requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use crate::api::net::listener::{Accepted, Listener, ListenerConfig};
 use crate::api::net::usage::{Counted, OpenRequest, Unused, Usage};
 use crate::api::options::Options;
 
-/// HTTP/2 streams of a connection: a client of pages has a few requests open at once.
+/// HTTP/2 streams of a connection: an HTTP client has a few requests open at once.
 const STREAMS_MAX: u32 = 16;
 /// The same of a client that makes calls; each of its watchers may have a stream.
 const CALLS_MAX: u32 = 4096;
 
-/// Serves pages on a listener until one second after `stop`.
+/// Serves routes on a listener until one second after `stop`.
 pub async fn serve_pages(listener: Listener, routes: axum::Router, stop: CancellationToken) {
     let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
     serve(listener, routes, stop, &ConnectionLimit::of_pages(), limits).await;
 }
 
-/// Serves pages that are the calls of clients: each may last for as long as it likes.
+/// Serves routes for client calls, which have no time limit.
 pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
     let limits = Limits { streams: CALLS_MAX, idle: None };
     serve(listener, routes, stop, &ConnectionLimit::of_clients(), limits).await;
@@ -86,7 +86,7 @@ async fn serve(
     listener.accept_all(stop, open, spawn).await;
 }
 
-/// Serves pages on one connection.
+/// Serves routes on one connection.
 async fn serve_connection(
     routes: axum::Router,
     accepted: Accepted,
@@ -131,7 +131,7 @@ async fn serve_connection(
     }
 }
 
-/// How long a connection for pages may stay open without another request.
+/// How long an HTTP connection may stay open without another request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns after this time without a new request.

@@ -42,7 +42,7 @@ impl ConnectionLimit {
         ConnectionLimit::new((limit - limit / 4).saturating_sub(RESERVED))
     }
 
-    /// The limit for a listener that serves only routes. Its connections use reserved file
+    /// The limit for a listener that serves only HTTP. Its connections use reserved file
     /// descriptors, so that probes are served even when clients have reached their limit.
     pub(crate) fn of_pages() -> ConnectionLimit {
         // Their requests take memory too, and the system may allow millions of files.

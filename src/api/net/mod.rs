@@ -2,10 +2,10 @@
 //!
 //! A listener (`listener.rs`) accepts connections up to a limit (`limit.rs`) and gives each to
 //! a worker thread (`workers.rs`). After the handshake (`handshake.rs`) the connection reads
-//! requests and hands them to the gRPC dispatcher or to the HTTP pages (`connection.rs`).
+//! requests and hands them to the gRPC dispatcher or to the HTTP routes (`connection.rs`).
 //! Two filters lie between the socket and the HTTP/2 library, because clients of etcd send
 //! what the library refuses: `authority.rs` with `hpack.rs`, and `frames.rs`; `filter.rs` is
-//! what they have in common. Listeners that serve pages only are in `page_server.rs` and
+//! what they have in common. Listeners that serve only HTTP are in `http_server.rs` and
 //! `peer_server.rs`; their unused connections make room for new ones (`usage.rs`).
 
 pub(super) mod authority;

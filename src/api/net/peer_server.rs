@@ -1,4 +1,4 @@
-//! Serves the pages for other members, and the streams of messages among them.
+//! Serves the routes for other members, and the streams of messages among them.
 //!
 //! Connections run on the thread of the transport, after their handshake: clients without a
 //! certificate can ask for any number of handshakes, and raft must not wait for them. When all

@@ -3,7 +3,7 @@
 //!
 //! - `validate.rs` checks the fields of requests, with `ranges.rs` for keys that a txn writes
 //!   twice. `txn_size.rs` counts the operations of a txn before it is decoded, and `outline.rs`
-//!   tells whether it writes. `quorum.rs` decides which members may be added and removed.
+//!   detects whether it writes. `quorum.rs` decides which members may be added and removed.
 //! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`.
 //! - `leader.rs` passes calls on to the raft leader.
 //! - Passwords are hashed in `password_queue.rs`, unless `known_passwords.rs` remembers them.

@@ -79,7 +79,8 @@ impl PasswordQueue {
             // The caller may have gone.
             drop(sender.send(done));
         };
-        let failed = |why: &dyn Display| Status::internal(format!("the work was not done: {why}"));
+        let failed =
+            |why: &dyn Display| Status::internal(format!("the password task failed: {why}"));
         let thread = std::thread::Builder::new().name("kat-password".to_owned()).spawn(work);
         thread.map_err(|why| failed(&why))?;
         done.await.map_err(|why| failed(&why))

@@ -272,7 +272,7 @@ impl Drop for Waiting {
             let deletion = Op::RequestDeleteRange(deletion);
             if let Err(error) = queue.if_held(&place.key, place.revision, deletion).await {
                 // The key is deleted when its lease expires.
-                tracing::debug!(%error, "cannot delete the key of a client that has gone");
+                tracing::debug!(%error, "cannot delete the key of a disconnected client");
             }
         });
     }

@@ -1,4 +1,4 @@
-//! The call `Snapshot`: sends the store as a file, in pieces, and then the file's hash.
+//! The call `Snapshot`: sends the store as a file, in chunks, and then the file's hash.
 //!
 //! A thread writes the file into a short queue, and waits there for the client. It ends
 //! when the client disconnects. Nothing is written to disk, and writes to the store go on.

@@ -162,7 +162,7 @@ impl<'a> Page<'a> {
     /// The page below an element of a branch.
     fn child(&self, element: usize) -> io::Result<u64> {
         let place = HEADER_BYTES + element * ELEMENT_BYTES;
-        u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("its rows are cut off"))
+        u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("its rows are truncated"))
     }
 
     /// The flags, key and value of an element of a leaf. `end` is where those of
@@ -275,7 +275,7 @@ impl<R: Read + Seek> Walk<'_, R> {
     /// itself, as a leaf.
     fn bucket(&mut self, page: &Page<'_>, value: &[u8]) -> io::Result<()> {
         let small = value.get(BUCKET_BYTES..).zip(u64_at(value, 0));
-        let (small, root) = small.ok_or_else(|| page.bad("a bucket is cut off"))?;
+        let (small, root) = small.ok_or_else(|| page.bad("a bucket is truncated"))?;
         if root != 0 {
             return self.tree(root, &mut Vec::new());
         }

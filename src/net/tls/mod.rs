@@ -18,7 +18,7 @@
 //! rustls runs the protocol. Certificates are verified here, by etcd's rules.
 //!
 //! - A certificate, key or file is accepted if and only if etcd accepts it. The exceptions are
-//!   in `tests/wire/differences.md`.
+//!   in `docs/compatibility.md`.
 //! - The certificate, the key, the CAs and the revocation list are read for each handshake.
 //! - Sessions are not resumed: each connection presents its certificate again.
 

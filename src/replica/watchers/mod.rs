@@ -23,7 +23,7 @@
 //! - One task sends all responses of a stream, in order: a progress response
 //!   comes after all events up to its revision.
 //! - When rights are reduced, the streams concerned check all their watchers before
-//!   they tell anything that happened later, and cancel those that may not go on.
+//!   they send anything that happened later, and cancel those that may not go on.
 //! - The hub's lock is never held during a read of history or a wait.
 //! - History is read on other threads than those of the connections (`reading.rs`), a few
 //!   slices at a time.

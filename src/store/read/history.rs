@@ -153,7 +153,7 @@ fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: usize) ->
         }
         let Some(row) = shared.engine.get(REVISIONS, &version.key()) else {
             // A purge up to this very revision leaves only the last change of a key.
-            assert!(version.main == view.at, "the row of {version:?} is gone");
+            assert!(version.main == view.at, "the row of {version:?} is missing");
             continue;
         };
         piece.push(*version, row);

@@ -4,7 +4,7 @@
 //! The answer to a range is one message, and its length goes before it. The
 //! index knows how long every newest row is, so a list is measured without a
 //! look at its rows; then it is walked a second time, at the same revision,
-//! piece by piece. However long it is, no more than a piece is in memory, and
+//! chunk by chunk. However long it is, no more than a chunk is in memory, and
 //! however long its client takes, space is purged meanwhile (`pins.rs`). And
 //! since a row is a `KeyValue` as it goes on the wire, nothing is decoded.
 

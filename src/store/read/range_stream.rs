@@ -2,12 +2,12 @@
 //! revision.
 //!
 //! A slow client delays no compaction: if the revision is compacted, the stream
-//! ends, as in etcd. Pieces have as many keys as etcd's: ten at first, and then
-//! what the size of the piece before tells; a piece of ours ends earlier only
+//! ends, as in etcd. Chunks have as many keys as etcd's: ten at first, and then
+//! a number derived from the size of the previous chunk; a chunk of ours ends earlier only
 //! where it would cost too much memory. Keys come in their natural order. With a
-//! sort target but no order, etcd sorts each piece by itself, and goes on behind
+//! sort target but no order, etcd sorts each chunk by itself, and goes on behind
 //! the key that comes out last; so do we, although only ranges that fit into the
-//! first piece are sorted by it. (etcd: server/etcdserver/v3_server.go.)
+//! first chunk are sorted by it. (etcd: server/etcdserver/v3_server.go.)
 
 use std::collections::VecDeque;
 use std::sync::Arc;

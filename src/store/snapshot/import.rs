@@ -1,4 +1,4 @@
-//! Makes a store of a snapshot: of a file that `snapshot.rs` writes, of a stream that `stream.rs`
+//! Makes a store of a snapshot: of a file that `export.rs` writes, of a stream that `stream.rs`
 //! writes, or of the database of a stock etcd 3.5, 3.6 or 3.7.
 //!
 //! The file is read once, and its rows go to the engine in batches, so that memory does not

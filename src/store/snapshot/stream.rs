@@ -1,4 +1,4 @@
-//! The store as a stream for another member: the buckets of a snapshot (`snapshot.rs`) without
+//! The store as a stream for another member: the buckets of a snapshot (`export.rs`) without
 //! the pages of bbolt.
 //!
 //! The first page of a bbolt file names the last one. So its writer reads the store twice, and its

@@ -1,6 +1,6 @@
 //! [`Room`]: the disk space that an arriving snapshot needs beside the old store.
 //!
-//! A full disk would end the process, and after the next start the snapshot would come again. So a
+//! A full disk would stop the member, and after the next start the snapshot would come again. So a
 //! snapshot that does not fit is refused, after the owner of the member could free space.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -74,7 +74,7 @@ impl Room {
         let (size, needed, free) = (size >> 20, least.div_ceil(1 << 20), free >> 20);
         let text = format!(
             "a snapshot of {size} MiB needs {needed} MiB of free space, and the disk has {free} \
-             MiB left: make room on it"
+             MiB left: free disk space"
         );
         Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()))
     }

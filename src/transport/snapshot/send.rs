@@ -173,7 +173,7 @@ async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> 
     let writing = tokio::task::spawn_blocking(move || {
         let written = reader.write_stream(&mut splitter);
         if let Some(error) = written.as_ref().err().filter(|_| !splitter.out.is_closed()) {
-            tracing::error!(%error, "the store cannot be read for another member");
+            tracing::error!(%error, "cannot read the store for a snapshot");
         }
         written.map(|()| splitter.bytes)
     });

@@ -29,7 +29,7 @@ use crate::store::{Caller, Request};
 use crate::transport::transport::LOOKUPS_MAX;
 use crate::transport::{Exclusion, codec, identity};
 
-/// Sends a request to a page of a member as this member of this cluster, and returns the
+/// Sends a request to a route of a member as this member of this cluster, and returns the
 /// status and the text.
 async fn ask(
     node: &Node,
@@ -66,7 +66,7 @@ fn unnamed(to: &Node, from: u64, url: &str) -> HeaderMap {
 /// What a member of kat tells at `/version`, as far as others look at it.
 const KAT_VERSIONS: &str = r#"{"katformat":1}"#;
 
-/// Serves a page until the second value is dropped; the first one is the URL.
+/// Serves a route until the second value is dropped; the first one is the URL.
 async fn serve(path: &str, page: MethodRouter) -> (String, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
