@@ -51,45 +51,85 @@ pub struct Report {
 pub(super) struct Kind(&'static str, u8);
 
 impl Kind {
+    /// The data directory or the external store belongs to another cluster.
     pub(super) const OTHER_CLUSTER: Kind = Kind("KAT-E0101", 8);
+    /// The data directory was created by the other mode: `kat-agent etcd` or a kat node.
     pub(super) const ETCD_STORE: Kind = Kind("KAT-E0102", 8);
+    /// The data directory contains unrelated files or, for a restore, a link or mount point.
     pub(super) const FOREIGN_FILES: Kind = Kind("KAT-E0103", 8);
+    /// Another process is using the data directory.
     pub(super) const LOCKED: Kind = Kind("KAT-E0104", 8);
+    /// The data directory holds an unfinished join; run the same join again.
     pub(super) const JOINING: Kind = Kind("KAT-E0105", 8);
+    /// This member was removed from its cluster.
     pub(super) const REMOVED: Kind = Kind("KAT-E0106", 13);
+    /// The data directory has no node to run; use `init` or `join` first.
     pub(super) const NO_CLUSTER: Kind = Kind("KAT-E0107", 6);
+    /// A state file of the node, such as `kat-state.json`, is missing or corrupt.
     pub(super) const BAD_RECORD: Kind = Kind("KAT-E0108", 11);
+    /// Permission denied for a file, directory or port, or the file system is read-only.
     pub(super) const NO_ACCESS: Kind = Kind("KAT-E0109", 4);
+    /// The external store has no kat cluster; create one with `init --endpoints`.
     pub(super) const NO_KEYS: Kind = Kind("KAT-E0110", 6);
+    /// An earlier `init` was interrupted; run it again.
     pub(super) const UNFINISHED: Kind = Kind("KAT-E0111", 6);
+    /// A destructive operation was not confirmed with the cluster's name.
     pub(super) const UNCONFIRMED: Kind = Kind("KAT-E0112", 12);
+    /// Cannot bind a listener: the port is in use or the address is unavailable.
     pub(super) const PORT_TAKEN: Kind = Kind("KAT-E0201", 7);
+    /// The store on disk is corrupt, or some of its files are missing.
     pub(super) const DAMAGED: Kind = Kind("KAT-E0301", 11);
+    /// The store or another node is unreachable.
     pub(super) const UNREACHABLE: Kind = Kind("KAT-E0302", 3);
+    /// The cluster has no quorum.
     pub(super) const NO_QUORUM: Kind = Kind("KAT-E0303", 5);
+    /// A request to the store or the local node timed out.
     pub(super) const TIMED_OUT: Kind = Kind("KAT-E0304", 10);
+    /// The disk is full, or the store has reached its quota.
     pub(super) const NO_SPACE: Kind = Kind("KAT-E0305", 14);
+    /// Bootstrap or store failure: stock etcd data or peers, lost member data, hash mismatch.
     pub(super) const STORE: Kind = Kind("KAT-E0306", 1);
+    /// The store's user lacks permission for the request.
     pub(super) const DENIED: Kind = Kind("KAT-E0307", 4);
+    /// Authentication with the store failed.
     pub(super) const IDENTITY: Kind = Kind("KAT-E0308", 9);
+    /// An I/O or operating system error, such as a missing file or the open file limit.
     pub(super) const IO: Kind = Kind("KAT-E0309", 1);
+    /// A newer version of kat wrote the store or the snapshot.
     pub(super) const NEWER: Kind = Kind("KAT-E0310", 11);
+    /// The file is not a snapshot, is corrupt, or has no hash.
     pub(super) const BAD_SNAPSHOT: Kind = Kind("KAT-E0401", 11);
+    /// The output file already exists.
     pub(super) const FILE_EXISTS: Kind = Kind("KAT-E0402", 8);
+    /// A signal interrupted the command; run it again.
     pub(super) const INTERRUPTED: Kind = Kind("KAT-E0403", 130);
+    /// The file may be intact, but its format or compression is not supported.
     pub(super) const SNAPSHOT_FORM: Kind = Kind("KAT-E0404", 11);
+    /// This machine's clock differs too much from the cluster's.
     pub(super) const CLOCK: Kind = Kind("KAT-E0501", 7);
+    /// The node name, peer URL, data directory or output file is already in use.
     pub(super) const NAME_TAKEN: Kind = Kind("KAT-E0502", 8);
+    /// The join token is malformed, unknown, expired or already used.
     pub(super) const TOKEN: Kind = Kind("KAT-E0503", 9);
+    /// The operation is unsafe now, such as removing the last voter or risking quorum.
     pub(super) const UNSAFE: Kind = Kind("KAT-E0504", 12);
+    /// The cluster has no member with that name or ID.
     pub(super) const NO_MEMBER: Kind = Kind("KAT-E0505", 2);
+    /// The other members reject this member.
     pub(super) const EXCLUDED: Kind = Kind("KAT-E0506", 8);
+    /// A restore or recovery replaced this node's cluster; the node must join again.
     pub(super) const REPLACED: Kind = Kind("KAT-E0509", 13);
+    /// The automatic join must wait: the token file is missing, or a voter is down.
     pub(super) const JOIN_LATER: Kind = Kind("KAT-E0511", 7);
+    /// A remote endpoint uses plaintext; use `https://` or `--insecure-plaintext`.
     pub(super) const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
+    /// The CA of the node at the join URL does not match the token.
     pub(super) const OTHER_AUTHORITY: Kind = Kind("KAT-E0802", 9);
+    /// A certificate, private key or CA file cannot be used.
     pub(super) const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
+    /// A revocation or CA rotation has not reached all nodes; run the command again.
     pub(super) const INCOMPLETE: Kind = Kind("KAT-E0807", 10);
+    /// The command line is invalid.
     pub(super) const USAGE: Kind = Kind("KAT-E0901", 2);
 
     /// Returns the exit code of the process.
@@ -260,9 +300,9 @@ pub(super) fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
         _ => Kind::IO,
     };
     let fix = match kind {
-        Kind::NO_ACCESS => "give this user the right to write there, or name another --data-dir",
+        Kind::NO_ACCESS => "give this user write permission there, or use another --data-dir",
         Kind::NO_SPACE => "free space on that file system; nothing was overwritten",
-        _ => "look at the file system, and start again",
+        _ => "check the file system, and start again",
     };
     kind.report(what, fix).because(why)
 }
@@ -279,12 +319,12 @@ pub(super) fn damage(damage: &Damage) -> Report {
             Kind::NO_SPACE.report("the store's disk is full", fix).because(text)
         }
         Damage::Io(text) if text.contains("Permission denied") => {
-            let fix = "give this user the right to read and write there";
-            Kind::NO_ACCESS.report("the store's files are out of reach", fix).because(text)
+            let fix = "give this user read and write permission there";
+            Kind::NO_ACCESS.report("cannot access the store's files", fix).because(text)
         }
         Damage::Io(text) if text.contains("Too many open files") => {
             let fix = "raise the limit of open files (LimitNOFILE= in a service unit)";
-            Kind::IO.report("the process may not open enough files", fix).because(text)
+            Kind::IO.report("the open file limit is too low", fix).because(text)
         }
         // RocksDB reports a missing or truncated file as a failed read.
         Damage::Corrupt(text) | Damage::Io(text) => damaged(text),
@@ -306,7 +346,7 @@ pub(super) fn damaged(why: impl fmt::Display) -> Report {
 /// Reports a store or a snapshot of a version of kat that is newer than this one.
 pub(super) fn newer(what: impl fmt::Display, version: &str) -> Report {
     let own = env!("CARGO_PKG_VERSION");
-    let why = format!("this is kat {own}, which does not know all of it; nothing was changed");
+    let why = format!("this is kat {own}, which cannot read all of it; nothing was changed");
     let what = format!("{what} was written by kat {version}");
     Kind::NEWER.report(what, format!("install kat {version} or newer")).because(why)
 }
@@ -328,11 +368,11 @@ pub(super) fn store(doing: &str, error: &Error) -> Report {
         Kind::UNREACHABLE => "start the store, or correct --endpoints",
         Kind::NO_QUORUM => "start enough members for a quorum",
         Kind::TIMED_OUT => "try again",
-        Kind::DENIED => "give the user the right to read and write under /kat/",
+        Kind::DENIED => "grant the user read and write permission on /kat/",
         Kind::IDENTITY => "check the user and the password",
         Kind::NO_SPACE => "compact the store, then disarm its alarm",
-        Kind::REMOVED | Kind::DAMAGED => "look at the store's own log",
-        _ => "read the reason above; nothing was left half done",
+        Kind::REMOVED | Kind::DAMAGED => "check the store's own log",
+        _ => "see the reason above; no partial change was made",
     };
     kind.report(format!("cannot {doing}"), fix).because(error)
 }

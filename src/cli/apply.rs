@@ -60,7 +60,7 @@ fn text(changes: &Changes, is_dry_run: bool) -> String {
     if is_dry_run {
         line("Nothing was changed: this was a dry run.".to_owned());
     } else if needs_restart {
-        line("Next    restart one node after another: systemctl restart kat-agent".to_owned());
+        line("Next    restart the nodes one at a time: systemctl restart kat-agent".to_owned());
     }
     text
 }

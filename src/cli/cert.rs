@@ -16,9 +16,9 @@ use crate::agent::{
 
 const EXAMPLES: &str = "Examples:
   kat-agent cert alice                write alice.crt, alice.key and ca.crt here
-  kat-agent cert bob --out clients    write those of bob into the directory clients
+  kat-agent cert bob --out clients    write bob's files to the directory clients
   kat-agent cert list
-  kat-agent cert revoke alice         take the access of alice away
+  kat-agent cert revoke alice         revoke alice's certificates
 ";
 
 const ISSUE: &str = "Example:
@@ -47,7 +47,7 @@ const LONG_VERBS: [&str; 4] = ["issue", "revoke", "rotate", "rotate-ca"];
 #[derive(Args, Debug)]
 #[command(before_help = EXAMPLES, subcommand_negates_reqs = true)]
 pub(super) struct CertArgs {
-    /// The name of the client, which is its user in the store; short for `issue NAME`
+    /// The client's name, which is also its etcd user name; short for `issue NAME`
     #[arg(required = true)]
     name: Option<String>,
     #[command(flatten)]
@@ -68,10 +68,10 @@ struct FileArgs {
 
 #[derive(Subcommand, Debug)]
 enum CertCommand {
-    /// Write a certificate for a client elsewhere
+    /// Issue a certificate for a remote client
     #[command(before_help = ISSUE)]
     Issue {
-        /// The name of the client, which is its user in the store
+        /// The client's name, which is also its etcd user name
         name: String,
         #[command(flatten)]
         files: FileArgs,
@@ -85,7 +85,7 @@ enum CertCommand {
         /// The name in the certificates; they need not be in the list
         name: String,
     },
-    /// Replace the CA of the running cluster, or continue to
+    /// Rotate the CA of the running cluster, or resume a rotation
     RotateCa(RotateArgs),
 }
 
@@ -144,7 +144,7 @@ fn issue(
     let [authority, certificate, key] = [authority, certificate, key].map(|path| quoted(path));
     let time = ttl.map_or(format!("{days} days"), |ttl| agent::duration(ttl.as_secs()));
     print(format_args!("Wrote     {certificate}, {key} and {authority}"));
-    print(format_args!("Valid     {time}; nothing renews it: write a new one before"));
+    print(format_args!("Valid     {time}; it is not renewed: issue a new one before it expires"));
     print(format_args!(
         "Next      etcdctl --endpoints {endpoint} --cacert {authority} --cert {certificate} \
          --key {key} get /kat --prefix"

@@ -24,11 +24,11 @@ use super::version::{self, VersionArgs};
 use crate::agent::{Failure, exit_on_panic, raise_open_files};
 
 const EXAMPLES: &str = "Examples:
-  kat-agent init --config cluster.kat    make a cluster, and stay as its first node
-  kat-agent token create                 print the command with which another node joins
+  kat-agent init --config cluster.kat    create a cluster and run its first node
+  kat-agent token create                 print the join command for a new node
   kat-agent run                          start this node again
-  kat-agent status                       see how the cluster is
-  eval \"$(kat-agent env)\"                let etcdctl find the store
+  kat-agent status                       show the cluster's status
+  eval \"$(kat-agent env)\"                point etcdctl at this node
 ";
 
 /// A node of a KAT cluster, with the cluster's store inside.
@@ -54,34 +54,34 @@ enum Command {
     Init(Box<InitArgs>),
     /// Add this machine to a cluster, and run its node
     Join(Box<JoinArgs>),
-    /// Make a token, with which a new node joins
+    /// Create, list or delete join tokens
     Token(TokenArgs),
     /// Remove a member of the cluster
     Member(MemberArgs),
     /// Issue, list or revoke certificates of clients, or rotate the CA
     Cert(CertArgs),
-    /// Run an existing node, or one that uses a store elsewhere
+    /// Run an existing node, or one that uses an external store
     Run(Box<RunArgs>),
-    /// Save the store, list its backups, or restore one
+    /// Save, list or restore snapshots
     Snapshot(SnapshotArgs),
     /// Show the state of the cluster, or why this node does not run
     Status(StatusArgs),
     /// Give this node the new address of another one, after all addresses have changed
     Reconnect(ReconnectArgs),
-    /// Make a cluster of one member after a quorum is lost for good
+    /// Force a single-member cluster after a permanent loss of quorum
     Recover(RecoverArgs),
     /// Check, print or change the configuration
     Config(Box<ConfigArgs>),
-    /// Print the variable with which etcdctl finds the store
+    /// Print the environment variables for etcdctl
     Env(EnvArgs),
-    /// Take the place of an etcd server; `kat-agent etcd --help` lists its flags
+    /// Run as a drop-in etcd server; `kat-agent etcd --help` lists its flags
     #[command(disable_help_flag = true, before_help = etcd::EXAMPLES)]
     Etcd {
         /// etcd's own flags
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// Print a script that completes commands and flags in a shell
+    /// Print a shell completion script
     Completion(CompletionArgs),
     /// Print the version
     Version(VersionArgs),

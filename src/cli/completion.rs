@@ -7,7 +7,7 @@ use clap_complete::{Shell as Generator, generate};
 
 const EXAMPLES: &str = "Examples:
   eval \"$(kat-agent completion bash)\"                complete in this shell
-  kat-agent completion zsh > _kat-agent              for a folder of zsh's fpath
+  kat-agent completion zsh > _kat-agent              for a directory in zsh's fpath
   kat-agent completion fish > kat-agent.fish         for ~/.config/fish/completions
 ";
 

@@ -59,18 +59,18 @@ pub(super) struct ConfigArgs {
 /// The commands of `kat-agent config`.
 #[derive(Subcommand, Debug)]
 pub(super) enum ConfigCommand {
-    /// Check a file and show everything that is wrong with it
+    /// Validate a file and report all errors
     #[command(before_help = VALIDATE)]
     Validate {
-        /// The file, `-` for standard input; without it the usual places
+        /// The file, `-` for standard input; if omitted, the default locations are searched
         file: Option<PathBuf>,
     },
-    /// Change the configuration of the running cluster to what a file says
+    /// Apply a configuration file to the running cluster
     ///
-    /// Fields that the file does not have stay as they are.
+    /// Fields that the file omits keep their values.
     #[command(before_help = APPLY)]
     Apply {
-        /// The file, `-` for standard input; without it the usual places
+        /// The file, `-` for standard input; if omitted, the default locations are searched
         file: Option<PathBuf>,
         /// Show what would change, and change nothing
         #[arg(long, short = 'n')]
@@ -89,7 +89,7 @@ pub(super) enum ConfigCommand {
         #[arg(long, value_name = "N", default_value_t = 0)]
         port_offset: u16,
     },
-    /// Print a complete file
+    /// Print a complete example file
     #[command(before_help = EXAMPLE_HELP)]
     Example,
     /// Print the JSON Schema of the file, for editors

@@ -16,7 +16,7 @@ pub(super) async fn confirm(
     let typed = match given {
         Some(name) => name.to_owned(),
         None if stdin().is_terminal() && stdout().is_terminal() => {
-            print(format_args!("{about}\nType the name of the cluster to go on:"));
+            print(format_args!("{about}\nType the name of the cluster to continue:"));
             read_line().await
         }
         None => return Err(Report::unconfirmed("nothing was changed", cluster).into()),

@@ -14,9 +14,9 @@ const ENDPOINTS: &str = "ETCDCTL_ENDPOINTS";
 const CERTIFICATES: [&str; 3] = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
 
 const EXAMPLES: &str = "Examples:
-  eval \"$(kat-agent env)\"           let etcdctl find the store of this node
+  eval \"$(kat-agent env)\"           point etcdctl at this node
   eval \"$(kat-agent env --all)\"     one endpoint of each member
-  eval \"$(kat-agent env --unset)\"   forget it again
+  eval \"$(kat-agent env --unset)\"   unset the variables
 ";
 
 /// `kat-agent env ...`
@@ -29,7 +29,7 @@ pub(super) struct EnvArgs {
     /// Print one endpoint of each member; some commands of etcdctl refuse several
     #[arg(long)]
     all: bool,
-    /// Remove the variables again
+    /// Unset the variables
     #[arg(long)]
     unset: bool,
 }

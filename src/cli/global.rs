@@ -14,10 +14,10 @@ use crate::agent::{Failure, Report, printable};
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct Global {
-    /// The cluster's file, `-` for standard input
+    /// The cluster configuration file, `-` for standard input
     #[arg(long, short, global = true, value_name = "FILE", env = "KAT_CONFIG")]
     config: Option<PathBuf>,
-    /// Where the store is
+    /// The data directory
     #[arg(long, global = true, value_name = "DIR")]
     data_dir: Option<String>,
     /// The format of results and errors
@@ -37,10 +37,10 @@ pub(super) struct Global {
 /// The format of results and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// For programs
+    /// Machine-readable JSON
     Json,
 }
 

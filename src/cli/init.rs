@@ -7,7 +7,7 @@ use super::node_args::{NodeArgs, greet_when_ready};
 use crate::agent::{Failure, init, init_client_only, plan};
 
 const EXAMPLES: &str = "Examples:
-  kat-agent init --config cluster.kat              make a cluster, and stay as its first node
+  kat-agent init --config cluster.kat              create a cluster and run its first node
   kat-agent init --config cluster.kat --dry-run    describe what would be done
 ";
 
@@ -17,7 +17,7 @@ const EXAMPLES: &str = "Examples:
 pub(super) struct InitArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Added to every port: several members on one machine
+    /// Offset added to every port, to run several members on one machine
     #[arg(long, value_name = "N", default_value_t = 0)]
     port_offset: u16,
     /// Describe what would be done, and change nothing

@@ -17,8 +17,8 @@ use crate::agent::{
 const EXAMPLES: &str = "Examples:
   kat-agent token create                 on a node of the cluster: print the command to run here
   kat-agent join https://192.0.2.10:9115 --token-file token              the same, token in a file
-  kat-agent join https://192.0.2.10:9115 --token-file token --dry-run    make all checks first
-  kat-agent join https://192.0.2.10:9115 --token-file token --exit       join, and do not stay
+  kat-agent join https://192.0.2.10:9115 --token-file token --dry-run    run the checks only
+  kat-agent join https://192.0.2.10:9115 --token-file token --exit       join, then exit
 ";
 
 /// How often progress is printed if standard output is not a terminal.
@@ -46,10 +46,10 @@ pub(super) struct JoinArgs {
     /// --data-dir
     #[arg(long, value_name = "N", default_value_t = 0)]
     port_offset: u16,
-    /// Join although a voter is down
+    /// Join even if a voter is down
     #[arg(long)]
     allow_degraded: bool,
-    /// Make all checks, and change nothing
+    /// Run all checks, and change nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
     /// Exit once the node is a voter (or a learner, if the token says so), so that the service

@@ -8,7 +8,7 @@ use super::global::{Format, Global, block_on, print};
 use crate::agent::{Failure, Removal, printable, remove_member};
 
 const EXAMPLES: &str = "Examples:
-  kat-agent member remove node-c --dry-run         show what would be left
+  kat-agent member remove node-c --dry-run         show the resulting membership
   kat-agent member remove node-c --confirm home    remove it; home is the cluster's name
 ";
 
@@ -27,7 +27,7 @@ enum MemberCommand {
     Remove {
         /// The name of the node, or the id of the member
         name: String,
-        /// Show what would be left, and change nothing
+        /// Show the resulting membership, and change nothing
         #[arg(long, short = 'n')]
         dry_run: bool,
         /// The name of the cluster, instead of typing it when asked
@@ -71,7 +71,7 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
     ));
     access(removal, is_removed).into_iter().for_each(print);
     if is_removed {
-        print("Next      kat-agent token create   prints the command with which a node joins");
+        print("Next      kat-agent token create   prints the join command for a new node");
     }
 }
 

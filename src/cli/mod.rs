@@ -1,12 +1,16 @@
-//! The command line of `kat-agent`: one file for each command.
+//! The `kat-agent` command line, with one file per command.
 //!
-//! A command parses its arguments, calls `crate::agent`, and prints the result. `command.rs`
-//! chooses the command and returns the exit code. `global.rs` has what all commands share, and
-//! `node_args.rs` the flags of a node. `apply.rs` is `kat-agent config apply`.
-//! `kat-agent etcd` (`etcd.rs`) has the flags of etcd, which clap cannot parse.
+//! A command parses its arguments, calls `crate::agent`, and prints the result.
 //!
-//! - Results are printed to standard output, and everything else to standard error.
-//! - There are no flags without an effect, except those of etcd.
+//! - `command.rs` dispatches the command and returns the exit code.
+//! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
+//! - `confirm.rs` prompts for the cluster name; `progress.rs` reports progress.
+//! - `apply.rs` is `config apply`, and `rotate_ca.rs` is `cert rotate-ca`.
+//! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
+//! - `reference.rs` is a test that generates the reference tables of the manual.
+//!
+//! Results go to standard output, and everything else to standard error. Every flag has an
+//! effect, except some of etcd's.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "commands print their results")]
 
 mod apply;

@@ -13,7 +13,7 @@ use crate::small_file::{self, SECRET_BYTES_MAX};
 /// What a node is, for `init`, `join` and `run`.
 #[derive(Args, Debug)]
 pub(super) struct Description {
-    /// The name of this node; by default the one that it had, else the host's name
+    /// The name of this node; defaults to its previous name, or else the hostname
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
     /// The address of this node for other nodes: an address, a name or `auto`
@@ -29,7 +29,7 @@ pub(super) struct Description {
 pub(super) struct NodeArgs {
     #[command(flatten)]
     description: Description,
-    /// Use the store at these URLs instead of one in this process
+    /// Use the external store at these URLs instead of the embedded one
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "KAT_ENDPOINTS")]
     endpoints: Vec<String>,
     /// The CA certificates that verify that store; by default those of the system

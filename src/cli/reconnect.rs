@@ -7,7 +7,7 @@ use super::global::{Format, Global, block_on, print};
 use crate::agent::{Failure, Reconnection, reconnect};
 
 const EXAMPLES: &str = "Examples:
-  kat-agent reconnect 192.0.2.21               after all nodes have got new addresses
+  kat-agent reconnect 192.0.2.21               after all node addresses have changed
   kat-agent reconnect 192.0.2.21 192.0.2.22    the same, for several nodes at once
 ";
 

@@ -8,7 +8,7 @@ use crate::agent::{Failure, examine};
 
 const EXAMPLES: &str = "Examples:
   kat-agent recover --dry-run         compare this node with the others, and change nothing
-  kat-agent recover --confirm home    go on with this node alone; home is the cluster's name
+  kat-agent recover --confirm home    keep only this node; home is the cluster's name
 ";
 
 /// `kat-agent recover ...`
@@ -21,7 +21,7 @@ pub(super) struct RecoverArgs {
     /// The name of the cluster, instead of typing it when asked
     #[arg(long, value_name = "NAME", conflicts_with = "dry_run")]
     confirm: Option<String>,
-    /// Go on with this node although another one has newer data, which is lost then
+    /// Recover from this node even if another one has newer data; that data is lost
     #[arg(long)]
     allow_older: bool,
 }
@@ -40,7 +40,7 @@ async fn recover(args: &RecoverArgs, global: &Global) -> Result<(), Failure> {
         print(next);
         return Ok(());
     }
-    print("Recovery keeps what this node has, and removes all other members for good.");
+    print("Recovery keeps what this node has, and removes all other members permanently.");
     print("What only they have is lost: choose the node whose store has the highest term and, of");
     print("those with the same term, the highest index. The time of the last write says nothing.");
     if args.dry_run {

@@ -69,7 +69,7 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
         (_, false, ..) => ("none", "none is open; the next one makes a new CA"),
         (_, _, false, _) => ("announced", "the nodes receive the new CA"),
         (_, _, _, false) => ("trusted", "all nodes trust both CAs; the new one signs for clients"),
-        _ => ("switching", "the nodes take new certificates, and then drop the old CA"),
+        _ => ("switching", "the nodes get new certificates, and then drop the old CA"),
     };
     if format == Format::Json {
         return print(json!({

@@ -16,14 +16,14 @@ use crate::agent::{
 };
 
 const EXAMPLES: &str = "Examples:
-  kat-agent snapshot save                        save the store among the backups of this node
+  kat-agent snapshot save                        save a snapshot in this node's backup directory
   kat-agent snapshot save home.db                save it as a file that etcdutl reads, too
   kat-agent snapshot list                        show the backups, and whether they are intact
   kat-agent snapshot restore home.db --dry-run   show what a restore would do
 ";
 
 const SAVE: &str = "Examples:
-  kat-agent snapshot save                  among the backups of this node
+  kat-agent snapshot save                  in this node's backup directory
   kat-agent snapshot save home.db
   kat-agent snapshot save - | gzip > home.db.gz
 ";
@@ -51,16 +51,16 @@ pub(super) struct SnapshotArgs {
 
 #[derive(Subcommand, Debug)]
 enum SnapshotCommand {
-    /// Save the store of this node, whether it runs or not
+    /// Save a snapshot of this node, whether it is running or stopped
     #[command(before_help = SAVE)]
     Save {
-        /// The new file, `-` for standard output; without it a file among the backups
+        /// The new file, `-` for standard output; by default a file in the backup directory
         file: Option<PathBuf>,
     },
     /// Verify and list the backups, the newest first
     #[command(before_help = LIST)]
     List,
-    /// Make a new cluster of one node from a file, while the node is stopped
+    /// Restore a snapshot as a new single-node cluster; the node must be stopped
     #[command(before_help = RESTORE)]
     Restore(RestoreArgs),
 }
@@ -69,7 +69,7 @@ enum SnapshotCommand {
 struct RestoreArgs {
     /// A snapshot of kat or of etcd 3.5 to 3.7, also in gzip, tar or zip; `-` for standard input
     file: PathBuf,
-    /// Show what the file holds and what would be done, and change nothing
+    /// Show the snapshot's details and what would be done, and change nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
     /// The name of the cluster, instead of typing it when asked
@@ -111,7 +111,7 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Some(file) if file == Path::new("-") => {
             if stdout().is_terminal() {
                 let fix = "name a file, or send the output to one:   kat-agent snapshot save FILE";
-                return Err(Report::usage("a snapshot is not for a terminal", fix).into());
+                return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
             }
             Target::Stream(Box::new(stdout()))
         }

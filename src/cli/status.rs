@@ -14,10 +14,10 @@ use crate::agent::{
 const EXAMPLES: &str = "Examples:
   kat-agent status                  the cluster as this node sees it, or why the node is stopped
   kat-agent status --check          one line, and an exit code for monitoring
-  kat-agent status -o json          the same facts for programs
+  kat-agent status -o json          the same status as JSON
 
 Exit codes: 0; 3 this node does not run or does not answer; with --check also 20 degraded
-(a voter that is down, behind or cut off from another one, an old backup, a certificate that was
+(a voter that is down, lagging or partitioned from a peer, an old backup, a certificate that was
 not renewed, a store above 80% of its quota, a disk that is nearly full) and
 21 critical (no quorum, an alarm, an expired certificate).
 ";
@@ -187,7 +187,7 @@ fn backup(node: &NodeStatus, status: &ClusterStatus) -> Option<String> {
 
 fn stopped(status: &StoppedStatus) -> String {
     let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
-    let reason = cause.as_ref().map_or("nothing keeps it from starting", |cause| &cause.what);
+    let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);
     let mut text = String::new();
     line(&mut text, &format!("{}   NOT RUNNING: {node}: {reason}", title(cluster, uid)));
     line(&mut text, &format!("Directory  {}", data_dir.display()));

@@ -10,7 +10,7 @@ use crate::agent::{Failure, NewToken, create_token, delete_token, list_tokens, p
 
 const EXAMPLES: &str = "Examples:
   kat-agent token create              print the command for one new node
-  kat-agent token create --ttl 24h    the same, for tomorrow
+  kat-agent token create --ttl 24h    the same, valid for 24 hours
   kat-agent token list
 ";
 
@@ -37,7 +37,7 @@ pub(super) struct TokenArgs {
 
 #[derive(Subcommand, Debug)]
 enum TokenCommand {
-    /// Print the command with which one new node joins
+    /// Create a single-use token and print the join command
     #[command(before_help = CREATE)]
     Create {
         /// The node stays a learner: it receives all data and never votes

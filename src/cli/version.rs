@@ -9,8 +9,8 @@ use crate::agent::ETCD_VERSION;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const EXAMPLES: &str = "Examples:
-  kat-agent version           for people
-  kat-agent version --json    for programs
+  kat-agent version           as text
+  kat-agent version --json    as JSON
 ";
 
 /// `kat-agent version`

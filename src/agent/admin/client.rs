@@ -114,8 +114,8 @@ impl Admin {
     }
 
     fn garbled(&self, why: &dyn std::fmt::Display) -> Report {
-        let what = format!("the node of {} answers something else", self.data_dir.display());
-        let fix = "run the command with the program of the node";
+        let what = format!("the node of {} sent an unexpected response", self.data_dir.display());
+        let fix = "run the command with the same kat-agent binary as the node";
         Kind::STORE.report(what, fix).because(why)
     }
 }

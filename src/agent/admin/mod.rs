@@ -1,9 +1,10 @@
-//! The admin socket: how a command on this machine talks to the running node of a data
-//! directory.
+//! The admin socket, through which local commands call the running node of a data directory.
 //!
-//! The node serves HTTP with JSON on a Unix socket in its data directory, which only the user
-//! of the node can open. So the commands work whatever users, certificates or quorum the store
-//! has, and for several nodes on one machine.
+//! The node serves JSON over HTTP on a Unix socket in its data directory, which only the node's
+//! user can open. Commands therefore work regardless of the store's users, certificates and
+//! quorum, and with several nodes on one machine.
+//!
+//! `server.rs` listens on the socket, and `client.rs` sends requests to it.
 
 mod client;
 mod server;

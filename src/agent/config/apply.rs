@@ -110,7 +110,8 @@ impl Wanted {
             if from == to {
                 continue;
             }
-            let of_node = "it belongs to one node, which reads it from its own file at its start";
+            let of_node = "it is a per-node field, which each node reads from its own file at \
+                           startup";
             let why = (field.scope == Scope::Node).then(|| of_node.to_owned());
             if let Some(why) = why.or_else(|| refuse(field.path, &to)) {
                 changes.refused.push(Refused { field: path.clone(), why });
@@ -161,7 +162,7 @@ fn effect(field: &Field) -> Effect {
 
 /// Reads a field that another version of the command may have sent.
 fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
-    let fix = "run the command with the program of the node";
+    let fix = "run the command with the same kat-agent binary as the node";
     let unknown = || Problem::new(Kind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
     let field = find(path).ok_or_else(unknown)?;
     let read = field.read(&Value::of_json(value));

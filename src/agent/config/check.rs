@@ -29,8 +29,8 @@ impl Layers<'_> {
             && are_nested(data, backups)
         {
             let (data, backups) = (data.display(), backups.display());
-            let what = format!("dataDir {data} and backupPath {backups} lie inside one another");
-            let fix = "choose two directories that are apart";
+            let what = format!("dataDir {data} and backupPath {backups} are nested");
+            let fix = "choose two separate directories";
             self.conflict(&["backupPath", "dataDir"], what, "backups must outlive the store", fix);
         }
     }
@@ -68,7 +68,7 @@ impl Layers<'_> {
             if let Some(holder) = holders.insert(port, field).filter(|holder| *holder != field) {
                 let what = format!("{holder} and {field} are both {port}");
                 let fix = "change one of them";
-                self.conflict(&[field, holder], what, "every port must be another", fix);
+                self.conflict(&[field, holder], what, "all ports must be distinct", fix);
             }
             let offset = self.inputs.port_offset;
             if port.checked_add(offset).is_none() {

@@ -20,31 +20,31 @@ const EXCERPT_MAX: usize = 120;
 pub struct Kind(pub(super) &'static (&'static str, u8));
 
 impl Kind {
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     pub const UNREADABLE: Kind = Kind(&("KAT-E0001", 6));
-    /// The file is not the YAML that is accepted.
+    /// The file is not valid YAML, or uses unsupported YAML features.
     pub const SYNTAX: Kind = Kind(&("KAT-E0002", 6));
-    /// The field does not exist.
+    /// The configuration has an unknown field.
     pub const UNKNOWN_FIELD: Kind = Kind(&("KAT-E0003", 6));
-    /// The field is there twice.
+    /// A field appears twice.
     pub const DUPLICATE_FIELD: Kind = Kind(&("KAT-E0004", 6));
-    /// The value has the wrong type.
+    /// A value has the wrong type.
     pub const WRONG_TYPE: Kind = Kind(&("KAT-E0005", 6));
-    /// `apiVersion` or `kind` is of something else.
+    /// `apiVersion` or `kind` has an unsupported value.
     pub const WRONG_KIND: Kind = Kind(&("KAT-E0006", 6));
-    /// The value is out of bounds.
+    /// A value is invalid or out of range.
     pub const BAD_VALUE: Kind = Kind(&("KAT-E0007", 6));
-    /// A field is missing.
+    /// A required field is missing.
     pub const MISSING: Kind = Kind(&("KAT-E0008", 6));
-    /// Two fields contradict each other.
+    /// Two fields conflict.
     pub const CONFLICT: Kind = Kind(&("KAT-E0009", 6));
-    /// There is no configuration, or nothing that was configured.
+    /// No configuration file was given or found.
     pub const NOTHING: Kind = Kind(&("KAT-E0011", 6));
-    /// A path cannot be used.
+    /// A configured path cannot be used.
     pub const PATH: Kind = Kind(&("KAT-E0012", 4));
-    /// This user may not read the file or the directory.
+    /// Permission denied for the configuration file or its directory.
     pub const FORBIDDEN: Kind = Kind(&("KAT-E0013", 4));
-    /// The command line is wrong.
+    /// The command line is invalid.
     pub const USAGE: Kind = Kind(&("KAT-E0901", 2));
 }
 

@@ -61,7 +61,7 @@ const COUNT: Shape = Whole(0, 100_000);
 #[rustfmt::skip]
 pub(super) static FIELDS: &[Field] = &[
     row("metadata.name", "KAT_METADATA_NAME", (Cluster, FIXED), Label, "",
-        "shown everywhere, part of backup names, typed to confirm dangerous commands"),
+        "shown in output, part of backup names, typed to confirm dangerous commands"),
     row("clusterCIDR", "KAT_CLUSTER_CIDR", (Cluster, LATER), Cidr, "10.100.0.0/16",
         "container addresses"),
     row("serviceCIDR", "KAT_SERVICE_CIDR", (Cluster, LATER), Cidr, "10.200.0.0/16",
@@ -83,27 +83,27 @@ pub(super) static FIELDS: &[Field] = &[
     row("etcdPeerURLs", "KAT_ETCD_PEER_URLS", (Node, RESTART), Urls, "",
         "listen addresses for other members, derived if empty"),
     row("advertiseAddress", "KAT_ADVERTISE_ADDRESS", (Node, RESTART), Advertise, "auto",
-        "where others reach this node"),
+        "address that this node advertises"),
     row("dataDir", "KAT_DATA_DIR", (Node, RESTART), Path, "", "the store"),
     row("volumeBasePath", "KAT_VOLUME_BASE_PATH", (Cluster, LATER), Path, "", "volumes"),
     row("backupPath", "KAT_BACKUP_PATH", (Cluster, RESTART), Path, "", "backups"),
     row("backupIntervalMinutes", "KAT_BACKUP_INTERVAL_MINUTES", (Cluster, RESTART),
         Whole(0, 10080), "30", "schedule, 0 is off"),
     row("backupRetention.keep", "KAT_BACKUP_RETENTION_KEEP", (Cluster, RESTART),
-        Whole(1, 100_000), "48", "newest backups that stay"),
+        Whole(1, 100_000), "48", "most recent backups to keep"),
     row("backupRetention.daily", "KAT_BACKUP_RETENTION_DAILY", (Cluster, RESTART), COUNT, "7",
-        "days of which one backup stays"),
+        "daily backups to keep"),
     row("backupRetention.weekly", "KAT_BACKUP_RETENTION_WEEKLY", (Cluster, RESTART), COUNT, "4",
-        "weeks of which one backup stays"),
+        "weekly backups to keep"),
     row("agentTickSeconds", "KAT_AGENT_TICK_SECONDS", (Cluster, LATER), Whole(1, 300), "15",
         "heartbeat"),
     row("nodeLossTimeoutSeconds", "KAT_NODE_LOSS_TIMEOUT_SECONDS", (Cluster, LATER),
-        Whole(2, 86400), "60", "when a silent node counts as lost"),
+        Whole(2, 86400), "60", "time until an unresponsive node counts as lost"),
     row("leaderLeaseTTLSeconds", "KAT_LEADER_LEASE_TTL_SECONDS", (Cluster, RESTART),
         Whole(5, 300), "15", "KAT Leader lease"),
     row("storeProfile", "KAT_STORE_PROFILE", (Cluster, RESTART),
         Words(&["default", "slow-disk", "wan"]), "default",
-        "heartbeat and election of raft: 100/1000, 250/2500, 500/5000 ms"),
+        "raft heartbeat/election timeout: 100/1000, 250/2500, 500/5000 ms"),
     row("storeQuotaMiB", "KAT_STORE_QUOTA_MIB", (Cluster, LIVE), ZeroOr(16), "0",
         "size limit before the NOSPACE alarm, 0 is up to 40% of the file system"),
     row("storeCompactionHours", "KAT_STORE_COMPACTION_HOURS", (Cluster, RESTART),
@@ -113,11 +113,11 @@ pub(super) static FIELDS: &[Field] = &[
     row("tls.certLifetimeDays", "KAT_TLS_CERT_LIFETIME_DAYS", (Cluster, RESTART), Whole(1, 825),
         "90", "leaf certificates"),
     row("tls.extraSANs", "KAT_TLS_EXTRA_SANS", (Node, RESTART), Names, "",
-        "further names in this node's certificate"),
+        "additional names in this node's certificate"),
     row("tls.pkiDir", "KAT_TLS_PKI_DIR", (Node, RESTART), Path, "", "keys and certificates"),
     row("logging.level", "KAT_LOG_LEVEL", (Node, LIVE), Level, "info", "what is logged"),
     row("logging.format", "KAT_LOG_FORMAT", (Node, RESTART),
-        Words(&["auto", "human", "json", "journald"]), "auto", "form of a log line"),
+        Words(&["auto", "human", "json", "journald"]), "auto", "log format"),
     row("telemetry.metricsListen", "KAT_TELEMETRY_METRICS_LISTEN", (Node, RESTART), MaybeUrl,
         "http://127.0.0.1:2381", "metrics, health and the status page, for this machine"),
     row("telemetry.metrics", "KAT_TELEMETRY_METRICS", (Cluster, RESTART),
@@ -161,7 +161,7 @@ impl Field {
     pub(super) fn read(&self, value: &Value) -> Result<Json, Problem> {
         let refused = |kind, value: &Value, ending: &str, hint: &str| {
             let what = format!("{} must be {}{ending}", self.path, self.shape.noun());
-            let fix = "kat-agent config schema   says what every field accepts";
+            let fix = "kat-agent config schema   shows what every field accepts";
             Problem::new(kind, what, fix).at(value.place, hint)
         };
         let wrong_type = |value: &Value, subject: &str, hint: &str| {
@@ -190,7 +190,7 @@ impl Field {
                 list.iter().map(|item| text(item, "an item is")).collect()
             }
             (Whole(..) | ZeroOr(_), _) if value.noun() == "a quoted number" => {
-                wrong_type(value, "is", "take off the quotes")
+                wrong_type(value, "is", "remove the quotes")
             }
             (Whole(..) | ZeroOr(_) | Urls | Names, _) => wrong_type(value, "is", ""),
             _ => text(value, "is"),

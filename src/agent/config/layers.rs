@@ -79,7 +79,7 @@ impl<'a> Layers<'a> {
             && is_start
         {
             let (place, path) = (*place, field.path);
-            let what = format!("{path} counts from here again when the node starts without {flag}");
+            let what = format!("{path} applies again when the node starts without {flag}");
             self.note(Some(place), &format!("note: {what}"));
         }
     }

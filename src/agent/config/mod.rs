@@ -1,21 +1,17 @@
-//! `cluster.kat`: one file that describes a cluster, and what may override it.
+//! Loads and validates `cluster.kat`, the cluster configuration, and its overrides.
 //!
-//! The file (`file`) is parsed into a tree of values that know their place (`yaml`, `value`).
-//! The tree is read field by field (`document`) through one table (`fields`), whose values have
-//! a shape (`shape`). Flags, environment, file, store and defaults (`inputs`) are layers of that
-//! table (`layers`, `load`). Contradictions are found last (`check`), and all mistakes are shown
-//! at their places (`diagnose`).
+//! - `file.rs` reads the file; `yaml.rs` parses it into values with source positions (`value.rs`).
+//! - `document.rs` maps that tree to the field table (`fields.rs`); `shape.rs` validates values.
+//! - `layers.rs` and `load.rs` merge flags, environment, file, store and defaults (`inputs.rs`).
+//! - `check.rs` finds conflicts between fields; `diagnose.rs` reports errors with their positions.
+//! - `spec.rs` has the typed fields of the resulting [`Config`], and `name.rs` the node name.
+//! - `address.rs`, `interfaces.rs` and `tracker.rs` determine and track the node's address.
+//! - `listen.rs` derives the listener URLs; `print.rs` writes the configuration as YAML.
+//! - `apply.rs` computes what a file changes in an existing cluster.
+//! - `lenient.rs` parses etcd's YAML configuration file into the same tree.
 //!
-//! The result is a [`Config`] with the fields that the agent reads (`spec`), the name of the node
-//! (`name`), its address (`address`, `interfaces`, `tracker`), and the URLs of its listeners
-//! (`listen`). `print` writes it as a file again.
-//!
-//! `apply` tells what a file changes in a cluster that exists. `lenient` parses the YAML of etcd's
-//! configuration file into the same tree.
-//!
-//! - A wrong configuration creates nothing: no effect precedes its check.
-//! - All mistakes come in one pass.
-//! - No bytes make it panic.
+//! Validation precedes every side effect, and reports all errors in one pass. No input causes a
+//! panic.
 
 mod address;
 mod apply;

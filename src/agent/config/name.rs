@@ -27,7 +27,8 @@ pub(super) fn choose(inputs: &Inputs) -> Result<String, Problem> {
     let near = Some(of_host(name)).filter(|near| near != FALLBACK);
     let fix = format!("for example   --node-name {}", near.as_deref().unwrap_or("node-a"));
     let why = "it must be a DNS label: 1-63 of a-z, 0-9 and -, without - at either end";
-    let problem = Problem::new(Kind::BAD_VALUE, format!("\"{name}\" is no name for a node"), fix);
+    let problem =
+        Problem::new(Kind::BAD_VALUE, format!("\"{name}\" is not a valid node name"), fix);
     Err(Problem { given_by: vec![shown], ..problem.because(why) })
 }
 

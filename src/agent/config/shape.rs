@@ -106,8 +106,8 @@ impl Shape {
         let hint = match self {
             Shape::Label if !is_label(text) => "no DNS label",
             Shape::Domain if text.len() > 200 => "longer than 200 characters",
-            Shape::Domain if !text.split('.').all(is_label) => "no DNS name in lower case",
-            Shape::Cidr if !is_cidr(text) => "no IPv4 address with a prefix length of 8 to 24",
+            Shape::Domain if !text.split('.').all(is_label) => "not a lower-case DNS name",
+            Shape::Cidr if !is_cidr(text) => "not an IPv4 address with a prefix length of 8 to 24",
             Shape::Words(words) if !words.contains(&text) => {
                 let meant = did_you_mean(text, words.iter().copied());
                 return Err(meant.unwrap_or_else(|| "no such value".to_owned()));
@@ -122,7 +122,7 @@ impl Shape {
             }
             Shape::Advertise if !is_known => "neither an IP address nor a DNS name",
             Shape::Path if !text.starts_with('/') => "it does not begin with /",
-            Shape::Path if text.contains('\0') => "a NUL character is in it",
+            Shape::Path if text.contains('\0') => "it contains a NUL character",
             Shape::Path if text.split('/').any(|part| part == "..") => "write it without ..",
             // Through its parts, so that /a//b/ and /a/b are the same.
             Shape::Path => {
@@ -177,7 +177,7 @@ fn listen_url(text: &str) -> Result<Json, String> {
             Err("host, host:port or a path must follow; ports are 1-65535".to_owned())
         }
         Err(why) => Err(why.to_string()),
-        Ok(url) if url.port() == Some(0) => Err("\"0\" is no port: 1-65535".to_owned()),
+        Ok(url) if url.port() == Some(0) => Err("\"0\" is not a port: 1-65535".to_owned()),
         Ok(url) if url.port().is_some() && url.socket_addr().is_none() => {
             Err("the host is neither localhost nor an IP address (IPv6 in [])".to_owned())
         }
@@ -191,12 +191,16 @@ fn level(text: &str) -> Result<Json, String> {
         let (target, level) = part.split_once('=').unwrap_or(("", part));
         let fits = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
         if !["error", "warn", "info", "debug", "trace"].contains(&level) {
-            return Err(format!("\"{level}\" is no level"));
+            return Err(format!("\"{level}\" is not a log level"));
         }
         if part.starts_with('=') || !target.chars().all(fits) {
-            return Err(format!("\"{target}\" is no module"));
+            return Err(format!("\"{target}\" is not a module"));
         }
         defaults += u32::from(target.is_empty());
     }
-    if defaults > 1 { Err("only one level may stand alone".to_owned()) } else { Ok(json!(text)) }
+    if defaults > 1 {
+        Err("only one level may be given without a module".to_owned())
+    } else {
+        Ok(json!(text))
+    }
 }

@@ -193,7 +193,7 @@ pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Jso
 pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>, Problem> {
     let broken = |why: String| {
         let what = "the cluster's stored configuration cannot be read";
-        let fix = "kat-agent config schema   says what every field accepts";
+        let fix = "kat-agent config schema   shows what every field accepts";
         Problem::new(Kind::BAD_VALUE, what, fix).because(why)
     };
     let root: Json = serde_json::from_str(json).map_err(|error| broken(error.to_string()))?;

@@ -121,7 +121,7 @@ async fn outcome(mut phase: watch::Receiver<Phase>) -> Result<(), Report> {
 fn task_ended() -> Report {
     Kind::STORE
         .report("the member has stopped", "keep the tokio runtime that has started it running")
-        .because("its task has ended")
+        .because("its task has exited")
 }
 
 /// Runs the member until it stops, and closes its store.

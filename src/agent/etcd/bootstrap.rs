@@ -226,8 +226,8 @@ fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
 
 fn stock_cluster() -> Report {
     let fix = format!(
-        "the cluster goes on as before: if this member was added to it, remove it with \
-         `etcdctl member remove`. A new cluster of kat takes over its snapshot:\n{TAKE_OVER}"
+        "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
+         member remove`. To migrate, restore its snapshot into a new kat cluster:\n{TAKE_OVER}"
     );
     let what = "members of the cluster run stock etcd, which cannot work with kat";
     // etcd's text.
@@ -238,7 +238,7 @@ fn removed(id: MemberId) -> Report {
     let fix =
         "add it again with `etcdctl member add`, and start it with the flags that this prints";
     let why = format!("member {id} was removed from the cluster");
-    Kind::STORE.report("the member cannot begin anew", fix).because(why)
+    Kind::STORE.report("the member cannot bootstrap again", fix).because(why)
 }
 
 /// The cluster knows this member, and the data directory does not. That does not show that its
@@ -246,7 +246,7 @@ fn removed(id: MemberId) -> Report {
 fn already_bootstrapped(id: MemberId) -> Report {
     let fix = "check --data-dir, that its volume is mounted, and that --name and the peer URLs are \
                not those of another member. Only if `etcdctl endpoint status --cluster` shows \
-               that this member is down, and its data is lost for good: remove it with `etcdctl \
+               that this member is down, and its data is permanently lost: remove it with `etcdctl \
                member remove`, add it again with `etcdctl member add`, and start it with \
                --initial-cluster-state=existing";
     let what = "the data directory is empty, but the cluster knows this member";

@@ -85,7 +85,7 @@ impl Discovery {
     /// Adds a member, given as `name=url`, and waits for the others. Returns all members, in
     /// the form of `--initial-cluster`.
     pub(super) async fn join(&self, own: MemberId, member: &str) -> Result<String, Report> {
-        let fix = "write the size of the cluster below a new token, and start all members with it";
+        let fix = "write the cluster size under a new token, and start all members with it";
         let refused = |why: String| {
             Kind::STORE.report("failed to bootstrap; discovery failed", fix).because(why)
         };
@@ -115,7 +115,10 @@ impl Discovery {
         let tls = tls.map_err(|why| why.to_string())?;
         let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {
             Ok(channel) => Ok((endpoint.clone(), channel)),
-            Err(why) => Err(without_passwords(&format!("{endpoint:?} is no endpoint: {why}"))),
+            Err(why) => Err(without_passwords(&format!(
+                "{endpoint:?} is not a valid endpoint: \
+                                                        {why}"
+            ))),
         };
         self.endpoints.iter().map(channel).collect()
     }

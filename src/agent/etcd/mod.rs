@@ -2,25 +2,25 @@
 //!
 //! It starts from the unit files, static pods, configuration files and scripts that start
 //! stock etcd. Those rely on etcd's flags, on some lines of its log, and on its exit codes.
-//! It serves a member without a node of KAT: no keys below `/kat/`, no election.
+//! It serves a member without a KAT node: no keys under `/kat/`, no election.
 //!
 //! ```text
 //!   arguments, ETCD_* or a file ─ Flags ─ Settings ─ serve ─ Member
 //!        parse.rs       file.rs           settings.rs  serve.rs
 //! ```
 //!
-//! - `bootstrap.rs` founds or joins a cluster; `discovery.rs` finds the other founders.
+//! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members.
 //! - `flags.rs` is the table of flags; `value.rs`, `number.rs` and `url.rs` check their values.
-//! - `settings.rs` says what they mean, with `advertise.rs`, `tls.rs`, `tokens.rs` and
+//! - `settings.rs` interprets them, with `advertise.rs`, `tls.rs`, `tokens.rs` and
 //!   `log_output.rs`.
-//! - `listeners.rs` binds the ports through `sockets.rs`, and `self_signed.rs` makes certificates.
+//! - `listeners.rs` binds the ports through `sockets.rs`, and `self_signed.rs` issues certificates.
 //! - `messages.rs` has the log lines that scripts and operators look for; `secrets.rs` keeps
 //!   passwords out of them.
 //! - `proxies/` has `etcd gateway` and `etcd grpc-proxy`.
-//! - `flag_error.rs` is the error of everything before the start.
+//! - `flag_error.rs` is the error type for invalid flags and settings.
 //!
-//! A flag that the operator needs and that is not supported is refused. Other flags without
-//! an effect are accepted, and named once in the log.
+//! Unsupported flags that an operator would depend on are rejected. Other flags without an effect
+//! are accepted and logged once.
 
 mod advertise;
 mod bootstrap;

@@ -134,12 +134,12 @@ pub(in crate::agent) async fn run_member(
     on_stage(Stage::Stopping);
     log_end(settings, "closing etcd server");
     if timeout(HAND_OVER_WITHIN, member.replica().hand_over()).await.is_err() {
-        tracing::warn!("no other member has taken over the raft leadership in time");
+        tracing::warn!("raft leadership transfer timed out");
     }
     services.stop().await;
     background.shutdown().await;
     if timeout(flush_within, member.stop()).await.is_err() {
-        tracing::info!("the store is not flushed: the next start reads more of the raft log");
+        tracing::info!("the store is not flushed: the next start replays more of the raft log");
     }
     log_end(settings, "closed etcd server");
     drop(lock);
@@ -256,7 +256,7 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
         Member::open(&settings.data_dir, &settings.replica, settings.api, transport)
     };
     let member = tokio::task::spawn_blocking(open).await.map_err(|why| {
-        Kind::STORE.report("the store cannot be opened", "look at the log").because(why)
+        Kind::STORE.report("the store cannot be opened", "check the log").because(why)
     })??;
     Ok(Opened { lock, member, peers, was_initialized })
 }

@@ -201,7 +201,7 @@ impl TlsSide {
         let directory = data_dir.join(SELF_SIGNED).join(self.name);
         self_signed::find_or_make(&directory, &purpose).map_err(|why| {
             let what = format!("failed to get {} self-signed certs", self.name);
-            let report = Kind::STORE.report(what, "look at the data directory");
+            let report = Kind::STORE.report(what, "check the data directory");
             Report { exit: 1, ..report.because(why) }
         })
     }

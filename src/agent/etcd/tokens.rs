@@ -52,7 +52,7 @@ pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagErr
 fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = option("ttl").unwrap_or(SIGNED_TTL);
-    let ttl = duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is no duration")))?;
+    let ttl = duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
     let method = option("sign-method").unwrap_or_default();
     let read = |name: &str| {
         let Some(path) = option(name) else { return Ok(Vec::new()) };

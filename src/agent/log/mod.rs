@@ -1,8 +1,8 @@
-//! The log of the process: the format of its lines, and where they are written.
+//! Log formats and log outputs.
 //!
-//! - `lines.rs` formats events: for people, as JSON, as etcd does, or for journald.
+//! - `lines.rs` formats events: as text, as JSON, in etcd's format, or for journald.
 //! - `printable.rs` escapes control characters in text that comes from clients.
-//! - `rotation.rs` starts a new log file when the current one is full.
+//! - `rotation.rs` rotates the log file at its size limit.
 
 mod lines;
 mod printable;

@@ -230,7 +230,7 @@ async fn raise_alarm(replica: &Replica, member: MemberId) {
     let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Corrupt.into());
     let request = pb::AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = replica.propose(&Caller::default(), Request::Alarm(request)).await {
-        tracing::error!(%why, "the members differ, but no alarm could be raised");
+        tracing::error!(%why, "member hashes differ, but no alarm could be raised");
     }
 }
 

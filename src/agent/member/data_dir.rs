@@ -107,7 +107,13 @@ pub(crate) fn make_private(path: &Path) -> Result<(), Report> {
     let mode = fs::metadata(path).map_err(|why| disk("read", path, &why))?.permissions().mode();
     if mode & 0o077 != 0 {
         let (shown, mode) = (path.display().to_string(), format!("{:o}", mode & 0o7777));
-        tracing::warn!(event = "perm_repaired", path = shown, mode, "made the directory 0700");
+        tracing::warn!(
+            event = "perm_repaired",
+            path = shown,
+            mode,
+            "set the directory's mode \
+                                                                     to 0700"
+        );
         let changed = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
         changed.map_err(|why| disk("make private", path, &why))?;
     }

@@ -24,7 +24,7 @@ pub(super) fn engine_failure(why: &Damage) -> Report {
         Damage::Io(text) if REFUSALS.iter().any(|refusal| text.contains(refusal)) => {
             let fix = "check the mount and the kernel's log: the store needs a writable file \
                        system with locks and fsync. Its data may be intact";
-            Kind::IO.report("the file system refuses the store", fix).because(text)
+            Kind::IO.report("the file system cannot host the store", fix).because(text)
         }
         _ => damage(why),
     }

@@ -79,7 +79,9 @@ impl From<FoundError> for Report {
             FoundError::Snapshot(ImportError::Newer(version)) => newer("the snapshot", &version),
             FoundError::Snapshot(ImportError::Damaged(why)) => {
                 let fix = "use another snapshot: nothing was changed";
-                Kind::BAD_SNAPSHOT.report("no store can be made of the snapshot", fix).because(why)
+                Kind::BAD_SNAPSHOT
+                    .report("cannot create a store from the snapshot", fix)
+                    .because(why)
             }
         }
     }
@@ -93,9 +95,7 @@ pub(crate) fn transport(
     local: Option<IpAddr>,
 ) -> Result<Transport, Report> {
     Transport::new(TransportOptions { tls, local }).map_err(|why| {
-        Kind::IO
-            .report("the connections to other members need a thread", "start again")
-            .because(why)
+        Kind::IO.report("cannot start the peer transport thread", "start again").because(why)
     })
 }
 
@@ -171,8 +171,8 @@ impl Member {
                     tracing::debug!(%why, "cannot publish the member yet");
                 }
                 Err(why) => {
-                    let fix = "look at the store's alarms and members";
-                    let what = "the store does not take this member's name";
+                    let fix = "check the store's alarms and members";
+                    let what = "cannot publish this member's name";
                     return Err(Kind::STORE.report(what, fix).because(why));
                 }
             }
@@ -219,7 +219,7 @@ impl Member {
         if why != Exclusion::Removed {
             return Err(why);
         }
-        tracing::warn!("this member was removed from its cluster: it ends soon");
+        tracing::warn!("this member was removed from its cluster: shutting down");
         tokio::time::sleep(LEAVE_AFTER).await;
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Member {
         peers.stop().await;
         drop((replica, peers, api));
         if tokio::task::spawn_blocking(move || running.stop()).await.is_err() {
-            tracing::warn!("the store did not stop in order");
+            tracing::warn!("the store did not shut down cleanly");
         }
         tracing::debug!(took = ?begin.elapsed(), "the store is on disk");
     }

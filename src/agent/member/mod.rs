@@ -10,20 +10,20 @@
 //!
 //! - `data_dir.rs`: the names of the files in a data directory.
 //! - `lock.rs`: one process for each data directory.
-//! - `origin.rs`: the ids and first members with which a member begins.
+//! - `origin.rs`: the IDs and initial membership for bootstrap.
 //! - `member.rs`: creates a member, opens it, publishes its name and URLs.
-//! - `staging.rs`: writes a new member so that a crash leaves none or a whole one.
-//! - `file_system.rs`: errors of a volume, which are no damage of the store.
-//! - `marker.rs`: the file that keeps stock etcd out.
-//! - `stock.rs`: takes over what `etcdutl snapshot restore` has made; `etcd_wal.rs` reads its log.
+//! - `staging.rs`: creates a new member atomically, so that it is crash-safe.
+//! - `file_system.rs`: distinguishes file system errors from store corruption.
+//! - `marker.rs`: the file that prevents stock etcd from starting on the directory.
+//! - `stock.rs`: imports the output of `etcdutl snapshot restore`; `etcd_wal.rs` reads its log.
 //! - `services.rs`: serves the listeners, and runs the periodic tasks.
 //! - `compaction.rs`: compacts the history automatically.
-//! - `versions.rs`: agrees on the version of the cluster.
-//! - `corruption.rs`: compares the stores of all members.
+//! - `versions.rs`: negotiates the cluster version.
+//! - `corruption.rs`: compares the hashes of all members.
 //! - `monitor.rs`: logs alarms and a lost quorum.
-//! - `stopped.rs`: reads the store of a member that no process runs, and changes nothing.
+//! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //!
-//! Deliberately not here: the configuration, and the keys below `/kat/`.
+//! Deliberately not here: the configuration, and the keys under `/kat/`.
 
 mod compaction;
 mod corruption;

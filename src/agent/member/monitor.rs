@@ -83,7 +83,7 @@ fn log(notice: &Notice, replica: &Replica, hint: &str) {
             let (size, quota) = (sizes.total, sizes.quota);
             if size < quota / 10 * 9 {
                 // Its agent has logged the reason, or a client has raised the alarm.
-                let text = "a member lacks space: only reads and deletions are served";
+                let text = "a member is out of space: only reads and deletions are served";
                 tracing::warn!(event = "no_space", member, size, quota, "{text}");
                 return;
             }

@@ -52,7 +52,7 @@ fn refusal(member_dir: &Path) -> Report {
     let shown = member_dir.display();
     let what = format!("{shown} holds data of stock etcd, which has served clients");
     let fix = format!(
-        "nothing was changed: start stock etcd on it as before, and take its snapshot over:\n\
+        "nothing was changed: start stock etcd on it as before, and migrate with a snapshot:\n\
          {TAKE_OVER}"
     );
     Kind::STORE.report(what, fix)

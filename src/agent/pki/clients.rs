@@ -48,7 +48,7 @@ impl NewClient {
         if let Some(ttl) = ttl {
             terms.lifetime = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
             if terms.lifetime > ca.facts.not_after - terms.now {
-                let what = format!("--ttl is longer than the CA lasts: {}", validity(&ca));
+                let what = format!("--ttl exceeds the CA's validity: {}", validity(&ca));
                 let fix = "choose a shorter time, or first run: kat-agent cert rotate-ca";
                 return Err(Report::usage(what, fix));
             }

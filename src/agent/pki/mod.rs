@@ -9,12 +9,12 @@
 //! `bundle.rs` and `identity.rs` read certificates; `reports.rs` and `files.rs` access files.
 //!
 //! The first node creates the CA. Every node that joins gets its key, so each node can sign for
-//! itself and for clients, and none has to be there for the others. Learners get it, too: they
-//! renew their own certificates, and after a lost quorum the cluster may go on with one of them.
+//! itself and for clients, and no node depends on another. Learners get it, too: they
+//! renew their own certificates, and after a lost quorum the cluster may recover from one of them.
 //! So a revocation does not stop a machine that has kept the key: only a new CA does.
 //!
 //! - All nodes have one name in common, [`NODE_NAME`], which no client's certificate has. So
-//!   nodes know one another by their certificates, whatever their addresses are.
+//!   nodes authenticate each other by certificate, regardless of their addresses.
 //! - A new certificate keeps its key: one file is replaced, and no handshake sees half of it.
 //! - No private key is ever in the store.
 

@@ -225,7 +225,7 @@ impl Pki {
         let joining = TlsOptions {
             ca_file: None,
             client_cert_auth: false,
-            rejection: "rejected connection of a node that joins",
+            rejection: "rejected connection of a joining node",
             ..clients.clone()
         };
         let load = || -> Result<NodeTls, BadTls> {
@@ -350,7 +350,7 @@ pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(),
     let certificate = certificate.map_err(|why| unusable(&path, &why))?;
     write(&path, &certificate, PUBLIC)?;
     let (path, days) = (path.display().to_string(), subject.days);
-    tracing::info!(event = "certificate", path, days, "made a new certificate for this node");
+    tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
     Ok(())
 }
 

@@ -53,7 +53,7 @@ pub(super) fn missing(path: &Path) -> Report {
 
 pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
     let what = format!("the certificates in {} cannot be used", path.display());
-    let fix = "move node.crt and node.key away, and restart this node: it makes new ones";
+    let fix = "move node.crt and node.key away, and restart this node: it generates new ones";
     Kind::CERTIFICATES.report(what, fix).because(why)
 }
 

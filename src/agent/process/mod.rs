@@ -1,10 +1,10 @@
-//! Signals, limits and panics: what concerns the whole process.
+//! Process-wide concerns: signals, resource limits, panics and systemd.
 //!
 //! - `signals.rs`: SIGTERM and SIGINT stop the process; other signals do not.
-//! - `notify.rs`: readiness is reported to systemd.
-//! - `open_files.rs`: the limit of open files.
-//! - `panic.rs`: a panic is logged, and ends the process.
-//! - `priority.rs`: threads whose work can wait.
+//! - `notify.rs`: reports readiness to systemd.
+//! - `open_files.rs`: raises the open file limit.
+//! - `panic.rs`: logs a panic and exits the process.
+//! - `priority.rs`: lowers the priority of background threads.
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
 mod notify;

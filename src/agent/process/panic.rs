@@ -37,14 +37,14 @@ const DISK_FAILURES: [DiskFailure; 5] = [
         text: "damaged data",
         exit: 11,
         event: "damaged_data",
-        hint: "look at the kernel's log, and replace the disk if it is broken",
+        hint: "check the kernel log, and replace the disk if it is broken",
         has_lost_data: true,
     },
     DiskFailure {
         text: "disk failure",
         exit: 11,
         event: "disk_failure",
-        hint: "look at the kernel's log, and replace the disk if it is broken",
+        hint: "check the kernel log, and replace the disk if it is broken",
         has_lost_data: false,
     },
     DiskFailure {

@@ -14,6 +14,6 @@ const NICE: i32 = 10;
 pub fn yield_to_others() {
     // On Linux this is the priority of the calling thread alone.
     if let Err(why) = nice(NICE) {
-        tracing::debug!(%why, "a thread keeps its priority");
+        tracing::debug!(%why, "cannot lower a thread's priority");
     }
 }

@@ -38,7 +38,7 @@ impl Stop {
     pub(crate) fn listen(second: SecondSignal) -> Result<Stop, Report> {
         let catch = |kind| {
             signal(kind).map_err(|why: std::io::Error| {
-                Kind::IO.report("cannot listen to signals", "start again").because(why)
+                Kind::IO.report("cannot install signal handlers", "start again").because(why)
             })
         };
         let mut terminate = catch(SignalKind::terminate())?;
@@ -65,7 +65,7 @@ impl Stop {
             loop {
                 let again = either(&mut terminate, &mut interrupt).await;
                 if second == SecondSignal::Exits {
-                    tracing::warn!(event = "shutdown", "second signal: skipping the rest");
+                    tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
                     signal_hook::low_level::exit(128 + again);
                 }
             }

@@ -154,7 +154,7 @@ fn a_flag_that_the_file_will_replace_is_a_note() {
     let text = file("advertiseAddress: auto\nlogging: {level: info}");
     let config = read(&Inputs { purpose: Purpose::Join, ..inputs }, &text).unwrap();
     assert_eq!(config.spec.advertise_address, "192.0.2.1");
-    let note = "cluster.kat:6:21: note: advertiseAddress counts from here again when the node \
+    let note = "cluster.kat:6:21: note: advertiseAddress applies again when the node \
                 starts without --set";
     assert_eq!(config.notes, [note]);
 }

@@ -1,8 +1,8 @@
-//! Files in, reports out.
+//! Tests of configuration loading and its error reports.
 //!
-//! `reports` holds whole reports, character by character; `rules` walks every
-//! rule of the table with a legal and an illegal value; `layers` shows who wins;
-//! `bytes` throws anything at the reader.
+//! `reports` compares whole reports; `rules` tests every rule with a valid and an invalid value;
+//! `layers` tests precedence; `apply` tests changes to a cluster; `bytes` feeds the parser
+//! arbitrary input. `case` is their fixture.
 
 mod apply;
 mod bytes;

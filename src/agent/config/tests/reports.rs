@@ -53,8 +53,8 @@ error: agentPort must be an integer from 1 to 65535, and is a quoted number
   --> cluster.kat:6:14
    |
  6 |   agentPort: "9116"
-   |              ^^^^^^ take off the quotes
-  fix:  kat-agent config schema   says what every field accepts
+   |              ^^^^^^ remove the quotes
+  fix:  kat-agent config schema   shows what every field accepts
   code: KAT-E0005 (exit 6)"#,
     );
 }
@@ -94,7 +94,7 @@ error: apiPort and etcdPeerPort are both 2380
    |            ----
    .
  8 |   etcdPeerPort: 2380
-   |                 ^^^^ every port must be another
+   |                 ^^^^ all ports must be distinct
   fix:  change one of them
   code: KAT-E0009 (exit 6)"#,
     );
@@ -148,19 +148,19 @@ fn a_flag_and_a_variable_are_named_where_there_is_no_line() {
     let expected = r#"
 error: agentPort must be an integer from 1 to 65535, and is a string
   from: KAT_AGENT_PORT=x
-  fix:  kat-agent config schema   says what every field accepts
+  fix:  kat-agent config schema   shows what every field accepts
   code: KAT-E0005 (exit 6)
 
 error: nodeSubnetBits must be an integer from 1 to 15
   from: --set nodeSubnetBits=16
   why:  BITS
-  fix:  kat-agent config schema   says what every field accepts
+  fix:  kat-agent config schema   shows what every field accepts
   code: KAT-E0007 (exit 6)
 
 error: dataDir must be an absolute path
   from: --data-dir etcd
   why:  it does not begin with /
-  fix:  kat-agent config schema   says what every field accepts
+  fix:  kat-agent config schema   shows what every field accepts
   code: KAT-E0007 (exit 6)
 
 error: unknown field "backupRetention"

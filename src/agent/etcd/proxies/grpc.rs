@@ -48,7 +48,7 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     tracing::info!(address, endpoints = upstream.endpoints.join(","), "started gRPC proxy");
     let listener = Listener::from(listener).with(config);
     serve_proxy(listener, upstream, CancellationToken::new()).await;
-    Err(FlagError::new("the proxy has ended"))
+    Err(FlagError::new("the proxy has stopped"))
 }
 
 /// TLS with the members.

@@ -1,12 +1,12 @@
-//! The proxies of an etcd: `etcd gateway` and `etcd grpc-proxy`.
+//! etcd's proxies: `etcd gateway` and `etcd grpc-proxy`.
 //!
-//! Scripts and end-to-end tests start them with the binary of the server. Both keep nothing on
-//! disk, and end by a signal at once.
+//! Scripts and end-to-end tests start them from the server binary. Both are stateless and exit
+//! immediately on a signal.
 //!
-//! - `start.rs` starts the one that is asked for.
+//! - `start.rs` starts the requested proxy.
 //! - `flags.rs` parses its arguments.
 //! - `gateway.rs` forwards TCP connections.
-//! - `grpc.rs` forwards gRPC calls, and ends the TLS of clients.
+//! - `grpc.rs` forwards gRPC calls, and terminates client TLS.
 
 mod flags;
 mod gateway;
