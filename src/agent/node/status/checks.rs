@@ -69,12 +69,14 @@ pub(super) async fn reach(
     local: &NodeContext,
     member: &Member,
 ) -> Result<(String, LogIndex), Unreached> {
-    if member.peer_ur_ls.is_empty() {
+    // A member that has moved is dialled at its new URLs before the list has them.
+    let dialled = local.peers.dialled_urls(MemberId(member.id));
+    let urls = if dialled.is_empty() { &member.peer_ur_ls } else { &dialled };
+    if urls.is_empty() {
         let reason = "it has no peer URL".to_owned();
         return Err(Unreached { fault: Fault::Unreachable, reason });
     }
-    let urls = member.peer_ur_ls.iter();
-    let attempts = urls.map(|url| Box::pin(reach_at(local, MemberId(member.id), url)));
+    let attempts = urls.iter().map(|url| Box::pin(reach_at(local, MemberId(member.id), url)));
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
