@@ -63,6 +63,9 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     assert!(text.contains("BEHIND") && !text.to_lowercase().contains("start it"), "{text}");
     assert_eq!(check_invariant(&nodes), 0);
     assert!(metrics(&host).contains("\nkat_cluster_failures_tolerated 0\n"));
+    let (exit, said) = host.refused(&["member", "remove", "node-b", "--dry-run"]);
+    assert!(exit == 12 && said.contains("node-c runs, but is behind"), "{exit}: {said}");
+    assert!(host.output(&["member", "remove", "node-c", "--dry-run"]).status.success());
     let receive = || {
         let mut state = [0; 1024];
         let length = manager.recv(&mut state).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::sleep;
 
-use super::changes::{Voters, change, is_up, name, voters_down};
+use super::changes::{Voters, change, is_up, name, refuse_for_stuck, voters_down, voters_stuck};
 use super::tokens::{self, Holder, Row};
 use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
 use crate::agent::errors::{Kind, Report};
@@ -229,10 +229,14 @@ async fn may_join(
         let is_replaced = |member: &Member| replaced.as_ref().is_some_and(|it| it.id == member.id);
         let mut down = voters_down(&local.replica, &local.peers);
         down.retain(|member| !is_replaced(member));
-        let Some(first) = down.first() else { return Ok(replaced) };
         if question.allow_degraded {
             return Ok(replaced);
         }
+        let Some(first) = down.first() else {
+            let Some(stuck) = voters_stuck(local).await.pop() else { return Ok(replaced) };
+            let otherwise = "\nor accept the risk: --allow-degraded";
+            return Err(refuse_for_stuck("a new member could cost the quorum", &stuck, otherwise));
+        };
         if looks == LOOKS {
             let first = name(first);
             let what = format!("{first} is down: a new member now could cost the quorum");

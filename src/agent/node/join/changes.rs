@@ -5,6 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::agent::errors::{Kind, Report};
+use crate::agent::node::context::node::NodeContext;
+use crate::agent::node::status::stuck_voters;
 use crate::api::Transport;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
@@ -36,6 +38,24 @@ pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Re
 pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
     let members = replica.reader().members().into_iter().filter(|member| !member.is_learner);
     members.filter(|member| !is_up(replica, peers, member.id)).collect()
+}
+
+/// The voters that this member reaches, but that `status` does not count.
+pub(super) async fn voters_stuck(local: &NodeContext) -> Vec<Member> {
+    let stuck = stuck_voters(local).await;
+    let mut members = local.replica.reader().members();
+    members.retain(|member| {
+        let is_voting = !member.is_learner && is_up(&local.replica, &local.peers, member.id);
+        is_voting && stuck.contains(&format!("{:x}", member.id))
+    });
+    members
+}
+
+/// Refuses a change that would rely on a stuck voter.
+pub(super) fn refuse_for_stuck(change: &str, stuck: &Member, otherwise: &str) -> Report {
+    let what = format!("{change}: {} runs, but is behind or partitioned", name(stuck));
+    let fix = format!("correct the cause first: kat-agent status   names it{otherwise}");
+    Kind::UNSAFE.report(what, fix).because("the members were not changed")
 }
 
 /// Whether this member reaches another one, or is it.

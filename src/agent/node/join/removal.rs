@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::changes::{Voters, change, is_up, name, voters_down};
+use super::changes::{Voters, change, is_up, name, refuse_for_stuck, voters_down, voters_stuck};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::{access, election};
@@ -54,7 +54,14 @@ pub(crate) async fn remove(
         false => Voters { total: now.total - 1, up: now.up - usize::from(is_up(member)) },
     };
     let down = voters_down(&local.replica, &local.peers);
-    let tolerates = check(member, now, then, &down)?;
+    let mut tolerates = check(member, now, then, &down)?;
+    let mut stuck = voters_stuck(local).await;
+    stuck.retain(|voter| voter.id != member.id);
+    if let Some(first) = stuck.first() {
+        let change = format!("without {} the cluster would lose its quorum", name(member));
+        let left = tolerates.checked_sub(stuck.len());
+        tolerates = left.ok_or_else(|| refuse_for_stuck(&change, first, ""))?;
+    }
     let deletes_key = is_up(member) && access::is_current(local, member.id).await;
     let (mut is_revoked, mut pending) = (false, Vec::new());
     if !is_plan {
