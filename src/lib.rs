@@ -101,6 +101,8 @@
 //! covers what. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and
 //! stock etcd in the same run.
 
+#![cfg_attr(not(feature = "program"), allow(unused, reason = "only commands use some items"))]
+
 #[doc(inline)]
 pub use agent::embed;
 pub mod state;

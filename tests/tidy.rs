@@ -6,6 +6,8 @@
 //! `tidy/proof.rs` shows that every rule can fail. Deliberately not here: what
 //! the compiler, clippy or rustfmt refuse by themselves.
 
+#[path = "tidy/links.rs"]
+mod links;
 #[path = "tidy/modules.rs"]
 mod modules;
 #[path = "tidy/proof.rs"]

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::global::{Format, Global, block_on, print, print_error};
 use super::rotate_ca::{self, RotateArgs};
+use super::table::table;
 use super::token::duration;
 use crate::agent::{
     self, ClientFiles, Failure, Report, issue_certificate, list_certificates, publish_certificates,
@@ -162,14 +163,13 @@ fn list(global: &Global) -> Result<(), Failure> {
         print(json!(rows));
         return Ok(());
     }
-    let names: Vec<_> = rows.iter().map(|row| row.name.escape_debug().to_string()).collect();
-    let width = names.iter().map(|name| name.chars().count()).fold(4, usize::max) + 2;
-    print(format_args!("{:<width$}{:<8}{:<11}{:<22}SERIAL", "NAME", "KIND", "STATE", "EXPIRES"));
-    for (name, row) in names.iter().zip(&rows) {
+    let cells = rows.iter().map(|row| {
         let expires = row.expires.map_or("-".to_owned(), |time| time.to_string());
-        let (kind, state, serial) = (row.kind, row.state, row.serial.as_deref().unwrap_or("-"));
-        print(format_args!("{name:<width$}{kind:<8}{state:<11}{expires:<22}{serial}"));
-    }
+        let serial = row.serial.as_deref().unwrap_or("-");
+        [&*row.name, row.kind, row.state, &expires, serial].map(str::to_owned)
+    });
+    let headings = ["NAME", "KIND", "STATE", "EXPIRES", "SERIAL"];
+    print(table(headings, &cells.collect::<Vec<_>>()).trim_end());
     rotate_ca::warn_of_exposure(&exposed_to);
     Ok(())
 }

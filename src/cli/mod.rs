@@ -35,6 +35,7 @@ mod rotate_ca;
 mod run;
 mod snapshot;
 mod status;
+mod table;
 #[cfg(test)]
 mod tests;
 mod token;

@@ -12,7 +12,8 @@ use super::global::{Format, Global, block_on, print, print_error};
 use super::progress;
 use crate::agent::{
     Failure, ListedSnapshot, Progress, Report, RestoreOptions, RestorePlan, Saved, Target,
-    list_snapshots, plan_restore, printable, quoted, save_snapshot, yield_to_others,
+    duration, list_snapshots, plan_restore, printable, quoted, save_snapshot, size,
+    yield_to_others,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -311,23 +312,9 @@ fn describe(plan: &RestorePlan, now: Timestamp) -> String {
     format!("{text}\n\nThis node becomes a cluster of one. Other nodes have to join it again.")
 }
 
-/// An age with one unit, such as `12m`.
+/// Formats an age; a time in the future is 0s ago.
 fn age(age: SignedDuration) -> String {
-    let seconds = age.as_secs().max(0);
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m", seconds / 60),
-        3600..172_800 => format!("{}h", seconds / 3600),
-        _ => format!("{}d", seconds / 86_400),
-    }
-}
-
-/// A size with one unit, such as `18 MiB`.
-fn size(bytes: u64) -> String {
-    match bytes >> 10 {
-        0..10_240 => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
-    }
+    duration(age.as_secs().try_into().unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -346,21 +333,20 @@ mod tests {
             revision,
         };
         let shown = row(&snapshot(Ok(88102)), now);
-        assert_eq!(shown, "12m    88102       20 MiB     node-a      b.db");
+        assert_eq!(shown, "12m    88102       20MB       node-a      b.db");
         let report = Report::usage("it is cut off", "use another");
         let damaged = snapshot(Err(Report { code: "KAT-E0401".into(), ..report.clone() }));
         let shown = row(&damaged, now);
-        assert_eq!(shown, "12m    DAMAGED     20 MiB     node-a      b.db  it is cut off");
+        assert_eq!(shown, "12m    DAMAGED     20MB       node-a      b.db  it is cut off");
         assert_eq!(to_json(&damaged)["damage"], "it is cut off");
         assert_eq!(to_json(&damaged)["newer"], Value::Null);
         let copy = ListedSnapshot { node: None, ..snapshot(Err(report)) };
-        assert!(row(&copy, now).starts_with("-      UNCHECKED   20 MiB"));
+        assert!(row(&copy, now).starts_with("-      UNCHECKED   20MB"));
     }
 
     #[test]
-    fn ages_and_sizes_have_one_unit() {
+    fn an_age_is_never_negative() {
         let ages = [5, 61, 3 * 3600, 3 * 86_400, -4].map(SignedDuration::from_secs).map(age);
         assert_eq!(ages, ["5s", "1m", "3h", "3d", "0s"]);
-        assert_eq!([1, 20 << 10, 1 << 30].map(size), ["1 KiB", "20 KiB", "1024 MiB"]);
     }
 }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::global::{Format, Global, block_on, print};
+use super::table::table;
 use crate::agent::{
     ClusterStatus, Failure, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status,
     StoppedStatus, duration, printable, size, status,
@@ -92,7 +93,7 @@ fn cluster(status: &ClusterStatus) -> String {
         &format!("KAT Leader   {kat_leader}      Raft leader  {raft_leader}  (term {term})"),
     );
     let rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
-    text += &table(&rows);
+    text += &table(COLUMNS, &rows);
     let backups: Vec<_> = status.nodes.iter().filter_map(|node| backup(node, status)).collect();
     if !backups.is_empty() {
         line(&mut text, &format!("Backups  {}", backups.join(", ")));
@@ -155,7 +156,6 @@ fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
         node.version.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
         address(node),
     ]
-    .map(|cell| printable(&cell).into_owned())
 }
 
 /// The hosts and ports at which other members connect to a member.
@@ -163,20 +163,6 @@ fn address(node: &NodeStatus) -> String {
     let urls = node.peer_urls.iter();
     let hosts: Vec<_> = urls.map(|url| url.split_once("://").map_or(&**url, |it| it.1)).collect();
     if hosts.is_empty() { UNKNOWN.to_owned() } else { hosts.join(",") }
-}
-
-/// Lays out the rows below their headings.
-fn table(rows: &[Row]) -> String {
-    let headings = COLUMNS.map(str::to_owned);
-    let all = || std::iter::once(&headings).chain(rows);
-    let width = |at: usize| all().map(|row| row[at].chars().count()).max().unwrap_or_default();
-    let widths: [usize; COLUMNS.len()] = std::array::from_fn(width);
-    let mut text = String::new();
-    for row in all() {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-        line(&mut text, cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
-    text
 }
 
 fn backup(node: &NodeStatus, status: &ClusterStatus) -> Option<String> {

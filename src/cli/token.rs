@@ -6,7 +6,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::global::{Format, Global, block_on, print, print_error};
-use crate::agent::{Failure, NewToken, create_token, delete_token, list_tokens, printable};
+use super::table::table;
+use crate::agent::{Failure, NewToken, TokenRow, create_token, delete_token, list_tokens};
 
 const EXAMPLES: &str = "Examples:
   kat-agent token create              print the command for one new node
@@ -72,13 +73,13 @@ pub(super) fn run(args: &TokenArgs, global: &Global) -> Result<(), Failure> {
                 print(json!(tokens));
                 return Ok(());
             }
-            print(format_args!("{:<10}{:<9}{:<22}NODE", "ID", "STATE", "EXPIRES"));
-            for token in tokens {
-                let node = printable(token.node.as_deref().unwrap_or("-"));
+            let row = |token: TokenRow| {
                 let role = if token.is_learner { "  (learner)" } else { "" };
-                let (id, state, expires) = (token.id, token.state, token.expires);
-                print(format_args!("{id:<10}{state:<9}{expires:<22}{node}{role}"));
-            }
+                let node = format!("{}{role}", token.node.as_deref().unwrap_or("-"));
+                [token.id, token.state, token.expires, node]
+            };
+            let rows: Vec<_> = tokens.into_iter().map(row).collect();
+            print(table(["ID", "STATE", "EXPIRES", "NODE"], &rows).trim_end());
         }
         TokenCommand::Delete { id } => {
             let existed = block_on(delete_token(inputs, id))??;

@@ -53,8 +53,7 @@ pub(crate) fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
     let uri = match Endpoint::parse(peer_url) {
         // The path of a socket can hold what the name of a host cannot.
         Ok(Endpoint { is_secure, socket: Socket::Unix(socket) }) => {
-            let socket = socket.as_os_str().as_encoded_bytes().iter();
-            let socket: String = socket.map(|byte| format!("{byte:02x}")).collect();
+            let socket = hex::encode(socket.as_os_str().as_encoded_bytes());
             format!("{}://{socket}{path}", if is_secure { "unixs" } else { "unix" })
         }
         _ => format!("{}{path}", peer_url.trim_end_matches('/')),

@@ -8,8 +8,17 @@ use std::ops::Range;
 use std::path::Path;
 
 /// What of the package is read, from its root.
-const READ: &[&str] =
-    &["src", "tests", "proto", "examples", ".ci/run", "Makefile", "README.md", "Cargo.toml"];
+const READ: &[&str] = &[
+    "src",
+    "docs",
+    "tests",
+    "proto",
+    "examples",
+    ".ci/run",
+    "Makefile",
+    "README.md",
+    "Cargo.toml",
+];
 /// What is read of a folder; files of other kinds hold data.
 const KINDS: &[&str] = &["rs", "proto", "toml", "md", "kat", "html", "css", "js"];
 

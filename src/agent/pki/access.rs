@@ -16,7 +16,6 @@ use tokio::sync::Notify;
 use super::authority::Subject;
 use super::bundle::{Bundle, Ca};
 use super::clients::record_of;
-use super::files::hex;
 use super::identity::{Holder, key_of};
 use super::ledger::{Ledger, Phase, Progress};
 use super::pki::{NodeTls, Pki, renew};
@@ -124,7 +123,7 @@ impl Access {
             let is_retired = retired.iter().any(|ca| certificate.is_signed_by(&ca.facts));
             (is_retired && !members.contains(&key_of(certificate))).then_some("its CA was replaced")
         });
-        self.digest.store(Arc::new(hex(&Sha256::digest(text))));
+        self.digest.store(Arc::new(hex::encode(Sha256::digest(text))));
     }
 
     /// Records the client certificates that commands have issued here, and those that clients
@@ -134,7 +133,7 @@ impl Access {
         let mut seen = self.revocations.take_seen();
         let known = self.ledger().clients;
         seen.retain(|it| Holder::of(it) == Holder::Client);
-        seen.retain(|it| !known.contains_key(&hex(&it.serial())));
+        seen.retain(|it| !known.contains_key(&hex::encode(it.serial())));
         if !seen.is_empty() {
             let bundle = Bundle::read(&self.dir)?;
             for certificate in &seen {

@@ -10,7 +10,6 @@ use rcgen::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::files::hex;
 use super::identity::{self, BACKDATED_SECONDS};
 
 /// How long a CA is valid: ten years.
@@ -95,7 +94,7 @@ pub(super) fn requester(request: &str) -> Result<String, Error> {
 
 /// The hash of a public key.
 pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
-    hex(&Sha256::digest(key.der_bytes()))
+    hex::encode(Sha256::digest(key.der_bytes()))
 }
 
 fn params(subject: &Subject, terms: Terms) -> Result<CertificateParams, Error> {

@@ -8,7 +8,6 @@ use rcgen::KeyPair;
 
 use super::authority::{Subject, Terms};
 use super::bundle::{Bundle, Ca};
-use super::files::hex;
 use super::identity::issued;
 use super::ledger::{Client, Ledger, Phase};
 use super::reports::{AUTHORITY_KEY, NEXT_KEY, unusable};
@@ -94,5 +93,5 @@ pub(super) fn record_of(certificate: &CertificateFacts, ca: &Ca) -> (String, Cli
         expires: certificate.not_after,
         authority: ca.key.clone(),
     };
-    (hex(&certificate.serial()), client)
+    (hex::encode(certificate.serial()), client)
 }

@@ -40,8 +40,3 @@ pub(super) fn read(path: &Path) -> io::Result<Option<String>> {
         Err(why) => Err(why),
     }
 }
-
-/// Writes bytes as hexadecimal digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}

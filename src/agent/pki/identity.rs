@@ -6,7 +6,6 @@
 
 use sha2::{Digest as _, Sha256};
 
-use super::files::hex;
 use crate::api::CertificateFacts;
 
 /// A name in the certificate of every node, and of no client.
@@ -60,5 +59,5 @@ pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
 
 /// The hash of the public key in a certificate.
 pub(super) fn key_of(certificate: &CertificateFacts) -> String {
-    hex(&Sha256::digest(certificate.public_key()))
+    hex::encode(Sha256::digest(certificate.public_key()))
 }

@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::authority::{Subject, Terms, key_hash, requester};
 use super::bundle::{Bundle, Ca};
-use super::files::{PUBLIC, SECRET, hex, read};
+use super::files::{PUBLIC, SECRET, read};
 use super::identity::{NODE_NAME, key_of};
 use super::reports::{
     ACCESS, AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, NODE, NODE_KEY, bad_request, delete,
@@ -152,7 +152,7 @@ impl Pki {
 
     /// The SHA-256 of the CA's certificate, with which a new node recognises the cluster.
     pub(crate) fn authority_hash(&self) -> String {
-        hex(&Sha256::digest(&self.authority.facts.der))
+        hex::encode(Sha256::digest(&self.authority.facts.der))
     }
 
     /// The certificate of the CA that signs for this node, as PEM.
@@ -302,7 +302,7 @@ impl NewNode {
 pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
     let facts = CertificateFacts::of_pem(certificate.as_bytes());
     let facts = facts.map_err(|why| unusable(Path::new(AUTHORITY), &why))?;
-    Ok(hex(&Sha256::digest(&facts.der)))
+    Ok(hex::encode(Sha256::digest(&facts.der)))
 }
 
 /// Copies the files of a node, as many as there are.

@@ -40,7 +40,7 @@ fn check_in(file: TlsFile<'_>, der: &[u8], shown: &[CertificateDer<'_>]) -> Resu
         let serial = without_zeros(certificate.raw_serial());
         let mut revoked = list.iter_revoked_certificates();
         if revoked.any(|revoked| without_zeros(revoked.raw_serial()) == serial) {
-            let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = hex::encode(serial);
             return Err(BadTls(format!("transport: certificate serial {hex} revoked")));
         }
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::keys::{end_of, hex, is_hidden, text};
+use super::keys::{end_of, is_hidden, text};
 use super::kubernetes::Object;
 use crate::ids::Revision;
 use crate::store::{History, KeyRange, Reader, Rejection};
@@ -64,7 +64,7 @@ pub(super) fn read(reader: &Reader, prefix: &Bytes, from: i64) -> Result<Events,
     let shown = events.into_iter().map(|event| Event {
         revision: event.kv.mod_revision,
         deleted: event.deleted,
-        id: hex(&event.kv.key),
+        id: hex::encode(&event.kv.key),
         name: text(&event.kv.key),
         preview: preview(&event.kv.value),
     });

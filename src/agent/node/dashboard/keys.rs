@@ -77,13 +77,13 @@ pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<List
             continue;
         }
         if listing.entries.len() == ENTRIES_MAX {
-            listing.next = Some(hex(&from));
+            listing.next = Some(hex::encode(&from));
             return Ok(listing);
         }
         let (part, is_folder) = first_part(&found.key[prefix.len()..]);
         let id = found.key.slice(..prefix.len() + part.len());
         let keys = if is_folder { Some(count(&reader, &id)?) } else { None };
-        listing.entries.push(Entry { id: hex(&id), name: text(part), keys });
+        listing.entries.push(Entry { id: hex::encode(&id), name: text(part), keys });
         from = if is_folder { end_of(&id) } else { [&id[..], &[0]].concat().into() };
         if *from == [0] {
             return Ok(listing);
@@ -134,11 +134,6 @@ pub(super) fn text(key: &[u8]) -> String {
     }
 }
 
-/// Bytes as hexadecimal digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +166,5 @@ mod tests {
     fn a_key_is_shown_as_text_without_control_characters() {
         let shown = [&b"caf\xc3\xa9"[..], b"a\nb", b"a\xff\0"].map(text);
         assert_eq!(shown, ["café", "a\\nb", "a\\xff\\x00"]);
-        assert_eq!(hex(b"a\xff\0"), "61ff00");
     }
 }

@@ -201,13 +201,7 @@ impl<'a> Query<'a> {
     }
 
     fn bytes(&self, name: &str) -> Option<Bytes> {
-        let digits = self.text(name)?.as_bytes();
-        let value = |digit: u8| char::from(digit).to_digit(16).and_then(|it| u8::try_from(it).ok());
-        let byte = |pair: &[u8]| match pair {
-            [high, low] => Some(value(*high)? << 4 | value(*low)?),
-            _ => None,
-        };
-        digits.chunks(2).map(byte).collect()
+        hex::decode(self.text(name)?).ok().map(Bytes::from)
     }
 }
 

@@ -5,7 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::keys::{hex, is_hidden, text};
+use super::keys::{is_hidden, text};
 use super::kubernetes::Object;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::store::{Reader, Rejection};
@@ -66,7 +66,7 @@ pub(super) fn read(reader: &Reader, key: &Bytes, revision: i64) -> Result<Key, R
     versions.truncate(VERSIONS_MAX);
     let versions = versions.into_iter();
     Ok(Key {
-        id: hex(key),
+        id: hex::encode(key),
         name: text(key),
         value: found.map(|kv| Value {
             created: kv.create_revision,

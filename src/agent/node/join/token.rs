@@ -31,7 +31,7 @@ impl Token {
             Kind::IO.report("the system has no random numbers", "try again").because(why)
         })?;
         let (id, secret) = bytes.split_at(ID_BYTES);
-        Ok(Token { id: hex(id), secret: hex(secret), authority })
+        Ok(Token { id: hex::encode(id), secret: hex::encode(secret), authority })
     }
 
     /// Finds the token in a text, such as the output of `token create`. Lines that begin with `#`
@@ -92,11 +92,7 @@ impl Token {
 
 /// What the store has of a secret.
 pub(crate) fn hash(secret: &str) -> String {
-    hex(&Sha256::digest(secret.as_bytes()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(secret.as_bytes()))
 }
 
 impl fmt::Display for Token {
