@@ -61,6 +61,7 @@ pub(crate) use node::{
     revoke_certificates, rotate_ca,
 };
 pub(crate) use node::{Reconnection, reconnect};
+pub(crate) use node::{RemoteTls, init_with_tls, run_with_tls};
 pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};
 // The names in release fe73450.

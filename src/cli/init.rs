@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::global::{Global, block_on, print};
 use super::node_args::{NodeArgs, greet_when_ready};
-use crate::agent::{Failure, init, init_client_only, plan};
+use crate::agent::{Failure, init, init_with_tls, plan};
 
 const EXAMPLES: &str = "Examples:
   kat-agent init --config cluster.kat              create a cluster and run its first node
@@ -35,7 +35,9 @@ pub(super) fn run(args: &InitArgs, global: &Global) -> Result<(), Failure> {
         return Ok(());
     }
     match args.node.remote_store()? {
-        Some(remote) => block_on(init_client_only(inputs, remote, greet_when_ready()))?,
+        Some(remote) => {
+            block_on(init_with_tls(inputs, remote, args.node.remote_tls(), greet_when_ready()))?
+        }
         None => block_on(init(inputs, greet_when_ready()))?,
     }
 }

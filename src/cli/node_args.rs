@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::global::{Global, print};
 use crate::agent::config::{Inputs, Override};
-use crate::agent::{Failure, OnReady, Ready, RemoteStore, Report, quoted};
+use crate::agent::{Failure, OnReady, Ready, RemoteStore, RemoteTls, Report, quoted};
 use crate::small_file::{self, SECRET_BYTES_MAX};
 
 /// What a node is, for `init`, `join` and `run`.
@@ -93,9 +93,15 @@ impl NodeArgs {
             endpoints: self.endpoints.clone(),
             user,
             allow_plaintext: self.insecure_plaintext,
+        }))
+    }
+
+    /// The files for TLS with that store.
+    pub(super) fn remote_tls(&self) -> RemoteTls {
+        RemoteTls {
             ca_file: self.cacert.clone(),
             certificate: self.cert.clone().zip(self.key.clone()),
-        }))
+        }
     }
 }
 

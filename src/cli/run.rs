@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::global::{Global, block_on};
 use super::node_args::{NodeArgs, greet_when_ready};
-use crate::agent::{Failure, run as run_node, run_client_only, run_or_init};
+use crate::agent::{Failure, run as run_node, run_or_init, run_with_tls};
 
 const EXAMPLES: &str = "Examples:
   kat-agent run                                      start the node of this machine again
@@ -27,7 +27,9 @@ pub(super) struct RunArgs {
 pub(super) fn run(args: &RunArgs, global: &Global) -> Result<(), Failure> {
     let inputs = args.node.inputs(global)?;
     match args.node.remote_store()? {
-        Some(remote) => block_on(run_client_only(inputs, remote, greet_when_ready()))?,
+        Some(remote) => {
+            block_on(run_with_tls(inputs, remote, args.node.remote_tls(), greet_when_ready()))?
+        }
         None if args.init => block_on(run_or_init(inputs, greet_when_ready()))?,
         None => block_on(run_node(inputs, greet_when_ready()))?,
     }

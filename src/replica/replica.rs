@@ -305,6 +305,11 @@ impl Replica {
         self.shared.watchers.told()
     }
 
+    /// The name of [`Replica::events_sent`] in release fe73450.
+    pub fn events_told(&self) -> u64 {
+        self.events_sent()
+    }
+
     /// Renews a lease: its TTL, or 0 if there is no such lease (any more).
     ///
     /// Only the raft leader renews leases; the API forwards renewals to it.

@@ -39,6 +39,7 @@ mod survivors;
 pub(crate) use self::commands::cert::{publish_certificates, revoke_certificates, rotate_ca};
 pub(crate) use self::commands::cert_list::list_certificates;
 pub use self::commands::client_only::{RemoteStore, init_client_only, run_client_only};
+pub(crate) use self::commands::client_only::{RemoteTls, init_with_tls, run_with_tls};
 pub use self::commands::init::{init, plan};
 pub use self::commands::join::{JoinRequest, join};
 pub(crate) use self::commands::join_unattended::join_and_exit;

@@ -84,7 +84,7 @@ impl Drop for Workers {
         self.stop.cancel();
         for worker in &mut self.workers {
             if let Some(thread) = worker.thread.take() {
-                thread.join().expect("a thread that panics ends the process");
+                thread.join().expect("the runtime catches the panics of its tasks");
             }
         }
     }

@@ -110,3 +110,11 @@ fn the_options_of_an_embedded_store_keep_their_fields() {
     let literal = kat::embed::Options { name, listen, quota_bytes: 0, keep_history };
     assert_eq!(format!("{literal:?}"), format!("{:?}", kat::embed::Options::default()));
 }
+
+#[test]
+fn other_options_keep_their_fields_and_renamed_methods_their_names() {
+    let remote =
+        kat::agent::RemoteStore { endpoints: Vec::new(), user: None, allow_plaintext: false };
+    assert!(format!("{remote:?}").ends_with("allow_plaintext: false }"));
+    let _: fn(&kat::replica::Replica) -> u64 = kat::replica::Replica::events_told;
+}

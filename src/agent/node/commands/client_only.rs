@@ -48,10 +48,15 @@ pub struct RemoteStore {
     pub user: Option<(String, String)>,
     /// Whether plaintext connections over a network are allowed.
     pub allow_plaintext: bool,
+}
+
+/// The files for TLS with an external store.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RemoteTls {
     /// The PEM file with the CAs of the store; without it, those of the system are trusted.
-    pub ca_file: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
     /// The PEM files with the client certificate and with its key.
-    pub certificate: Option<(PathBuf, PathBuf)>,
+    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
 }
 
 /// Takes part in the cluster of a store elsewhere, until it is asked to stop.
@@ -63,8 +68,18 @@ pub async fn run_client_only(
     remote: RemoteStore,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
+    run_with_tls(inputs, remote, RemoteTls::default(), on_ready).await
+}
+
+/// Like [`run_client_only`], with a CA or a client certificate.
+pub(crate) async fn run_with_tls(
+    inputs: Inputs,
+    remote: RemoteStore,
+    files: RemoteTls,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
-    let (state, stop) = connect(&look, remote)?;
+    let (state, stop) = connect(&look, remote, files)?;
     match retry(&stop, || keys::read(&*state)).await {
         None => Ok(()),
         Some(Ok(Some(cluster))) => {
@@ -89,8 +104,18 @@ pub async fn init_client_only(
     remote: RemoteStore,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
+    init_with_tls(inputs, remote, RemoteTls::default(), on_ready).await
+}
+
+/// Like [`init_client_only`], with a CA or a client certificate.
+pub(crate) async fn init_with_tls(
+    inputs: Inputs,
+    remote: RemoteStore,
+    files: RemoteTls,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
-    let (state, stop) = connect(&config, remote)?;
+    let (state, stop) = connect(&config, remote, files)?;
     let stored = Stored { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
     let new = Cluster { uid: uuid::Uuid::new_v4().to_string(), stored };
     let cluster = match retry(&stop, || keys::create(&*state, &new)).await {
@@ -105,9 +130,13 @@ pub async fn init_client_only(
     take_part(inputs, Purpose::Init, state, &stop, cluster, on_ready).await
 }
 
-fn connect(config: &Config, remote: RemoteStore) -> Result<(Arc<EtcdStore>, Stop), Failure> {
+fn connect(
+    config: &Config,
+    remote: RemoteStore,
+    files: RemoteTls,
+) -> Result<(Arc<EtcdStore>, Stop), Failure> {
     log::start(config.spec.log_format, &config.spec.log_level);
-    let has_files = remote.ca_file.is_some() || remote.certificate.is_some();
+    let has_files = files.ca_file.is_some() || files.certificate.is_some();
     let mut urls = Vec::new();
     for endpoint in &remote.endpoints {
         let url = parse_endpoint(endpoint, has_files)?;
@@ -119,7 +148,7 @@ fn connect(config: &Config, remote: RemoteStore) -> Result<(Arc<EtcdStore>, Stop
         let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
-    let tls = uses_tls.then(|| load_tls(&remote)).transpose()?;
+    let tls = uses_tls.then(|| load_tls(files)).transpose()?;
     if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| oddity(password)) {
         tracing::warn!("the password in --password-file {oddity}; it is used as it is");
     }
@@ -170,9 +199,8 @@ fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
 }
 
 /// Reads the files for TLS. They are read again for each connection, so they can be renewed.
-fn load_tls(remote: &RemoteStore) -> Result<ClientTls, Report> {
-    let (cert_file, key_file) = remote.certificate.clone().unwrap_or_default();
-    let ca_file = remote.ca_file.clone();
+fn load_tls(RemoteTls { ca_file, certificate }: RemoteTls) -> Result<ClientTls, Report> {
+    let (cert_file, key_file) = certificate.unwrap_or_default();
     let options = TlsOptions { cert_file, key_file, ca_file, ..TlsOptions::default() };
     let report = |files: &str| {
         Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")

@@ -115,7 +115,7 @@ fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<
         let what = format!("{leaving} cannot be removed: the cluster has no quorum");
         let fix = format!(
             "start {names}\n\
-             or, if they are lost for good, on the node with the newest data: kat-agent recover"
+             or, if they are permanently lost, on the node with the newest data: kat-agent recover"
         );
         return Err(Kind::NO_QUORUM.report(what, fix));
     }
@@ -129,7 +129,7 @@ fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<
         // A dead voter can always go: the others are as many as before.
         let first = down.first().map(name).unwrap_or_default();
         let fix = format!(
-            "first start {first}; only if it is lost for good: kat-agent member remove {first}"
+            "first start {first}; only if it is permanently lost: kat-agent member remove {first}"
         );
         Kind::UNSAFE.report(what, fix).because("the members were not changed")
     })
