@@ -149,6 +149,7 @@ deps:
 	need libclang libclang-dev any /usr/lib/llvm-*/lib/libclang.so \
 		/usr/lib/*/libclang.so /usr/lib*/libclang.so "$$LIBCLANG_PATH"/libclang.*; \
 	need curl curl sh -c 'command -v curl'; \
+	need openssl openssl sh -c 'command -v openssl'; \
 	need protoc protobuf-compiler sh -c 'command -v "$${PROTOC:-protoc}"'; \
 	need 'proto files' libprotobuf-dev any /usr/include/google/protobuf/descriptor.proto \
 		/usr/local/include/google/protobuf/descriptor.proto "$$PROTOC_INCLUDE"/google; \
