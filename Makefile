@@ -19,7 +19,7 @@ RELEASE := fe73450
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 
 help:
-	@echo 'make run     build kat-agent, and start a node in the foreground'
+	@echo 'make run     build the agent, and start a node in the foreground'
 	@echo 'make quick   unit tests and house rules, on an incremental unoptimised build'
 	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'

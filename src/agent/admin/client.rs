@@ -115,7 +115,7 @@ impl Admin {
 
     fn garbled(&self, why: &dyn std::fmt::Display) -> Report {
         let what = format!("the node of {} sent an unexpected response", self.data_dir.display());
-        let fix = "run the command with the same kat-agent binary as the node";
+        let fix = "run the command with the same binary as the node";
         Kind::STORE.report(what, fix).because(why)
     }
 }

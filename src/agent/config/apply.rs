@@ -162,7 +162,7 @@ fn effect(field: &Field) -> Effect {
 
 /// Reads a field that another version of the command may have sent.
 fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
-    let fix = "run the command with the same kat-agent binary as the node";
+    let fix = "run the command with the same binary as the node";
     let unknown = || Problem::new(Kind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
     let field = find(path).ok_or_else(unknown)?;
     let read = field.read(&Value::of_json(value));
