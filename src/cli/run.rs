@@ -9,7 +9,7 @@ use crate::agent::{Failure, run as run_node, run_or_init, run_with_tls};
 const EXAMPLES: &str = "Examples:
   kat-agent run                                      start the node of this machine again
   kat-agent run --endpoints http://127.0.0.1:2379    run a node with an external store
-  kat-agent run --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert b.crt --key b.key
+  kat-agent run --endpoints https://192.0.2.10:2379 --cacert ca.crt --cert b.crt --key b.key
 ";
 
 /// `kat-agent run ...`

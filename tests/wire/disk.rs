@@ -23,8 +23,14 @@ pub(crate) struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// Mounts 200 MiB; `None` if this user may not.
     pub(crate) fn mount(path: PathBuf) -> Option<SmallDisk> {
+        SmallDisk::mount_mib(path, 200)
+    }
+
+    /// Mounts another size.
+    pub(crate) fn mount_mib(path: PathBuf, mib: u32) -> Option<SmallDisk> {
         fs::create_dir(&path).unwrap();
-        let options = ["-t", "tmpfs", "-o", "size=200m", "kat-test"];
+        let size = format!("size={mib}m");
+        let options = ["-t", "tmpfs", "-o", &size, "kat-test"];
         let mut mount = Command::new("mount");
         let output = mount.env("PATH", PROGRAMS).args(options).arg(&path).output().unwrap();
         output.status.success().then_some(SmallDisk(path))

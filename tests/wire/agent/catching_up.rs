@@ -50,8 +50,9 @@ fn backups(disk: &SmallDisk) -> Vec<PathBuf> {
 #[test]
 fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     let host = Host::for_nodes("home");
-    let mount = |name| SmallDisk::mount(host.path(name));
-    let disks = ["kat-agent", "disk-b", "disk-c"].map(mount);
+    // The store is limited by the follower's quota. The others also need room for a long log.
+    let mount = |(name, mib)| SmallDisk::mount_mib(host.path(name), mib);
+    let disks = [("kat-agent", 360), ("disk-b", 360), ("disk-c", 200)].map(mount);
     let [Some(first), Some(second), Some(disk)] = &disks else { return };
     let _agents = [host.init(), join_on(&host, second, B)];
     let mut follower = join_on(&host, disk, C);

@@ -129,6 +129,7 @@ fn no_dry_run_changes_anything() {
     settle(&host.data_dir(), 2);
     settle(&b.data_dir(), 2);
     dry.run("member remove", &["node-b"], "1 voter left");
+    dry.run("cert rotate-ca", &[], "Rotation");
 
     must(&host.output(&["snapshot", "save", "home.db"]));
     dry.run("snapshot restore", &["home.db"], "Replaced");

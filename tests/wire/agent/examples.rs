@@ -100,7 +100,11 @@ fn every_example_in_the_help_works() {
                 ));
             }
             Way::Serves(text) | Way::ServesBeside(text) => {
-                machine.start(example, text).terminate();
+                if example.contains("--cert b.crt") {
+                    machine.run("rm -f ca.crt && kat-agent cert b");
+                }
+                let address = network.hosts()[0].address.to_string();
+                machine.start(&example.replace("192.0.2.10", &address), text).terminate();
             }
         }
     }
