@@ -187,7 +187,24 @@ $(PEERS)/etcdctl: PACKAGE := $(ETCD)/etcdctl/v3
 $(PEERS)/etcdutl: PACKAGE := $(ETCD)/etcdutl/v3
 $(PEERS)/benchmark: PACKAGE := $(ETCD)/v3/tools/benchmark
 
-peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark
+# The older versions that kat takes over from. `make test` uses 3.5; with KAT_SLOW=1, all of them.
+OLDER := 3.5 $(if $(KAT_SLOW),3.6 3.4)
+
+peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDER:%=$(PEERS)/etcd-%)
+
+$(PEERS)/etcd-3.%: tests/peers/3.%/go.mod tests/peers/3.%/go.sum | $(PEERS)/etcd
+	@echo '==> building stock etcd 3.$*'
+	cd $(<D) && CGO_ENABLED=0 GOFLAGS=-mod=mod \
+		go build -trimpath -ldflags='-s -w' -o '$@' $(ETCD)/server/v3 && touch '$@'
+
+# 3.4 is not a Go module. Debian 12's packages are unpacked, not installed.
+$(PEERS)/etcd-3.4: | $(PEERS)/etcd
+	@echo '==> unpacking stock etcd 3.4'
+	rm -rf '$@.d' && mkdir '$@.d' && cd '$@.d' && apt-get download etcd-server etcd-client && \
+		for package in *.deb; do dpkg-deb -x "$$package" .; done
+	'$@.d/usr/bin/etcd' --version | grep -q 'Version: 3.4' || { \
+		echo "error: this system's etcd-server is not 3.4; Debian 12 has it" >&2; exit 1; }
+	cp '$@.d/usr/bin/etcdctl' '$(PEERS)/etcdctl-3.4' && cp '$@.d/usr/bin/etcd' '$@' && rm -rf '$@.d'
 
 $(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
 	@echo '==> building stock $*, for comparison'
