@@ -12,6 +12,8 @@ const FILES: &[&str] = &[
     "grpc/health.proto",
     "kat/log.proto",
     "kat/peer.proto",
+    "kat/etcd_log.proto",
+    "kat/migration.proto",
 ];
 const FOLDERS: &[&str] = &["proto/etcd", "proto/grpc", "proto/kat"];
 

@@ -58,4 +58,18 @@ pub mod kat {
     pub mod peer {
         tonic::include_proto!("kat.peer");
     }
+    /// The entries and the log files of stock etcd.
+    #[allow(unreachable_pub, reason = "generated code")]
+    pub(crate) mod etcd_log {
+        tonic::include_proto!("kat.etcd_log");
+    }
+    /// The end of a migration from etcd.
+    #[allow(unreachable_pub, dead_code, reason = "generated code")]
+    pub(crate) mod migration {
+        tonic::include_proto!("kat.migration");
+    }
+
+    /// The byte before an `etcd_log::ConfChange` in memory, where entries have no type. It begins
+    /// no protobuf message, and is neither stored nor sent.
+    pub(crate) const CONF_CHANGE_TAG: u8 = 0x07;
 }

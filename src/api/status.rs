@@ -41,6 +41,7 @@ impl From<&Rejection> for Refusal {
             Rejection::NotLearner => NOT_LEARNER,
             Rejection::LastVoter => NOT_ENOUGH_STARTED,
             Rejection::Malformed => MALFORMED,
+            Rejection::OutcomeUnknown => TIMED_OUT,
             Rejection::TooLong => ANSWER_TOO_LONG,
             Rejection::Denied(denied) => Refusal::from(*denied),
         }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
@@ -37,6 +38,15 @@ pub trait Generations: Send + Sync {
 
     /// Removes the files of a generation that was never in use, unless it is still open.
     fn remove(&self, generation: u64);
+
+    /// Creates a file without a name beside the generations, for a snapshot that must be complete
+    /// before it can be read.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    fn scratch_file(&self) -> io::Result<File> {
+        tempfile::tempfile()
+    }
 }
 
 /// Generations on RocksDB: the directories `NAME`, `NAME.1`, `NAME.2` and so on.
@@ -116,6 +126,10 @@ impl Generations for RocksGenerations {
 
     fn remove(&self, generation: u64) {
         self.remove_closed(|found| found == generation);
+    }
+
+    fn scratch_file(&self) -> io::Result<File> {
+        tempfile::tempfile_in(&self.parent)
     }
 }
 

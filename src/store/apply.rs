@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::command::{AccountChange, Caller, Reply, Request, operation, read_entry};
 use super::compaction::Jobs;
+use super::etcd::{Limits, is_etcd_entry};
 use super::gate;
 use super::outcome::{Answer, Applied, LeaseChange, Purged};
 use super::read::range::header;
@@ -46,6 +47,7 @@ impl Default for Options {
 pub struct Store {
     pub(super) shared: Arc<Shared>,
     pub(super) jobs: Jobs,
+    pub(super) etcd_limits: Limits,
     /// What readers look at: `shared`.
     current: Arc<Current>,
 }
@@ -54,7 +56,7 @@ impl Store {
     /// A store with this state.
     pub(super) fn new(shared: Arc<Shared>, jobs: Jobs) -> Store {
         let current = Arc::new(Current::new(Arc::clone(&shared)));
-        Store { shared, jobs, current }
+        Store { shared, jobs, etcd_limits: Limits::default(), current }
     }
 
     /// A view for other threads.
@@ -77,8 +79,12 @@ impl Store {
     pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
         let before = self.shared.state.read().published;
         assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
-        let commands = read_entry(data);
         let mut work = Work::default();
+        if is_etcd_entry(data) {
+            self.apply_etcd(index, data, &mut work);
+            return self.publish(index, term, before, work);
+        }
+        let commands = read_entry(data);
         work.applied.answers.reserve_exact(commands.len());
         for (id, request) in commands {
             let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));
@@ -111,13 +117,16 @@ impl Store {
         let mut state = self.shared.state.write();
         state.published = Published { applied, revision, compacted: self.jobs.scheduled };
         state.allocated = allocated.max(in_use);
+        if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
+            self.shared.is_compatible.store(false, Ordering::Release);
+        }
         let flips = state.keyspace.settle();
         drop(state);
         drop(flips);
         done
     }
 
-    fn carry_out(
+    pub(super) fn carry_out(
         &mut self,
         index: LogIndex,
         caller: &Caller,
@@ -181,7 +190,7 @@ impl Store {
         Ok(Reply::Put(response))
     }
 
-    fn txn(&self, txn: &pb::TxnRequest, work: &mut Work) -> Result<Reply, Rejection> {
+    pub(super) fn txn(&self, txn: &pb::TxnRequest, work: &mut Work) -> Result<Reply, Rejection> {
         let source = self.shared.tip(work);
         let decided = Decided::new(source, txn)?;
         let current = Published {

@@ -157,6 +157,17 @@ impl State {
         let lease = Cell::new(None);
         Check { accounts: &self.accounts, leases: &self.leases, caller, lease }
     }
+
+    /// Does the same as [`admit`] for a txn.
+    pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
+        if self.alarms.is_corrupt() {
+            return Err(Rejection::Corrupt);
+        }
+        if self.alarms.is_full() && txn_cost(txn) > 0 && !caller.is_agent {
+            return Err(Rejection::NoSpace);
+        }
+        Ok(self.check(caller).txn(txn)?)
+    }
 }
 
 /// Whether a command may be applied: first alarms, then rights.

@@ -41,6 +41,8 @@ pub(super) struct Members {
     /// The newest format of entries and rows.
     format: u32,
     downgrade: Option<String>,
+    /// Whether stock etcd may be a member.
+    pub(super) is_compatible: bool,
 }
 
 impl Default for Members {
@@ -51,6 +53,7 @@ impl Default for Members {
             version: None,
             format: FIRST_FORMAT,
             downgrade: None,
+            is_compatible: false,
         }
     }
 }
@@ -75,6 +78,16 @@ impl Members {
             _ => return Err(damaged()),
         }
         Ok(())
+    }
+
+    /// Adds a member without a check.
+    pub(super) fn insert(&mut self, member: Member) {
+        self.by_id.insert(MemberId(member.id), member);
+    }
+
+    /// Adds the id of a removed member.
+    pub(super) fn insert_removed(&mut self, id: MemberId) {
+        self.removed.insert(id);
     }
 
     /// Takes the row of the version.
@@ -219,11 +232,16 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the version of the cluster.
+    /// Sets the version of the cluster. A decision that names a format, which none of etcd does,
+    /// finishes a migration.
     pub(super) fn decide(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META, meta::VERSION, version.as_bytes());
         self.version = Some(version);
+        if self.is_compatible && format > 0 {
+            batch.delete(META, meta::COMPATIBLE);
+            self.is_compatible = false;
+        }
         // It never falls: entries and rows of that format may exist.
         if format > self.format {
             batch.put(META, meta::FORMAT, &format.to_be_bytes());

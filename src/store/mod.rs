@@ -68,8 +68,9 @@ mod lease;
 mod members;
 mod permissions;
 
-// Compaction, opening a store, and snapshots.
+// Compaction, opening a store, snapshots, and migration from etcd.
 mod compaction;
+pub(crate) mod etcd;
 mod open;
 mod snapshot;
 
@@ -84,7 +85,8 @@ pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::read::weight::Weight;
 pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
-pub use self::snapshot::import::{ImportAs, Imported, verify_snapshot};
+pub use self::snapshot::import::{ImportAs, Imported};
+pub use self::snapshot::verify::verify_snapshot;
 pub use apply::{Options, Store};
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
@@ -100,4 +102,5 @@ pub use outcome::{
 pub use reader::Reader;
 pub use rejection::{Denied, Rejection};
 pub use schema::{ENGINE, FORMAT};
+pub(crate) use schema::{MIGRATED_FORMAT, NATIVE_FORMAT};
 pub use view::Pace;

@@ -233,6 +233,7 @@ impl Rows<'_> {
         if let Some(target) = self.0.get(META, meta::DOWNGRADE) {
             members.load_downgrade(&target);
         }
+        members.is_compatible = self.0.get(META, meta::COMPATIBLE).is_some();
         Ok(members)
     }
 }

@@ -48,7 +48,7 @@ impl Reader {
     }
 
     /// The store as it is now: a snapshot may take its place at any time.
-    fn shared(&self) -> Guard<Arc<Shared>> {
+    pub(super) fn shared(&self) -> Guard<Arc<Shared>> {
         self.current.load()
     }
 

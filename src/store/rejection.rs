@@ -51,6 +51,10 @@ pub enum Rejection {
     /// The answer is longer than a message can be.
     #[error("response is too large")]
     TooLong,
+    /// A txn was applied without its ranges, as etcd before 3.7 does on the members that were not
+    /// asked. Its caller is told that the outcome is unknown.
+    #[error("request timed out")]
+    OutcomeUnknown,
     /// Users, roles or rights forbid it.
     #[error(transparent)]
     Denied(#[from] Denied),

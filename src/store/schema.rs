@@ -23,6 +23,7 @@
 //!            allocated                        bytes at their highest (8 BE)
 //!            version                          the version the cluster speaks, as text
 //!            downgrade                        the version it is put back to, as text
+//!            compatible                       empty: stock etcd may be a member
 //! ```
 //!
 //! All but `applied`, `finished` and `allocated` are alike on all members at
@@ -55,7 +56,13 @@ pub(super) const META: Family = Family(5);
 /// The newest format that this version knows. It rises by one with each release that adds a
 /// command or a row. A store has it from when all members of its cluster know it, so that
 /// members can be upgraded one by one, and put back until the last one is upgraded.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
+/// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
+/// the row `compatible` until the migration is finished.
+pub(crate) const MIGRATED_FORMAT: u32 = 2;
+/// The newest format that other clusters are raised to. They have no use for
+/// [`MIGRATED_FORMAT`], which would prevent a roll-back.
+pub(crate) const NATIVE_FORMAT: u32 = 1;
 /// The format with which every store begins.
 pub(super) const FIRST_FORMAT: u32 = 1;
 
@@ -73,6 +80,7 @@ pub(super) mod meta {
     pub(in crate::store) const ALLOCATED: &[u8] = b"allocated";
     pub(in crate::store) const VERSION: &[u8] = b"version";
     pub(in crate::store) const DOWNGRADE: &[u8] = b"downgrade";
+    pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
 }
 
 /// One change of one key: the transaction's revision, the place within it, and

@@ -58,6 +58,8 @@ pub(super) struct Shared {
     pub(super) is_auth_on: AtomicBool,
     /// Whether any member is a learner: every call asks, and most clusters have none.
     pub(super) has_learner: AtomicBool,
+    /// Whether stock etcd may be a member, as of the last published entry.
+    pub(super) is_compatible: AtomicBool,
     pub(super) state: RwLock<State>,
     pub(super) hashes: Mutex<Kept>,
     pub(super) pins: Mutex<Pins>,
@@ -109,6 +111,7 @@ impl Shared {
             quota: AtomicI64::new(quota),
             is_auth_on: AtomicBool::new(state.accounts.is_on()),
             has_learner: AtomicBool::new(state.members.has_learner()),
+            is_compatible: AtomicBool::new(state.members.is_compatible),
             state: RwLock::new(state),
             hashes: Mutex::new(Kept::default()),
             pins: Mutex::new(Pins::default()),

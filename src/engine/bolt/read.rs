@@ -45,7 +45,16 @@ type Take<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 /// # Errors
 /// Those of the source and of `take`, and what is wrong with the file.
 pub fn read<R: Read + Seek>(
+    file: R,
+    take: impl FnMut(Item<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    read_except(file, &[], take)
+}
+
+/// Reads a file as [`read`] does, but no page of the buckets with these names.
+pub(crate) fn read_except<R: Read + Seek>(
     mut file: R,
+    skipped: &[&[u8]],
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let bytes = file.seek(SeekFrom::End(0))?;
@@ -56,7 +65,7 @@ pub fn read<R: Read + Seek>(
     let pages = usize::try_from(meta.pages).ok().ok_or_else(|| bad("too many pages"))?;
     let met = vec![false; pages];
     let page_bytes = usize::try_from(meta.page_bytes).expect("it is at most PAGE_BYTES_MAX");
-    let mut walk = Walk { file, page_bytes, met, depth: 0, bytes: 0, take: &mut take };
+    let mut walk = Walk { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut take };
     walk.met.iter_mut().take(2).for_each(|met| *met = true);
     walk.tree(meta.root, &mut Vec::new())
 }
@@ -188,6 +197,7 @@ impl<'a> Page<'a> {
 struct Walk<'a, R> {
     file: R,
     page_bytes: usize,
+    skipped: &'a [&'a [u8]],
     /// The pages that were read.
     met: Vec<bool>,
     /// The pages above, and what they take.
@@ -205,7 +215,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         self.deeper(|walk| match page.kind {
             LEAF => walk.leaf(&page, last),
             BRANCH => (0..page.count).try_for_each(|at| walk.tree(page.child(at)?, last)),
-            _ => Err(page.bad("it is no part of a tree")),
+            _ => Err(page.bad("it is neither a leaf nor a branch")),
         })?;
         self.bytes -= bytes.len();
         Ok(())
@@ -213,7 +223,7 @@ impl<R: Read + Seek> Walk<'_, R> {
 
     fn deeper(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
         if self.depth == DEPTH_MAX {
-            return Err(bad("pages lie too deep"));
+            return Err(bad("the tree is too deep"));
         }
         self.depth += 1;
         work(self)?;
@@ -233,7 +243,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         self.file.read_exact(&mut bytes)?;
         let more = usize_at(&bytes, 12).unwrap_or(usize::MAX);
         let run = at.checked_add(more).and_then(|last| self.met.get_mut(at..=last));
-        let run = run.ok_or_else(|| bad("it goes on behind the last page"))?;
+        let run = run.ok_or_else(|| bad("it extends past the last page"))?;
         if u64_at(&bytes, 0) != Some(number) {
             return Err(bad("it has another number"));
         }
@@ -260,6 +270,7 @@ impl<R: Read + Seek> Walk<'_, R> {
             key.clone_into(last);
             match flags {
                 0 => (self.take)(Item::Row(key, value))?,
+                BUCKET if self.skipped.contains(&key) => {}
                 BUCKET => {
                     (self.take)(Item::Bucket(key))?;
                     self.bucket(page, value)?;
@@ -281,7 +292,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         }
         let inside = Page::parse(page.number, small)?;
         if inside.kind != LEAF {
-            return Err(page.bad("a small bucket is no leaf"));
+            return Err(page.bad("an inline bucket is not a leaf"));
         }
         self.deeper(|walk| walk.leaf(&inside, &mut Vec::new()))
     }

@@ -274,8 +274,8 @@ fn pages_that_lie_are_refused() {
     let small = &bucket([5, 5]);
     let with = |at: usize, byte: u8| refusal(small, |file| file[at] = byte);
     assert_eq!(with(rows, 9), "page 3: it has another number");
-    assert_eq!(with(rows + 8, 4), "page 3: it is no part of a tree");
-    assert_eq!(with(rows + 12, 2), "page 3: it goes on behind the last page");
+    assert_eq!(with(rows + 8, 4), "page 3: it is neither a leaf nor a branch");
+    assert_eq!(with(rows + 12, 2), "page 3: it extends past the last page");
     assert_eq!(with(rows + 10, 3), "page 3: its rows are out of place");
     assert_eq!(with(rows + 16, 2), "page 3: a row is neither a value nor a bucket");
     assert_eq!(with(rows + 16 + 16 + 4, 16), "page 3: its rows are out of place");
@@ -298,7 +298,10 @@ fn of_two_meta_pages_the_good_and_later_one_counts() {
     let empty = super::meta(4096, 2, 5, 9);
     let mut changed = file.clone();
     changed[PAGE_BYTES + 16..][..empty.len()].copy_from_slice(&empty);
-    assert_eq!(collect(&changed).unwrap_err().to_string(), "page 2: it is no part of a tree");
+    assert_eq!(
+        collect(&changed).unwrap_err().to_string(),
+        "page 2: it is neither a leaf nor a branch"
+    );
 }
 
 #[test]
@@ -317,7 +320,7 @@ fn a_small_bucket_stands_in_its_row() {
     let below = Bucket::from([(b"k".to_vec(), Value::Bytes(b"v".to_vec()))]);
     assert_eq!(collect(&file).unwrap(), Bucket::from([(b"b".to_vec(), Value::Bucket(below))]));
     file[value + 16 + 8] = 1;
-    assert_eq!(collect(&file).unwrap_err().to_string(), "page 3: a small bucket is no leaf");
+    assert_eq!(collect(&file).unwrap_err().to_string(), "page 3: an inline bucket is not a leaf");
 }
 
 #[test]
@@ -327,7 +330,7 @@ fn buckets_in_buckets_end_somewhere() {
     }
     let file = |depth| write(|file| nest(file, depth), |_| Vec::new()).unwrap();
     assert!(collect(&file(63)).is_ok());
-    assert_eq!(collect(&file(64)).unwrap_err().to_string(), "pages lie too deep");
+    assert_eq!(collect(&file(64)).unwrap_err().to_string(), "the tree is too deep");
 }
 
 fn any_bucket() -> impl Strategy<Value = Bucket> {

@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::bolt::{self, Writer};
 use crate::engine::{Family, Frozen};
+use crate::proto::etcdserverpb as pb;
 use crate::store::alarm::Alarms;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::members::Members;
@@ -49,7 +50,17 @@ use crate::store::view::Shared;
 /// Writes a snapshot; `begin` learns its size, and makes what takes its bytes.
 pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
     let frozen = shared.engine.freeze();
-    bolt::write(|file| Rows(&*frozen).fill(file), begin)
+    bolt::write(|file| Rows(&*frozen).fill(file, Recipient::Any), begin)
+}
+
+/// The reader of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// A restore, or a member of kat.
+    Any,
+    /// A member of the cluster's version, which keeps the file as its database. It gets no rows
+    /// that it would not update.
+    StockMember,
 }
 
 /// Takes the rows of a snapshot in order: a bbolt file, or a stream (`stream.rs`).
@@ -85,7 +96,7 @@ pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
 
 impl Rows<'_> {
     /// Writes all buckets. Their names ascend.
-    pub(crate) fn fill(self, file: &mut impl Buckets) -> io::Result<()> {
+    pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
         let members = self.members()?;
         file.bucket(b"alarm", |file| self.alarms(file))?;
         file.bucket(b"auth", |file| self.auth(file))?;
@@ -93,13 +104,13 @@ impl Rows<'_> {
         file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
         file.bucket(b"cluster", |file| {
             write_versions(&members, file)?;
-            self.format(file)
+            if recipient == Recipient::Any { self.format(file) } else { Ok(()) }
         })?;
         file.bucket(b"key", |file| self.revisions(file))?;
         file.bucket(b"lease", |file| self.leases(file))?;
         file.bucket(b"members", |file| write_members(&members, file))?;
         file.bucket(b"members_removed", |file| write_removed(&members, file))?;
-        file.bucket(b"meta", |file| self.meta(&members, file))
+        file.bucket(b"meta", |file| self.meta(&members, recipient, file))
     }
 
     fn each(
@@ -128,7 +139,7 @@ impl Rows<'_> {
         self.0.get(family, name).and_then(|row| number(&row))
     }
 
-    fn members(self) -> io::Result<Members> {
+    pub(in crate::store) fn members(self) -> io::Result<Members> {
         let mut members = Members::default();
         self.each(MEMBERS, |key, row| members.load(key, row).map_err(io::Error::other))?;
         if let Some(version) = self.0.get(META, meta::VERSION) {
@@ -191,10 +202,20 @@ impl Rows<'_> {
         })
     }
 
-    fn meta(self, members: &Members, file: &mut impl Buckets) -> io::Result<()> {
+    fn meta(
+        self,
+        members: &Members,
+        recipient: Recipient,
+        file: &mut impl Buckets,
+    ) -> io::Result<()> {
+        let version = members.version().and_then(|version| release(version.as_bytes()));
+        let reads =
+            |minor| recipient == Recipient::Any || version.is_none_or(|it| it >= (3, minor));
         let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
-        file.put(b"confState", &json(&ConfState::of(members)))?;
+        if reads(5) {
+            file.put(b"confState", &json(&ConfState::of(members)))?;
+        }
         file.put(b"consistent_index", &index.to_be_bytes())?;
         // A purge that left rows to the next one is not finished: the lists for which it
         // left them are this member's own.
@@ -208,10 +229,10 @@ impl Rows<'_> {
             }
         }
         // That of the cluster, as soon as there is one: so it is with etcd.
-        if let Some(version) = members.version() {
+        if let Some(version) = members.version().filter(|_| reads(6)) {
             file.put(b"storageVersion", version.as_bytes())?;
         }
-        file.put(b"term", &term.to_be_bytes())
+        if reads(5) { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
     }
 }
 
@@ -239,16 +260,7 @@ pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
 
 /// Ids of a different number of digits sort otherwise than as numbers.
 fn write_members(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
-    let rows = members.all().map(|member| {
-        let row = Member {
-            id: member.id,
-            peer_urls: Some(member.peer_ur_ls.clone()),
-            is_learner: member.is_learner,
-            name: member.name.clone(),
-            client_urls: member.client_ur_ls.clone(),
-        };
-        (format!("{:x}", member.id), json(&row))
-    });
+    let rows = members.all().map(|it| (format!("{:x}", it.id), json(&Member::of(it))));
     let rows: BTreeMap<_, _> = rows.collect();
     rows.iter().try_for_each(|(id, row)| file.put(id.as_bytes(), row))
 }
@@ -297,6 +309,25 @@ pub(crate) struct Member {
     pub(crate) name: String,
     #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) client_urls: Vec<String>,
+}
+
+impl Member {
+    pub(crate) fn of(member: &pb::Member) -> Member {
+        let pb::Member { id, name, peer_ur_ls, client_ur_ls, is_learner } = member.clone();
+        Member { id, peer_urls: Some(peer_ur_ls), is_learner, name, client_urls: client_ur_ls }
+    }
+
+    pub(crate) fn into_member(self) -> pb::Member {
+        let Member { id, peer_urls, is_learner, name, client_urls } = self;
+        let peer_ur_ls = peer_urls.unwrap_or_default();
+        pb::Member { id, name, peer_ur_ls, client_ur_ls: client_urls, is_learner }
+    }
+}
+
+/// The release that a version belongs to: 3.7 of "3.7.0".
+pub(crate) fn release(version: &[u8]) -> Option<(u32, u32)> {
+    let mut numbers = std::str::from_utf8(version).ok()?.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 /// The row `downgrade` of `cluster`.

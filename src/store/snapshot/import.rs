@@ -14,13 +14,12 @@
 //!   a learner in `members`; there `confState` is right.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek};
 use std::ops::ControlFlow;
 
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
-use super::export::{self, ConfState, Downgrade, Lease, parse_revision};
+use super::export::{self, ConfState, Downgrade, Lease, parse_revision, release};
 use super::stream;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Family};
@@ -32,6 +31,7 @@ use crate::store::alarm;
 use crate::store::apply::Store;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::body::Body;
+use crate::store::etcd::{Roster, Source};
 use crate::store::lease::TTL_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER};
@@ -44,16 +44,11 @@ use crate::store::schema::{
 /// Bytes of rows that go to the engine at once.
 const BATCH_BYTES: usize = 2 << 20;
 /// No cluster has so many members; they are kept in memory until the end of the file.
-const MEMBERS_MAX: usize = 1000;
+pub(crate) const MEMBERS_MAX: usize = 1000;
 /// No revision, index or term of a file may reach this: the store and raft add to them.
 const COUNT_MAX: i64 = i64::MAX / 2;
 /// The newest release of etcd whose database is known here.
 const NEWEST: (u32, u32) = (3, 7);
-
-/// A file of whole sectors has no hash behind it.
-const SECTOR_BYTES: u64 = 512;
-/// The length of a SHA-256.
-const HASH_BYTES: u64 = 32;
 
 /// What a snapshot is imported as.
 #[derive(Clone, Debug)]
@@ -144,7 +139,27 @@ pub(crate) fn read_rows(
     import_as: &ImportAs,
     write: &mut dyn FnMut(Batch),
 ) -> Result<Imported, ImportError> {
-    let mut rows = Rows::new(import_as);
+    read_into(Rows::new(import_as), read, import_as, None, write)
+}
+
+/// Does the same for the database of a member whose log knows better than the database.
+pub(crate) fn read_member(
+    file: impl Read + Seek,
+    source: &Source,
+    write: &mut dyn FnMut(Batch),
+) -> Result<Imported, ImportError> {
+    let import_as = ImportAs::Member(source.cluster);
+    let rows = Rows { keeps_removed: source.roster.is_none(), ..Rows::new(&import_as) };
+    read_into(rows, |take| bolt::read(file, take), &import_as, Some(source), write)
+}
+
+fn read_into(
+    mut rows: Rows,
+    read: impl FnOnce(&mut Take<'_>) -> io::Result<()>,
+    import_as: &ImportAs,
+    source: Option<&Source>,
+    write: &mut dyn FnMut(Batch),
+) -> Result<Imported, ImportError> {
     let read = read(&mut |item| {
         rows.take(item)?;
         if rows.batch.bytes() >= BATCH_BYTES {
@@ -155,48 +170,17 @@ pub(crate) fn read_rows(
     if rows.format > FORMAT {
         return Err(ImportError::Newer(rows.writer));
     }
-    let (batch, imported) = read.and_then(|()| rows.finish(import_as)).map_err(damaged)?;
+    let (batch, imported) = read.and_then(|()| rows.finish(import_as, source)).map_err(damaged)?;
     write(batch);
     Ok(imported)
 }
 
-/// Compares a snapshot with the SHA-256 behind it, which `etcdctl snapshot save` writes
-/// there. False if there is none, as in a copy of a member's database.
-///
-/// # Errors
-/// A file that cannot be read, or does not match.
-pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, Damaged> {
-    let mut hashes = || {
-        let bytes = file.seek(SeekFrom::End(0))?;
-        if bytes % SECTOR_BYTES != HASH_BYTES {
-            return Ok(None);
-        }
-        file.seek(SeekFrom::Start(0))?;
-        let mut content = (&mut file).take(bytes - HASH_BYTES);
-        let (mut hash, mut piece) = (Sha256::new(), vec![0; 64 << 10]);
-        loop {
-            match content.read(&mut piece)? {
-                0 => break,
-                length => hash.update(&piece[..length]),
-            }
-        }
-        let mut expected = Vec::new();
-        file.read_to_end(&mut expected)?;
-        Ok(Some((hash.finalize().to_vec(), expected)))
-    };
-    match hashes().map_err(damaged)? {
-        None => Ok(false),
-        Some((hash, expected)) if hash == expected => Ok(true),
-        Some(_) => Err(damaged(bad("its content does not match its hash"))),
-    }
-}
-
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn damaged(why: io::Error) -> Damaged {
+pub(super) fn damaged(why: io::Error) -> Damaged {
     Damaged(format!("bad snapshot: {why}"))
 }
 
-fn bad(what: impl Into<String>) -> io::Error {
+pub(super) fn bad(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
@@ -235,6 +219,7 @@ struct Rows {
     batch: Batch,
     /// Whether the store goes on with the members of the snapshot.
     keeps_members: bool,
+    keeps_removed: bool,
     keeps_alarms: bool,
     /// Buckets around the next row.
     depth: usize,
@@ -266,6 +251,7 @@ impl Rows {
         Rows {
             batch: Batch::default(),
             keeps_members: matches!(import_as, ImportAs::Member(_)),
+            keeps_removed: matches!(import_as, ImportAs::Member(_)),
             keeps_alarms,
             depth: 0,
             bucket: None,
@@ -400,20 +386,17 @@ impl Rows {
     }
 
     fn member(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        let export::Member { id, peer_urls, is_learner, name, client_urls } =
-            serde_json::from_slice(row).ok()?;
-        if id != member_id(key)? || self.members.len() == MEMBERS_MAX {
+        let member = serde_json::from_slice::<export::Member>(row).ok()?.into_member();
+        if member.id != member_id(key)? || self.members.len() == MEMBERS_MAX {
             return None;
         }
-        let peer_ur_ls = peer_urls.unwrap_or_default();
-        let member = Member { id, name, peer_ur_ls, client_ur_ls: client_urls, is_learner };
-        self.members.insert(id, member);
+        self.members.insert(member.id, member);
         Some(())
     }
 
     fn removed(&mut self, key: &[u8], _: &[u8]) -> Option<()> {
         let id = member_id(key)?;
-        if self.keeps_members {
+        if self.keeps_removed {
             members::write_removed(MemberId(id), &mut self.batch);
         }
         Some(())
@@ -441,7 +424,11 @@ impl Rows {
     }
 
     /// The last rows, and what they say.
-    fn finish(mut self, import_as: &ImportAs) -> io::Result<(Batch, Imported)> {
+    fn finish(
+        mut self,
+        import_as: &ImportAs,
+        source: Option<&Source>,
+    ) -> io::Result<(Batch, Imported)> {
         if let Some(name) = self.missing.first() {
             return Err(bad(format!("it is not etcd's: it has no bucket {name}")));
         }
@@ -454,7 +441,7 @@ impl Rows {
         self.revision = self.revision.max(compacted);
         self.scheduled = compacted;
         let genesis = match import_as {
-            ImportAs::Member(cluster) => self.place(*cluster)?,
+            ImportAs::Member(cluster) => self.place(*cluster, source)?,
             ImportAs::NewCluster { genesis, revisions_skipped, changes, .. } => {
                 if *revisions_skipped > 0 {
                     self.skip(*revisions_skipped, changes)?;
@@ -481,9 +468,19 @@ impl Rows {
     }
 
     /// The members of the snapshot, and its place in the log.
-    fn place(&mut self, cluster: ClusterId) -> io::Result<Genesis> {
-        if self.index == 0 || self.term == 0 {
+    fn place(&mut self, cluster: ClusterId, source: Option<&Source>) -> io::Result<Genesis> {
+        let own = (LogIndex(self.index.cast_unsigned()), Term(self.term.cast_unsigned()));
+        let (index, term) = source.map_or(own, |source| source.position);
+        let is_missing = source.is_none() && (index.0 == 0 || term.0 == 0);
+        if is_missing || index.0.max(term.0) >= COUNT_MAX.cast_unsigned() {
             return Err(bad("it does not name its place in the log"));
+        }
+        if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
+            roster.removed().for_each(|id| members::write_removed(id, &mut self.batch));
+            if let Some(version) = roster.version() {
+                self.batch.put(META, meta::VERSION, version.as_bytes());
+            }
+            return Ok(Genesis { cluster, members: roster.all().cloned().collect(), index, term });
         }
         for voter in &self.voters {
             if let Some(member) = self.members.get_mut(voter) {
@@ -491,8 +488,7 @@ impl Rows {
             }
         }
         let members = std::mem::take(&mut self.members).into_values().collect();
-        let (index, term) = (self.index.cast_unsigned(), self.term.cast_unsigned());
-        Ok(Genesis { cluster, members, index: LogIndex(index), term: Term(term) })
+        Ok(Genesis { cluster, members, index, term })
     }
 
     /// Raises the revision, and changes keys there.
@@ -531,13 +527,7 @@ fn count(row: &[u8]) -> Option<i64> {
 }
 
 /// An id in hexadecimal.
-fn member_id(key: &[u8]) -> Option<u64> {
+pub(crate) fn member_id(key: &[u8]) -> Option<u64> {
     let id = u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok()?;
     (id != 0).then_some(id)
-}
-
-/// The release that a version belongs to: 3.7 of "3.7.0".
-fn release(version: &[u8]) -> Option<(u32, u32)> {
-    let mut numbers = std::str::from_utf8(version).ok()?.split('.').map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }

@@ -22,7 +22,7 @@ use std::io::{self, Read, Write};
 
 use crc32c::crc32c_append;
 
-use super::export::{Buckets, Rows};
+use super::export::{Buckets, Recipient, Rows};
 use crate::engine::bolt::Item;
 use crate::store::view::Shared;
 
@@ -40,7 +40,7 @@ const FRAME_BYTES_MAX: u64 = 256 << 20;
 /// Writes the store as it is now; writes to it go on meanwhile.
 pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
-    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer))
+    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer, Recipient::Any))
 }
 
 /// Takes the rows of a stream, in order.

@@ -1,0 +1,28 @@
+//! The formats of stock etcd that a migration needs.
+//!
+//! A store that was taken over is *compatible* until the migration is finished: its members
+//! propose only etcd's entries, so any of them may run stock etcd. The phase is a row of the
+//! store, and decides only what is proposed. Both forms of entries are applied in both phases.
+//!
+//! - `decode.rs` and `encode.rs` convert between etcd's entries and commands.
+//! - `apply.rs` applies such a command as etcd does, and `check.rs` refuses before a proposal
+//!   what would crash or split stock members.
+//! - `roster.rs` reads and writes the v2 store, in which 3.4 and 3.5 keep their members.
+//! - `database.rs` inspects, imports and exports the database of a member.
+
+mod apply;
+mod check;
+mod database;
+mod decode;
+mod encode;
+mod roster;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::apply::Limits;
+pub(crate) use self::database::{
+    Facts, Source, View, begin_compatible, export, import, inspect, measure, view,
+};
+pub(crate) use self::decode::{Subject, Unreadable, is_etcd_entry, subject};
+pub(crate) use self::encode::encode;
+pub(crate) use self::roster::Roster;

@@ -1,0 +1,172 @@
+//! [`Roster`]: the members and the cluster version, as etcd's v2 store holds them.
+//!
+//! 3.4 and 3.5 take their members from the v2 store, and their database may list outdated ones.
+//! The v2 store is a tree in JSON, in a `.snap` file or in the message of a snapshot:
+//!
+//! ```text
+//! /0/members/ID/raftAttributes   peer URLs, learner: JSON in a string
+//! /0/members/ID/attributes       name, client URLs: the same
+//! /0/removed_members/ID          empty
+//! /0/version                     the cluster version
+//! /1/…                           keys of the v2 API, which kat does not serve
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::apply::Limits;
+use super::decode::{Unreadable, decode, malformed};
+use crate::engine::Batch;
+use crate::ids::MemberId;
+use crate::proto::etcdserverpb::Member;
+use crate::store::command::Request;
+use crate::store::members::Members;
+use crate::store::snapshot::export::release;
+use crate::store::snapshot::import::{MEMBERS_MAX, member_id};
+
+/// The members of a cluster at some entry.
+#[derive(Default)]
+pub(crate) struct Roster(pub(in crate::store) Members);
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Tree {
+    root: Node,
+    #[serde(default)]
+    current_version: u32,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Node {
+    path: String,
+    value: String,
+    /// `null` in a leaf.
+    children: Option<BTreeMap<String, Node>>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Attributes {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) name: String,
+    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    pub(super) client_urls: Vec<String>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RaftAttributes {
+    #[serde(rename = "peerURLs")]
+    peer_urls: Option<Vec<String>>,
+    is_learner: bool,
+}
+
+impl Node {
+    fn find(&self, path: &[&str]) -> Option<&Node> {
+        path.iter().try_fold(self, |node, name| node.children.as_ref()?.get(*name))
+    }
+
+    fn list(&self, path: &[&str]) -> impl Iterator<Item = (&String, &Node)> {
+        self.find(path).and_then(|node| node.children.as_ref()).into_iter().flatten()
+    }
+
+    fn parse<T: Default + for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, Unreadable> {
+        let Some(leaf) = self.find(&[name]) else { return Ok(T::default()) };
+        serde_json::from_str(&leaf.value).map_err(malformed)
+    }
+
+    /// Returns the node at a path, and creates it as a leaf if it does not exist.
+    fn create(&mut self, path: &[&str]) -> &mut Node {
+        path.iter().fold(self, |node, name| {
+            let path = format!("{}/{name}", node.path.trim_end_matches('/'));
+            let child = node.children.get_or_insert_default().entry((*name).to_owned());
+            child.or_insert(Node { path, ..Node::default() })
+        })
+    }
+}
+
+impl Roster {
+    pub(crate) fn new(all: Vec<Member>, version: Option<&String>) -> Roster {
+        let mut members = Members::default();
+        all.into_iter().for_each(|member| members.insert(member));
+        version.into_iter().for_each(|version| members.load_version(version.as_bytes()));
+        Roster(members)
+    }
+
+    /// Reads a v2 store.
+    pub(crate) fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
+        let Tree { root, .. } = serde_json::from_slice(json).map_err(malformed)?;
+        if root.list(&["1"]).next().is_some() {
+            return Err(Unreadable::V2Data);
+        }
+        if root.list(&["0", "members"]).count() > MEMBERS_MAX {
+            return Err(malformed("it has too many members"));
+        }
+        let id = |name: &str| member_id(name.as_bytes()).ok_or_else(|| malformed("bad member id"));
+        let mut members = Members::default();
+        for (name, node) in root.list(&["0", "members"]) {
+            let RaftAttributes { peer_urls, is_learner } = node.parse("raftAttributes")?;
+            let (id, peer_ur_ls) = (id(name)?, peer_urls.unwrap_or_default());
+            let Attributes { name, client_urls: client_ur_ls } = node.parse("attributes")?;
+            members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });
+        }
+        for (name, _) in root.list(&["0", "removed_members"]) {
+            members.insert_removed(MemberId(id(name)?));
+        }
+        if let Some(Node { value, .. }) = root.find(&["0", "version"]) {
+            release(value.as_bytes()).ok_or_else(|| malformed("bad cluster version"))?;
+            members.load_version(value.as_bytes());
+        }
+        Ok(Roster(members))
+    }
+
+    /// Writes a v2 store.
+    pub(crate) fn to_json(&self) -> Vec<u8> {
+        fn json(value: &impl Serialize) -> String {
+            serde_json::to_string(value).expect("text and lists are JSON")
+        }
+        let mut root = Node { path: "/".to_owned(), ..Node::default() };
+        for directory in [&["0"][..], &["0", "members"], &["1"]] {
+            root.create(directory).children.get_or_insert_default();
+        }
+        for Member { id, name, peer_ur_ls, client_ur_ls, is_learner } in self.members() {
+            let node = root.create(&["0", "members", &format!("{id:x}")]);
+            let raft = RaftAttributes { peer_urls: Some(peer_ur_ls), is_learner };
+            node.create(&["raftAttributes"]).value = json(&raft);
+            let attributes = Attributes { name, client_urls: client_ur_ls };
+            node.create(&["attributes"]).value = json(&attributes);
+        }
+        for id in self.0.removed() {
+            root.create(&["0", "removed_members", &format!("{:x}", id.0)]);
+        }
+        if let Some(version) = self.0.version() {
+            version.clone_into(&mut root.create(&["0", "version"]).value);
+        }
+        json(&Tree { root, current_version: 2 }).into_bytes()
+    }
+
+    /// Applies an entry, if it changes the members or the version. One that the store would
+    /// reject changes nothing.
+    pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<(), Unreadable> {
+        let Some(mut command) = decode(data)? else { return Ok(()) };
+        limits.settle(&mut command.request);
+        let unused = &mut Batch::default();
+        match command.request {
+            Request::ClusterVersion(version) => self.0.decide(version, unused),
+            Request::MemberAttributes(attributes) => drop(self.0.describe(attributes, unused)),
+            request => drop(self.0.change(request, unused)),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn members(&self) -> Vec<Member> {
+        self.0.all().cloned().collect()
+    }
+
+    pub(crate) fn version(&self) -> Option<&String> {
+        self.0.version()
+    }
+}

@@ -1,0 +1,44 @@
+//! Verifies the SHA-256 at the end of a snapshot file.
+
+use std::io::{Read, Seek, SeekFrom};
+
+use sha2::{Digest as _, Sha256};
+
+use super::import::{bad, damaged};
+use crate::store::outcome::Damaged;
+
+/// A file of whole sectors has no hash behind it.
+const SECTOR_BYTES: u64 = 512;
+/// The length of a SHA-256.
+const HASH_BYTES: u64 = 32;
+
+/// Compares a snapshot with the SHA-256 behind it, which `etcdctl snapshot save` writes
+/// there. False if there is none, as in a copy of a member's database.
+///
+/// # Errors
+/// A file that cannot be read, or does not match.
+pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, Damaged> {
+    let mut hashes = || {
+        let bytes = file.seek(SeekFrom::End(0))?;
+        if bytes % SECTOR_BYTES != HASH_BYTES {
+            return Ok(None);
+        }
+        file.seek(SeekFrom::Start(0))?;
+        let mut content = (&mut file).take(bytes - HASH_BYTES);
+        let (mut hash, mut piece) = (Sha256::new(), vec![0; 64 << 10]);
+        loop {
+            match content.read(&mut piece)? {
+                0 => break,
+                length => hash.update(&piece[..length]),
+            }
+        }
+        let mut expected = Vec::new();
+        file.read_to_end(&mut expected)?;
+        Ok(Some((hash.finalize().to_vec(), expected)))
+    };
+    match hashes().map_err(damaged)? {
+        None => Ok(false),
+        Some((hash, expected)) if hash == expected => Ok(true),
+        Some(_) => Err(damaged(bad("its content does not match its hash"))),
+    }
+}
