@@ -4,11 +4,16 @@
 //! command that the store carries out is beside it, in the entry's context. Bytes
 //! from a disk or a peer are read by prost and written anew, so that raft's
 //! parser sees none but ours.
+//!
+//! A change of stock etcd has the type `ConfChange` on disk and between members. In memory it has
+//! the form above, with `CONF_CHANGE_TAG` and its original bytes as the context.
 
 use prost::Message;
 use raft::eraftpb;
 
 use crate::ids::MemberId;
+use crate::proto::kat::CONF_CHANGE_TAG;
+use crate::proto::kat::etcd_log::{ConfChange, conf_change::Kind};
 use crate::proto::kat::peer::{self, EntryType};
 
 /// What becomes of one member.
@@ -20,6 +25,9 @@ pub enum Change {
     Listen(MemberId),
     /// It is removed.
     Leave(MemberId),
+    /// It gets other peer URLs. Only etcd's entries make this a change of members: no vote
+    /// changes, but other changes wait for it.
+    Update(MemberId),
 }
 
 /// raft's `ConfChangeV2`, without what is never used here.
@@ -61,16 +69,33 @@ impl Change {
         }
     }
 
+    /// Reads a change of stock etcd, and returns it with the context of its entry in memory.
+    pub(super) fn from_etcd(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
+        let bad = |why: &dyn std::fmt::Display| format!("a change of members: {why}");
+        let ConfChange { kind, member, .. } = ConfChange::decode(data).map_err(|why| bad(&why))?;
+        let change = match Kind::try_from(kind.unwrap_or_default()).map_err(|why| bad(&why))? {
+            Kind::AddVoter => Change::Vote,
+            Kind::Remove => Change::Leave,
+            Kind::Update => Change::Update,
+            Kind::AddLearner => Change::Listen,
+        };
+        Ok((change(MemberId(member)), [&[CONF_CHANGE_TAG], data].concat()))
+    }
+
     /// The changes in a proposal that a follower has passed on, each with what the store
     /// carries out. A malformed one is dropped.
     pub fn forwarded(message: &peer::Message) -> Vec<(Change, Vec<u8>)> {
         if message.r#type() != peer::MessageType::MsgPropose {
             return Vec::new();
         }
-        let changes = message.entries.iter().filter(|entry| entry.r#type() != EntryType::Normal);
-        changes
-            .filter_map(|entry| Some((Change::decode(&entry.data).ok()?, entry.context.to_vec())))
-            .collect()
+        let change = |entry: &peer::Entry| match entry.r#type() {
+            EntryType::Normal => None,
+            EntryType::ConfChange => Change::from_etcd(&entry.data).ok(),
+            EntryType::ConfChangeV2 => {
+                Some((Change::decode(&entry.data).ok()?, entry.context.to_vec()))
+            }
+        };
+        message.entries.iter().filter_map(change).collect()
     }
 
     fn parts(self) -> (eraftpb::ConfChangeType, MemberId) {
@@ -79,6 +104,8 @@ impl Change {
             Change::Vote(member) => (AddNode, member),
             Change::Listen(member) => (AddLearnerNode, member),
             Change::Leave(member) => (RemoveNode, member),
+            // raft skips a change of member 0.
+            Change::Update(_) => (AddNode, MemberId(0)),
         }
     }
 

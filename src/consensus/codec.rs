@@ -10,7 +10,8 @@ use prost::Message as _;
 use raft::eraftpb;
 
 use super::change::Change;
-use crate::proto::kat::peer;
+use crate::ids::MemberId;
+use crate::proto::kat::{CONF_CHANGE_TAG, peer};
 
 /// Appends the row of an entry to `out`.
 pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
@@ -18,6 +19,11 @@ pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
 }
 
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
+    if entry.context.first() == Some(&CONF_CHANGE_TAG) {
+        let (r#type, data) = (peer::EntryType::ConfChange.into(), entry.context.slice(1..));
+        let (term, index) = (entry.term, entry.index);
+        return peer::Entry { r#type, term, index, data, context: Bytes::new() };
+    }
     let kind = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => peer::EntryType::Normal,
         eraftpb::EntryType::EntryConfChange => peer::EntryType::ConfChange,
@@ -33,24 +39,28 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
 }
 
 pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String> {
-    let kind = match peer::EntryType::try_from(entry.r#type) {
-        Ok(peer::EntryType::Normal) => eraftpb::EntryType::EntryNormal,
-        Ok(peer::EntryType::ConfChange) => eraftpb::EntryType::EntryConfChange,
-        Ok(peer::EntryType::ConfChangeV2) => eraftpb::EntryType::EntryConfChangeV2,
+    use eraftpb::EntryType::{EntryConfChangeV2, EntryNormal};
+    // raft parses the data of a change: it gets nothing but what this version writes.
+    let (kind, data, context) = match peer::EntryType::try_from(entry.r#type) {
+        _ if entry.context.first() == Some(&CONF_CHANGE_TAG) => {
+            return Err("an entry with a bad context".to_owned());
+        }
+        Ok(peer::EntryType::Normal) => (EntryNormal, entry.data, entry.context),
+        Ok(peer::EntryType::ConfChangeV2) => {
+            (EntryConfChangeV2, Change::decode(&entry.data)?.encode().into(), entry.context)
+        }
+        Ok(peer::EntryType::ConfChange) => {
+            let (change, context) = Change::from_etcd(&entry.data)?;
+            (EntryConfChangeV2, change.encode().into(), context.into())
+        }
         Err(unknown) => return Err(format!("entry type {unknown}")),
-    };
-    let data = match kind {
-        eraftpb::EntryType::EntryNormal => entry.data,
-        // raft parses it: it gets nothing but what this version writes.
-        eraftpb::EntryType::EntryConfChangeV2 => Change::decode(&entry.data)?.encode().into(),
-        eraftpb::EntryType::EntryConfChange => return Err(format!("entry type {kind:?}")),
     };
     Ok(eraftpb::Entry {
         entry_type: kind,
         term: entry.term,
         index: entry.index,
         data,
-        context: entry.context,
+        context,
         ..eraftpb::Entry::default()
     })
 }
@@ -116,6 +126,16 @@ pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
         deprecated_priority: message.deprecated_priority,
         priority: message.priority,
     }
+}
+
+/// The message with which a member proposes entries.
+pub(super) fn proposal(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Message {
+    let entry = |data: Vec<u8>| {
+        assert!(!data.is_empty(), "an empty entry is raft's own");
+        eraftpb::Entry { data: data.into(), ..eraftpb::Entry::default() }
+    };
+    let (msg_type, entries) = (eraftpb::MessageType::MsgPropose, entries.into_iter().map(entry));
+    eraftpb::Message { msg_type, from: from.0, entries: entries.collect(), ..Default::default() }
 }
 
 /// The place of a snapshot; the store is sent apart from raft.

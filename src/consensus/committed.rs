@@ -5,6 +5,7 @@ use raft::eraftpb::{Entry, EntryType};
 
 use super::change::Change;
 use crate::ids::{LogIndex, Term};
+use crate::proto::kat::CONF_CHANGE_TAG;
 
 /// A committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,9 +28,16 @@ impl Committed {
     pub(super) fn from_raft(entry: Entry) -> Committed {
         let (index, term) = (LogIndex(entry.index), Term(entry.term));
         match entry.entry_type {
+            // The store would take it for a change of members, of which raft knows nothing.
+            EntryType::EntryNormal if entry.data.first() == Some(&CONF_CHANGE_TAG) => {
+                Committed { index, term, data: Bytes::from_static(&[0]), change: None }
+            }
             EntryType::EntryNormal => Committed { index, term, data: entry.data, change: None },
             EntryType::EntryConfChangeV2 => {
-                let change = Change::decode(&entry.data);
+                let change = match entry.context.split_first() {
+                    Some((&CONF_CHANGE_TAG, etcd)) => Change::from_etcd(etcd).map(|(it, _)| it),
+                    _ => Change::decode(&entry.data),
+                };
                 let change = change.unwrap_or_else(|why| panic!("entry {index}: {why}"));
                 Committed { index, term, data: entry.context, change: Some(change) }
             }

@@ -28,6 +28,7 @@ use super::logger::logger;
 use super::options::{MESSAGE_BYTES_MAX, Options};
 use super::retention::Durable;
 use super::rows::Identity;
+use super::stock_reads::{self, StockReads};
 use super::succession::{advance, hurry, successor};
 use super::turn::{ReadReady, Role, Turn, parse_round};
 use super::write::{LogWrite, Persisted, Restore, waits_for_disk};
@@ -43,6 +44,7 @@ pub struct Core {
     node: RawNode<Log>,
     /// The member and its boot, in the name of each of its rounds.
     asker: (u64, u64),
+    stock_reads: StockReads,
     member: MemberId,
     /// Up to where the store was durable, each time that it said so.
     durable: Durable,
@@ -92,6 +94,7 @@ impl Core {
         let mut core = Core {
             node,
             asker,
+            stock_reads: StockReads::default(),
             member,
             durable: Durable::new(options.retention),
             followers: Followers::default(),
@@ -172,7 +175,7 @@ impl Core {
     ///
     /// # Panics
     /// The raft leader says that this member has acknowledged entries that its log lacks.
-    pub fn step(&mut self, message: peer::Message) {
+    pub fn step(&mut self, mut message: peer::Message) {
         if message.to != self.member.0 || message.r#type() == peer::MessageType::MsgSnapshot {
             tracing::debug!(to = message.to, "a message is not for this member");
             return;
@@ -207,6 +210,9 @@ impl Core {
         self.followers.on_message(message.from);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
+        }
+        if self.node.raft.state == StateRole::Leader {
+            self.stock_reads.wrap(self.asker, &mut message);
         }
         match codec::message_to_raft(message) {
             Ok(message) if self.is_late(&message) => {}
@@ -281,8 +287,13 @@ impl Core {
     /// uncommitted, a transfer under way).
     #[must_use]
     pub fn propose(&mut self, data: Vec<u8>) -> bool {
-        assert!(!data.is_empty(), "an empty entry is raft's own");
-        self.node.propose(Vec::new(), data).is_ok()
+        self.propose_all(vec![data])
+    }
+
+    /// Proposes entries in one message; raft takes all of them or none.
+    #[must_use]
+    pub(crate) fn propose_all(&mut self, entries: Vec<Vec<u8>>) -> bool {
+        !entries.is_empty() && self.node.raft.step(codec::proposal(self.member, entries)).is_ok()
     }
 
     /// Whether a change of members can be proposed: a leader is known, and none
@@ -308,7 +319,7 @@ impl Core {
         }
         let (at, change) = self.changing.pop_front().expect("a change was committed");
         assert_eq!(at, index, "changes of members are carried out in their order");
-        if is_done {
+        if is_done && !matches!(change, Change::Update(_)) {
             let taken = self.node.apply_conf_change(&change.to_raft());
             taken.expect("the store refuses what raft cannot do");
             self.on_members();
@@ -473,6 +484,7 @@ impl Core {
     fn take_ready(&mut self, turn: &mut Turn) {
         let mut ready = self.node.ready();
         let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
+        let messages = messages.map(stock_reads::unwrap);
         // An answer to an earlier boot may come late; its caller is gone.
         turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
             let (asker, round) = parse_round(&state.request_ctx)?;
@@ -546,6 +558,7 @@ impl Core {
         }
         let entries = ready.take_entries();
         let messages = ready.take_persisted_messages().into_iter().map(codec::message_from_raft);
+        let messages = messages.map(stock_reads::unwrap);
         let (messages, now): (Vec<_>, Vec<_>) = messages.partition(waits_for_disk);
         turn.messages.extend(now);
         LogWrite {

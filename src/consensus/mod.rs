@@ -20,6 +20,8 @@
 //!
 //! The store is the source of truth for membership. A membership change is an entry of its own
 //! type. One is in progress at a time, and it takes effect when the store has applied it.
+//! Changes of stock etcd have another type and form; they are stored and sent byte for byte, and
+//! converted only for raft (`change.rs`). `transfer.rs` moves a log from and to etcd.
 //!
 //! A follower that needs truncated entries receives a snapshot of the leader's whole store,
 //! outside raft. This layer handles only the snapshot's log position ([`Core::restore`]) and the
@@ -41,7 +43,9 @@ mod logger;
 mod options;
 mod retention;
 mod rows;
+mod stock_reads;
 mod succession;
+pub(crate) mod transfer;
 mod turn;
 mod write;
 

@@ -12,6 +12,7 @@
 //! | `meta` | `history` | revision and checksum of the initial store (`history.rs`); optional |
 //! | `meta` | `run` | index before the first entry, checksum of the first command; optional |
 //! | `meta` | `abandoned` | last commit and term as a leader (`durable_commit.rs`); optional |
+//! | `meta` | `no_way_back` | empty: the member may not go back to etcd (`transfer.rs`); optional |
 //!
 //! Rows of `entries` up to the cut may be left, with holes. They are not part of the log.
 

@@ -202,19 +202,11 @@ impl Applier {
             shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
         }
         if !applied.answers.is_empty() {
-            let ours = applied.answers.into_iter().filter(|answer| self.is_ours(answer));
-            shared.pending.complete(
-                ours.map(|Answer { id, outcome, .. }| {
-                    (id.count, outcome.map_err(Failure::Rejected))
-                }),
-            );
+            let ours = applied.answers.into_iter().filter_map(|Answer { id, outcome, .. }| {
+                Some((shared.own_count(id)?, outcome.map_err(Failure::Rejected)))
+            });
+            shared.pending.complete(ours);
         }
-    }
-
-    /// Whether a caller may wait here for the answer: only if this run of the
-    /// member proposed it.
-    fn is_ours(&self, answer: &Answer) -> bool {
-        answer.id.member == self.shared.identity.member && answer.id.boot == self.shared.boot
     }
 
     fn tell_slow(&self, entry: &Committed, applied: &Applied, took: Duration) {

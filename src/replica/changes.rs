@@ -13,8 +13,8 @@ use super::failure::Unavailable;
 use super::inbox::Proposal;
 use super::shared::Shared;
 use crate::consensus::{Change, Core, Role};
-use crate::ids::Term;
-use crate::store;
+use crate::ids::{LogIndex, Term};
+use crate::store::Membership;
 
 /// Changes of other members' callers that wait here; one beyond is dropped, and its
 /// member passes it on again.
@@ -28,6 +28,8 @@ pub(super) struct Changes {
     waiting: VecDeque<Waiting>,
     /// Since when, and in which term, the first one is in the log or on its way.
     proposed: Option<(Term, Duration)>,
+    /// The term and the index of the entry that ends a migration.
+    finishing: Option<(Term, LogIndex)>,
 }
 
 struct Waiting {
@@ -41,10 +43,30 @@ struct Waiting {
 
 impl Changes {
     /// Takes the change of a caller on this member.
-    pub(super) fn push(&mut self, change: Option<Change>, proposal: &Proposal) {
-        let mut entry = store::begin_entry();
-        entry.extend_from_slice(&proposal.command);
-        self.waiting.push_back(Waiting { change, entry, count: Some(proposal.count) });
+    pub(super) fn push(&mut self, change: Option<Change>, proposal: Proposal) {
+        let count = Some(proposal.count);
+        self.waiting.push_back(Waiting { change, entry: proposal.into_entry(), count });
+    }
+
+    /// Proposes the end of a migration, if this member leads these members and no change of them
+    /// is pending. Further changes wait until it is applied.
+    pub(super) fn finish(
+        &mut self,
+        members: &Membership,
+        proposal: Proposal,
+        core: &mut Core,
+        shared: &Shared,
+    ) {
+        let (role, count) = (core.role(), proposal.count);
+        let is_settled = role.is_leader && core.may_change();
+        if is_settled
+            && shared.reader.membership() == *members
+            && core.propose(proposal.into_entry())
+        {
+            self.finishing = Some((role.term, core.last().0));
+        } else {
+            shared.pending.fail(&[count], Unavailable::LeaderChanged);
+        }
     }
 
     /// Takes the change that another member has passed on.
@@ -63,7 +85,8 @@ impl Changes {
             term == role.term && now < since.saturating_add(RETRY_AFTER)
         };
         let is_busy = self.proposed.is_some_and(is_proposed) || core.is_transferring();
-        if is_busy || !core.may_change() {
+        self.finishing.take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied());
+        if is_busy || self.finishing.is_some() || !core.may_change() {
             return;
         }
         self.proposed = None;

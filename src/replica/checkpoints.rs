@@ -14,9 +14,9 @@ use super::failure::Failure;
 use super::replica::Replica;
 use super::shared::Shared;
 use crate::consensus::Core;
-use crate::ids::{LeaseId, LogIndex, ProposalId};
+use crate::ids::{LeaseId, LogIndex};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
-use crate::store::{self, Caller, Request};
+use crate::store::{Caller, Request};
 
 /// How often the leader looks for leases whose checkpoint is due.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -44,11 +44,7 @@ impl Checkpoints {
             return;
         }
         self.next_check = if checkpoints.len() == BATCH_MAX { now } else { now + CHECK_EVERY };
-        // A count of 0 means that no caller waits.
-        let id = ProposalId { member: shared.identity.member, boot: shared.boot, count: 0 };
-        let mut entry = store::begin_entry();
-        store::append_command(&mut entry, id, &Caller::default(), request(checkpoints));
-        if core.propose(entry) {
+        if core.propose_all(shared.entries(request(checkpoints))) {
             (self.proposed, _) = core.last();
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::applier::{BACKLOG_BYTES_MAX, weight};
+use super::batches::{Batch, pack};
 use super::changes::Changes;
 use super::checkpoints::Checkpoints;
 use super::failure::Unavailable;
@@ -19,11 +20,11 @@ use super::reads::Reads;
 use super::received::{Received, Restored};
 use super::shared::Shared;
 use super::status::Status;
-use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn};
-use crate::ids::{LogIndex, MemberId, ProposalId, Term};
+use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn, transfer};
+use crate::ids::{LogIndex, MemberId, Term};
 use crate::proto::kat::log::{LeaseExpire, command::Request};
-use crate::proto::kat::peer;
-use crate::store::{self, Caller};
+use crate::proto::kat::{CONF_CHANGE_TAG, peer};
+use crate::store;
 
 /// What a turn leaves to do.
 #[derive(Debug, Default)]
@@ -42,8 +43,6 @@ pub struct Outbox {
     pub stop: bool,
 }
 
-/// Commands of one raft entry; a larger one has an entry of its own.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// What may wait for the log's disk. Beyond, a follower drops appends, which its raft leader
 /// sends again. raft's own limit does not hold: each answer to a heartbeat allows one more append.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
@@ -207,7 +206,10 @@ impl Driver {
             Input::Message(message) => self.on_message(message, now),
             Input::Durable(index, free) => self.core.on_durable(index, free),
             Input::Fetched(fetched) => self.core.on_fetched(fetched),
-            Input::Change(change, proposal) => self.changes.push(change, &proposal),
+            Input::Change(change, proposal) => self.changes.push(change, proposal),
+            Input::Finish(members, proposal) => {
+                self.changes.finish(&members, proposal, &mut self.core, &self.shared);
+            }
             Input::Changed(index, is_done) => self.on_changed(index, is_done),
             Input::Transfer(to) => self.core.transfer_leader(to),
             Input::Unreachable(member) => self.core.on_unreachable(member),
@@ -295,9 +297,12 @@ impl Driver {
             return;
         }
         let changes = Change::forwarded(&message);
+        // A member that does not lead drops the change of kat, whose sender repeats it. Stock etcd
+        // repeats none.
+        let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
         if !changes.is_empty() {
-            // Not passed on by a member that does not lead: its sender repeats it.
-            for (change, entry) in changes.into_iter().filter(|_| self.core.role().is_leader) {
+            let takes = self.core.role().is_leader || message.entries.iter().any(is_etcd);
+            for (change, entry) in changes.into_iter().filter(|_| takes) {
                 self.changes.push_forwarded(change, entry);
             }
             return;
@@ -330,7 +335,7 @@ impl Driver {
         }
         let pending = &self.shared.pending;
         while self.held.front().is_some_and(|proposal| pending.is_due(proposal.count, now)) {
-            let Some(Proposal { count, command }) = self.held.pop_front() else { break };
+            let Some(Proposal { count, command, .. }) = self.held.pop_front() else { break };
             self.held_bytes -= command.len();
             self.shared.counters.proposals_failed.inc();
             pending.fail(&[count], Unavailable::NotProposed);
@@ -390,33 +395,13 @@ impl Driver {
         if !proposals.is_empty() && !self.may_propose() {
             return self.hold(proposals);
         }
-        let mut entry = Vec::new();
-        let mut counts = Vec::with_capacity(proposals.len());
-        let total: usize = proposals.iter().map(|proposal| proposal.command.len()).sum();
-        for Proposal { count, command } in proposals {
-            if !counts.is_empty() && entry.len() + command.len() > ENTRY_BYTES_MAX {
-                self.propose_entry(std::mem::take(&mut entry), &counts);
-                counts.clear();
+        pack(proposals, |Batch { entries, counts, .. }| {
+            let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
+            if is_behind || !self.core.propose_all(entries) {
+                self.shared.counters.proposals_failed.inc_by(counts.len() as u64);
+                self.shared.pending.fail(&counts, Unavailable::Overloaded);
             }
-            if counts.is_empty() {
-                entry = store::begin_entry();
-                entry.reserve_exact(total.min(ENTRY_BYTES_MAX).max(command.len()));
-            }
-            entry.extend_from_slice(&command);
-            counts.push(count);
-        }
-        if !counts.is_empty() {
-            self.propose_entry(entry, &counts);
-        }
-    }
-
-    fn propose_entry(&mut self, entry: Vec<u8>, counts: &[u64]) {
-        let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
-        if !is_behind && self.core.propose(entry) {
-            return;
-        }
-        self.shared.counters.proposals_failed.inc_by(counts.len() as u64);
-        self.shared.pending.fail(counts, Unavailable::Overloaded);
+        });
     }
 
     /// Keeps the clock of leases while this member leads, and ends those whose
@@ -486,12 +471,7 @@ impl Driver {
         }
         let count = ids.len();
         let request = Request::LeaseExpire(LeaseExpire { ids });
-        // A count of 0 means that no caller waits.
-        let (member, boot) = (self.shared.identity.member, self.shared.boot);
-        let id = ProposalId { member, boot, count: 0 };
-        let mut entry = store::begin_entry();
-        store::append_command(&mut entry, id, &Caller::default(), request);
-        if self.core.propose(entry) {
+        if self.core.propose_all(self.shared.entries(request)) {
             (self.expiry, _) = self.core.last();
             self.shared.counters.leases_expired.inc_by(count as u64);
         }
@@ -542,8 +522,15 @@ impl Driver {
 /// Whether all members of this version can carry out what a message proposes.
 fn is_known(message: &peer::Message) -> bool {
     let is_known = |entry: &peer::Entry| match entry.r#type() {
-        peer::EntryType::Normal => store::is_known_entry(&entry.data),
-        _ => store::is_known_entry(&entry.context),
+        peer::EntryType::Normal => {
+            entry.data.first() != Some(&CONF_CHANGE_TAG) && store::is_known_entry(&entry.data)
+        }
+        peer::EntryType::ConfChange => {
+            transfer::payload(entry.clone()).is_ok_and(|data| store::is_known_entry(&data))
+        }
+        peer::EntryType::ConfChangeV2 => {
+            !store::etcd::is_etcd_entry(&entry.context) && store::is_known_entry(&entry.context)
+        }
     };
     message.r#type() != peer::MessageType::MsgPropose || message.entries.iter().all(is_known)
 }

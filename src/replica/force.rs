@@ -59,6 +59,11 @@ pub(super) fn force_new_cluster(
     // A count of 0 means that no caller waits.
     let id = ProposalId { member: own, boot: log.boot(), count: 0 };
     let encode = |(change, request)| {
+        if reader.is_compatible() {
+            // The member can still go back to etcd.
+            let entry = store::etcd::encode(&reader, 0, &Caller::default(), request);
+            return (change, entry.expect("etcd has every change of members"));
+        }
         let mut entry = store::begin_entry();
         store::append_command(&mut entry, id, &Caller::default(), request);
         (change, entry)

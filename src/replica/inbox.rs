@@ -28,6 +28,7 @@ use super::received::Received;
 use crate::consensus::{Change, Fetched, LogWrite, Persisted};
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::proto::kat::peer::{self, MessageType};
+use crate::store::{self, Membership};
 
 /// Bytes of proposals that wait for a turn; one beyond is refused as too many
 /// requests. A turn comes at least with every tick, and takes everything. As much
@@ -62,6 +63,8 @@ pub enum Input {
     Reads(Vec<oneshot::Sender<LogIndex>>),
     /// A caller wants a change of members, and raft has to know of this.
     Change(Option<Change>, Proposal),
+    /// A caller wants to finish a migration, if these are still the members.
+    Finish(Membership, Proposal),
     /// The store has carried out the change of members at this index, or has
     /// refused it.
     Changed(LogIndex, bool),
@@ -97,6 +100,15 @@ pub struct Proposal {
     pub(super) count: u64,
     /// A command as an entry holds it.
     pub(super) command: Vec<u8>,
+    /// Whether the command is a whole entry of etcd.
+    pub(super) is_etcd: bool,
+}
+
+impl Proposal {
+    /// Returns an entry with this command alone.
+    pub(super) fn into_entry(self) -> Vec<u8> {
+        if self.is_etcd { self.command } else { [store::begin_entry(), self.command].concat() }
+    }
 }
 
 /// The queue of the driver; a clone is the same queue.
@@ -432,7 +444,7 @@ mod tests {
     use super::*;
 
     fn proposal(bytes: usize) -> Proposal {
-        Proposal { count: 1, command: vec![0; bytes] }
+        Proposal { count: 1, command: vec![0; bytes], is_etcd: false }
     }
 
     #[test]

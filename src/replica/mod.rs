@@ -17,6 +17,7 @@
 //! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` orders
 //! linearizable reads, `watchers/` sends events, and `tokens.rs` holds authentication tokens.
 //! `open.rs` builds all parts from disk. `counters.rs` and `families.rs` hold and register metrics.
+//! `compatible.rs` proposes to a cluster with stock etcd, and `etcd/` converts the files of one.
 //!
 //! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
 //!   simulator calls them directly.
@@ -32,13 +33,16 @@
 //! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
 
 mod applier;
+mod batches;
 mod changes;
 mod checkpoints;
 mod clock;
 mod compactor;
+mod compatible;
 mod counters;
 mod crash;
 mod driver;
+pub(crate) mod etcd;
 mod failure;
 pub(crate) mod families;
 mod flusher;
@@ -83,12 +87,15 @@ pub use self::lessor::{Lessor, Remaining};
 pub use self::open::{
     Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
 };
-pub(crate) use self::open::{Stopped, read_stopped};
+pub(crate) use self::open::{Stopped, begin_restored, read_stopped};
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
 pub use self::received::{Received, Restored};
 pub use self::replica::Replica;
+pub(crate) use self::runtime::start_with_limits;
 pub use self::runtime::{Running, start};
+#[cfg(any(test, fuzzing))]
+pub(crate) use self::snapshots::import_etcd;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
 pub use crate::consensus::{

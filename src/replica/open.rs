@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::applier::Applier;
 use super::clock::Clock;
+use super::compatible::Migration;
 use super::counters::Counters;
 use super::crash::Crash;
 use super::driver::Driver;
@@ -29,6 +30,7 @@ use super::watchers::Watchers;
 use crate::consensus::{self, Committed, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations};
 use crate::ids::{ClusterId, LogIndex, Term};
+use crate::store::etcd::Limits;
 use crate::store::{self, Genesis, ImportAs, Imported, Reader, Store};
 
 /// Where the log of every cluster begins: behind the founding.
@@ -107,14 +109,28 @@ pub fn found_from(
     let engine = engines.states.open(0).map_err(FoundError::Engine)?;
     let imported = Store::import(&*engine, file, import_as).map_err(FoundError::Snapshot)?;
     // A new cluster of one member has ids that no other restore gets.
-    if matches!(import_as, ImportAs::Member(_)) {
-        let store = Store::open(engine, &store::Options::default());
-        let reader = store.map_err(|why| FoundError::Snapshot(why.into()))?.reader();
-        let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
-        History { revision, checksum, run: 0 }.write(&*engines.log, Some(imported.index));
+    match import_as {
+        ImportAs::Member(_) => begin_restored(&*engines.log, engine, identity, &imported)?,
+        ImportAs::NewCluster { .. } => {
+            Log::create(&*engines.log, identity, imported.index, imported.term);
+        }
     }
-    Log::create(&*engines.log, identity, imported.index, imported.term);
     Ok(imported)
+}
+
+/// Writes the log of a member whose store was restored, with the history of that restore.
+pub(crate) fn begin_restored(
+    log: &dyn Engine,
+    state: Arc<dyn Engine>,
+    identity: Identity,
+    imported: &Imported,
+) -> Result<(), FoundError> {
+    let store = Store::open(state, &store::Options::default());
+    let reader = store.map_err(|why| FoundError::Snapshot(why.into()))?.reader();
+    let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
+    History { revision, checksum, run: 0 }.write(log, Some(imported.index));
+    Log::create(log, identity, imported.index, imported.term);
+    Ok(())
 }
 
 /// Gives the cluster of a member that does not run another id, and remembers the former one.
@@ -169,9 +185,10 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
 
 /// Opens the log and the store, and applies the entries that are known to be committed, one at a
 /// time, so that no queue ever holds them.
-fn load(engines: &Engines, options: &store::Options) -> Result<Loaded, Unusable> {
+fn load(engines: &Engines, options: &store::Options, limits: Limits) -> Result<Loaded, Unusable> {
     let generation = consensus::generation(&*engines.log).map_err(damaged)?;
     let mut store = open_store(&*engines.states, generation, options)?;
+    store.set_etcd_limits(limits);
     let reader = store.reader();
     let durable = reader.applied();
     let mut log =
@@ -217,7 +234,7 @@ pub(crate) fn read_stopped(
     engines: &Engines,
     options: &store::Options,
 ) -> Result<Stopped, Unusable> {
-    let Loaded { mut log, mut store, applied, .. } = load(engines, options)?;
+    let Loaded { mut log, mut store, applied, .. } = load(engines, options, Limits::default())?;
     log.commit_tail();
     let replayed = log.replay(applied.0, &mut |Committed { index, term, data, change }| {
         // The committed membership decides whether the cluster has a quorum.
@@ -234,8 +251,18 @@ pub(crate) fn read_stopped(
 /// # Errors
 /// A damaged log or store.
 pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Result<Parts, Unusable> {
+    open_with_limits(engines, clock, options, Limits::default())
+}
+
+/// Does the same as [`open`], with the limits for entries of etcd.
+pub(super) fn open_with_limits(
+    engines: Engines,
+    clock: Arc<dyn Clock>,
+    options: &Options,
+    etcd_limits: Limits,
+) -> Result<Parts, Unusable> {
     let Loaded { mut log, mut store, generation, durable, applied: mut place } =
-        load(&engines, &options.store)?;
+        load(&engines, &options.store, etcd_limits)?;
     if options.force_new_cluster {
         place = force_new_cluster(&mut log, &mut store, place).map_err(damaged)?;
     }
@@ -252,6 +279,7 @@ pub fn open(engines: Engines, clock: Arc<dyn Clock>, options: &Options) -> Resul
         former_clusters: consensus::former_clusters(&*engines.log),
         history: OwnHistory::read(&engines.log),
         boot,
+        migration: Migration::new(identity.member, boot, &engines.log),
         timings: options.timings,
         request_bytes_max: options.request_bytes_max,
         clock,

@@ -9,23 +9,21 @@ use tokio::time::{sleep, timeout};
 
 use super::counters::Counters;
 use super::failure::{Failure, Outcome, Unavailable};
-use super::inbox::{Input, Proposal};
+use super::inbox::Input;
 use super::lessor::Remaining;
 use super::shared::Shared;
 use super::status::Status;
 use super::watchers::{WatchOptions, WatchStream};
 use crate::consensus::{Change, History, Identity};
-use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId, ProposalId, Term};
+use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::peer;
-use crate::store::{Caller, Reader, Rejection, Request, append_command, cost};
+use crate::store::{Caller, Reader, Rejection, Request, cost};
 
 /// How long a member waits for its own store before it says of a lease that
 /// there is none; etcd's number, but for a lease that is being revoked, for which
 /// etcd waits without a limit.
 const LEASE_PATIENCE: Duration = Duration::from_secs(1);
-/// What a command is likely to take: one allocation for most.
-const COMMAND_BYTES: usize = 512;
 
 /// A running member; cheap to clone.
 #[derive(Clone)]
@@ -114,13 +112,10 @@ impl Replica {
         if let Some(memory) = memory {
             shared.pending.hold_memory(count, memory);
         }
-        let id = ProposalId { member: shared.identity.member, boot: shared.boot, count };
-        let mut command = Vec::with_capacity(COMMAND_BYTES);
-        append_command(&mut command, id, caller, request);
-        let accepted = if command.len() > shared.request_bytes_max {
-            Err(Failure::TooLarge)
-        } else {
-            shared.inbox.propose(Proposal { count, command }).map_err(Failure::from)
+        let accepted = match shared.encode(count, caller, request) {
+            Ok(it) if it.command.len() > shared.request_bytes_max => Err(Failure::TooLarge),
+            Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
+            Err(rejection) => Err(rejection.into()),
         };
         if accepted.is_err() {
             shared.pending.forget(count);
@@ -135,6 +130,10 @@ impl Replica {
     /// A refusal of the store, or that nothing is known to have come of it.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
         let shared = &self.shared;
+        if shared.reader.is_compatible() {
+            // Boxed, so that the calls of other clusters do not carry its state.
+            Box::pin(self.check_for_etcd(caller, &request)).await?;
+        }
         let memory =
             shared.proposal_memory.take(cost(&request), shared.timings.request_timeout).await?;
         match self.submit_with(caller, request, memory)?.await {
@@ -149,6 +148,9 @@ impl Replica {
     /// # Errors
     /// A refusal of the store, too many callers that wait, a member that stops.
     pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
+        if self.reader().is_compatible() {
+            self.check_for_etcd(caller, &request).await?;
+        }
         let outcome = self.submit_change(caller, request)?;
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }
@@ -168,19 +170,19 @@ impl Replica {
             Request::MemberAdd(add) => {
                 let member = add.member.as_ref().ok_or(Rejection::Malformed)?;
                 let id = MemberId(member.id);
-                Some(if member.is_learner { Change::Listen(id) } else { Change::Vote(id) })
+                if member.is_learner { Change::Listen(id) } else { Change::Vote(id) }
             }
-            Request::MemberPromote(promote) => Some(Change::Vote(MemberId(promote.member))),
-            Request::MemberRemove(remove) => Some(Change::Leave(MemberId(remove.member))),
-            Request::MemberUpdate(_) => None,
+            Request::MemberPromote(promote) => Change::Vote(MemberId(promote.member)),
+            Request::MemberRemove(remove) => Change::Leave(MemberId(remove.member)),
+            Request::MemberUpdate(update) => Change::Update(MemberId(update.member)),
             _ => return Err(Rejection::Malformed.into()),
         };
         let (answer, outcome) = oneshot::channel();
         let count = shared.pending.register_untimed(answer)?;
-        let id = ProposalId { member: shared.identity.member, boot: shared.boot, count };
-        let mut command = Vec::with_capacity(COMMAND_BYTES);
-        append_command(&mut command, id, caller, request);
-        shared.inbox.push(Input::Change(change, Proposal { count, command }));
+        let proposal = shared.encode(count, caller, request)?;
+        // kat's own update is a normal entry.
+        let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
+        shared.inbox.push(Input::Change(change, proposal));
         Ok(outcome)
     }
 

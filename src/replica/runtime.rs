@@ -32,7 +32,7 @@ use super::clock::Clock;
 use super::driver::{Driver, Outbox};
 use super::flusher::{FLUSH_EVERY, Flusher};
 use super::inbox::{Inbox, Input};
-use super::open::{Engines, Parts, Unusable, open};
+use super::open::{Engines, Parts, Unusable, open_with_limits};
 use super::options::Options;
 use super::peers::Peers;
 use super::queue::Queue;
@@ -44,6 +44,7 @@ use crate::consensus::Fetch;
 use crate::engine::Engine;
 use crate::ids::MemberId;
 use crate::proto::kat::peer::MessageType;
+use crate::store::etcd::Limits;
 
 /// A member with its threads.
 pub struct Running {
@@ -93,8 +94,19 @@ pub fn start(
     peers: Arc<dyn Peers>,
     options: &Options,
 ) -> Result<Running, Unusable> {
+    start_with_limits(engines, clock, peers, options, Limits::default())
+}
+
+/// Does the same as [`start`], with the limits for entries of etcd.
+pub(crate) fn start_with_limits(
+    engines: Engines,
+    clock: Arc<dyn Clock>,
+    peers: Arc<dyn Peers>,
+    options: &Options,
+    limits: Limits,
+) -> Result<Running, Unusable> {
     let Parts { replica, driver, applier, durable, .. } =
-        open(engines.clone(), clock.clone(), options)?;
+        open_with_limits(engines.clone(), clock.clone(), options, limits)?;
     let shared = replica.shared().clone();
     let writer = Writer::new(engines.log.clone(), clock, shared.counters.clone());
     let flusher = Flusher::new(shared.clone(), engines.log.clone(), durable);

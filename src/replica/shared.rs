@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::clock::{Clock, Timings};
+use super::compatible::Migration;
 use super::counters::Counters;
 use super::crash::Crash;
 use super::history::OwnHistory;
@@ -33,6 +34,7 @@ pub(super) struct Shared {
     pub(super) former_clusters: Vec<ClusterId>,
     pub(super) history: OwnHistory,
     pub(super) boot: u64,
+    pub(super) migration: Migration,
     pub(super) timings: Timings,
     pub(super) request_bytes_max: usize,
     pub(super) clock: Arc<dyn Clock>,

@@ -12,7 +12,9 @@
 //! - A crash before the batch of the log leaves the old store and the old log; a crash
 //!   after it the new ones. An engine that no log names is removed at the next start.
 
-use std::io::Read;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read, Seek};
 use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
@@ -21,9 +23,11 @@ use super::inbox::Input;
 use super::open::Unusable;
 use super::received::{Received, Restored};
 use super::replica::Replica;
-use crate::ids::MemberId;
+use crate::engine::Engine;
+use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::kat::peer;
-use crate::store::{self, ImportError, Membership, Store};
+use crate::store::etcd::{self, Roster, Source};
+use crate::store::{self, ImportError, Imported, Membership, Store};
 
 impl Replica {
     /// Writes the store that comes with a message of raft into a new generation of the
@@ -33,10 +37,36 @@ impl Replica {
     /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
     /// stays on the disk then.
     pub fn import(&self, message: peer::Message, stream: impl Read) -> Result<Received, Unusable> {
+        let cluster = self.identity().cluster;
+        self.import_with(message, |engine| Store::import_stream(engine, stream, cluster))
+    }
+
+    /// Creates a file for the database that comes with a snapshot in etcd's form.
+    pub(crate) fn scratch_file(&self) -> io::Result<File> {
+        self.shared().generations.scratch_file()
+    }
+
+    /// Does the same as [`Replica::import`] for a snapshot in etcd's form, which only the leader of
+    /// a compatible cluster sends.
+    pub(crate) fn import_etcd(
+        &self,
+        mut message: peer::Message,
+        database: impl Read + Seek,
+    ) -> Result<Received, Unusable> {
+        let snapshot = message.snapshot.take().unwrap_or_default();
+        let cluster = self.identity().cluster;
+        self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
+    }
+
+    fn import_with(
+        &self,
+        message: peer::Message,
+        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
+    ) -> Result<Received, Unusable> {
         let (shared, imports) = (self.shared(), &self.counters().imports);
         let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
-        let received = self.import_store(message, stream, generation);
+        let received = self.import_store(message, fill, generation);
         imports.dec();
         received.inspect_err(|_why| shared.generations.remove(generation))
     }
@@ -44,15 +74,14 @@ impl Replica {
     fn import_store(
         &self,
         mut message: peer::Message,
-        stream: impl Read,
+        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
         generation: u64,
     ) -> Result<Received, Unusable> {
         let shared = self.shared();
         let engine = shared.generations.open(generation);
         let engine = engine.map_err(|why| Unusable::Damaged(format!("a new store: {why}")))?;
         let damaged = |why: store::Damaged| Unusable::Damaged(why.to_string());
-        let imported = Store::import_stream(&*engine, stream, shared.identity.cluster);
-        let imported = imported.map_err(|why| match why {
+        let imported = fill(&*engine).map_err(|why| match why {
             ImportError::Newer(writer) => Unusable::Newer(writer),
             ImportError::Damaged(why) => damaged(why),
         })?;
@@ -83,7 +112,29 @@ impl Replica {
     }
 }
 
-fn conf_state(members: &Membership) -> peer::ConfState {
+/// Writes the store of a snapshot in etcd's form into an empty engine.
+pub(crate) fn import_etcd(
+    engine: &dyn Engine,
+    cluster: ClusterId,
+    snapshot: &peer::Snapshot,
+    mut database: impl Read + Seek,
+) -> Result<Imported, ImportError> {
+    let bad = |why: &dyn Display| store::Damaged(format!("bad snapshot: {why}"));
+    let facts = etcd::inspect(&mut database).map_err(|why| bad(&why))?;
+    let (index, term) = snapshot.metadata.as_ref().map_or((0, 0), |it| (it.index, it.term));
+    if facts.index.0 > index || term == 0 {
+        return Err(bad(&format!("its database holds entry {}, not {index}", facts.index)).into());
+    }
+    let roster = facts.needs_roster().then(|| Roster::from_json(&snapshot.data));
+    let roster = roster.transpose().map_err(|why| bad(&why))?;
+    let roster = roster.filter(|roster| !roster.members().is_empty());
+    let source = Source { cluster, position: (LogIndex(index), Term(term)), roster };
+    let imported = etcd::import(engine, database, &source)?;
+    etcd::begin_compatible(engine);
+    Ok(imported)
+}
+
+pub(super) fn conf_state(members: &Membership) -> peer::ConfState {
     let ids = |members: &[MemberId]| members.iter().map(|member| member.0).collect();
     peer::ConfState {
         voters: ids(&members.voters),

@@ -1,0 +1,168 @@
+//! Encodes proposals in the form of the cluster's phase, and ends the compatible phase.
+//!
+//! A compatible cluster (`store/etcd/`) gets one entry of etcd for each command.
+
+use std::sync::{Arc, Weak};
+
+use sha2::{Digest as _, Sha256};
+use tokio::sync::oneshot;
+
+use super::failure::{Failure, Outcome, Unavailable};
+use super::inbox::{Input, Proposal};
+use super::replica::Replica;
+use super::shared::Shared;
+use crate::consensus::transfer;
+use crate::engine::Engine;
+use crate::ids::{MemberId, ProposalId};
+use crate::proto::etcdserverpb::LeaseRevokeRequest;
+use crate::proto::kat::log::ClusterVersion;
+use crate::store::{self, Caller, MIGRATED_FORMAT, Membership, Rejection, Request};
+
+/// The likely size of a command: one allocation is enough for most.
+const COMMAND_BYTES: usize = 512;
+
+/// The bits of a request id that count.
+const COUNT_MASK: u64 = (1 << 48) - 1;
+
+/// The state that a member needs only for a migration.
+pub(super) struct Migration {
+    /// The request id of count 0. etcd gives a result to any caller that waits under the id, so it
+    /// begins with the low 16 bits of the member's id, and its count at another place in each boot.
+    first_id: u64,
+    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    log: Weak<dyn Engine>,
+}
+
+impl Migration {
+    pub(super) fn new(member: MemberId, boot: u64, log: &Arc<dyn Engine>) -> Migration {
+        let hash = Sha256::digest([member.0, boot].map(u64::to_be_bytes).concat());
+        let offset = hash.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        Migration { first_id: member.0 << 48 | offset & COUNT_MASK, log: Arc::downgrade(log) }
+    }
+
+    fn request_id(&self, count: u64) -> u64 {
+        self.first_id & !COUNT_MASK | self.first_id.wrapping_add(count) & COUNT_MASK
+    }
+
+    fn count(&self, request_id: u64) -> Option<u64> {
+        let is_own = (request_id ^ self.first_id) & !COUNT_MASK == 0;
+        is_own.then(|| request_id.wrapping_sub(self.first_id) & COUNT_MASK)
+    }
+}
+
+impl Shared {
+    /// Encodes a command. A count of 0 means that no caller waits.
+    pub(super) fn encode(
+        &self,
+        count: u64,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<Proposal, Rejection> {
+        if !self.reader.is_compatible() {
+            return Ok(self.encode_own(count, caller, request));
+        }
+        let id = self.migration.request_id(count);
+        let command = store::etcd::encode(&self.reader, id, caller, request)?;
+        Ok(Proposal { count, command, is_etcd: true })
+    }
+
+    fn encode_own(&self, count: u64, caller: &Caller, request: Request) -> Proposal {
+        let id = ProposalId { member: self.identity.member, boot: self.boot, count };
+        let mut command = Vec::with_capacity(COMMAND_BYTES);
+        store::append_command(&mut command, id, caller, request);
+        Proposal { count, command, is_etcd: false }
+    }
+
+    /// Returns the entries of a command of the leader itself.
+    pub(super) fn entries(&self, request: Request) -> Vec<Vec<u8>> {
+        let entry = |caller: Caller, request| self.encode(0, &caller, request).ok();
+        let proposals: Vec<_> = match request {
+            // etcd refuses a revocation without a user while authentication is on.
+            Request::LeaseExpire(expire) if self.reader.is_compatible() => {
+                let revoke = |id| Request::LeaseRevoke(LeaseRevokeRequest { id });
+                expire.ids.into_iter().filter_map(|id| entry(Caller::agent(), revoke(id))).collect()
+            }
+            request => entry(Caller::default(), request).into_iter().collect(),
+        };
+        proposals.into_iter().map(Proposal::into_entry).collect()
+    }
+
+    /// Returns the count of a command, if this boot of the member has proposed it.
+    pub(super) fn own_count(&self, id: ProposalId) -> Option<u64> {
+        match id.member {
+            MemberId(0) => self.migration.count(id.count),
+            member => (member == self.identity.member && id.boot == self.boot).then_some(id.count),
+        }
+    }
+}
+
+impl Replica {
+    /// Rejects a request that stock members must not get. A rejection is confirmed on the newest
+    /// state, because this member may lag.
+    pub(super) async fn check_for_etcd(
+        &self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<(), Failure> {
+        if self.reader().check_for_etcd(caller, request).is_err() {
+            self.linearize().await?;
+            self.reader().check_for_etcd(caller, request)?;
+        }
+        Ok(())
+    }
+
+    /// Records durably that this member may not go back to etcd. This blocks.
+    ///
+    /// # Errors
+    /// The member has stopped.
+    pub(crate) fn close_way_back(&self) -> Result<(), Unavailable> {
+        let log = self.shared().migration.log.upgrade().ok_or(Unavailable::Stopped)?;
+        self.shared().contain(|| transfer::close_way_back(&*log)).ok_or(Unavailable::Stopped)
+    }
+
+    /// Tells whether this member has taken part in finishing a migration.
+    pub(crate) fn is_way_back_closed(&self) -> bool {
+        let log = self.shared().migration.log.upgrade();
+        log.is_some_and(|log| transfer::is_way_back_closed(&*log))
+    }
+
+    /// Proposes the entry that ends the compatible phase and sets the cluster version. The members
+    /// must all have closed their way back.
+    ///
+    /// # Errors
+    /// `LeaderChanged` if this member does not lead, or the members are others by now.
+    pub(crate) async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
+        let shared = self.shared();
+        let (answer, outcome) = oneshot::channel();
+        let count =
+            shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
+        let (format, writer) = (MIGRATED_FORMAT, env!("CARGO_PKG_VERSION").to_owned());
+        let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
+        let proposal = shared.encode_own(count, &Caller::default(), request);
+        shared.inbox.push(Input::Finish(members, proposal));
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::FAMILIES;
+    use crate::engine::{self, Memory};
+
+    #[test]
+    fn a_request_id_names_its_member_and_its_boot() {
+        let log: Arc<dyn Engine> =
+            Arc::new(Memory::new(engine::Options { families: FAMILIES, wal: true }));
+        let of = |member, boot| Migration::new(MemberId(member), boot, &log);
+        let mut own = of(0xab_1234, 1);
+        assert_eq!(own.request_id(7) >> 48, 0x1234);
+        assert_eq!(own.count(own.request_id(7)), Some(7));
+        assert_eq!(own.count(of(0xab_1235, 1).request_id(7)), None);
+        for other in [of(0xab_1234, 2), of(0xcd_1234, 1)] {
+            assert!(own.count(other.request_id(7)).is_some_and(|count| count > 1 << 32));
+        }
+        own.first_id |= COUNT_MASK;
+        assert_eq!((own.request_id(7) >> 48, own.count(own.request_id(7))), (0x1234, Some(7)));
+    }
+}

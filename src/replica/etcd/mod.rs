@@ -1,0 +1,28 @@
+//! Converts between the files of a stock etcd member and the engines of a kat member.
+//!
+//! Raft requires a member to keep its term, its vote and the entries that it has acknowledged.
+//! Both directions keep all three and apply nothing, so to the other members a conversion is a
+//! restart. Raft decides about uncommitted entries as it always does.
+//!
+//! - `wal.rs` reads and writes the records of etcd's WAL, and `snap.rs` its `.snap` files.
+//! - `log.rs` resolves the records into entries, and aligns those with the database.
+//! - `takeover.rs` writes a member of kat, and `back.rs` the files of etcd.
+//!
+//! Paths, locks and the order of renames are in `agent/migration/`.
+
+mod back;
+mod log;
+mod snap;
+mod takeover;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
+mod unfit;
+mod wal;
+
+pub(crate) use self::back::{Leaving, NoWayBack};
+pub(crate) use self::log::EtcdLog;
+pub(crate) use self::snap::{SNAP_BYTES_MAX, read_snap};
+pub(crate) use self::takeover::Takeover;
+pub(crate) use self::unfit::Unfit;

@@ -1,0 +1,39 @@
+//! Reads and writes etcd's `.snap` files, which hold a raft snapshot with the v2 store.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::proto::kat::etcd_log::SnapshotFile;
+use crate::proto::kat::peer;
+use crate::replica::snapshots::conf_state;
+use crate::store::etcd::{Roster, Unreadable, View};
+
+/// The largest v2 store that is read, which is etcd's limit between members. Members alone take
+/// kilobytes.
+pub(crate) const SNAP_BYTES_MAX: u64 = 64 << 20;
+
+/// Reads the members in a `.snap` file.
+pub(crate) fn read_snap(file: Bytes) -> Result<Roster, Unreadable> {
+    let malformed = |why: prost::DecodeError| Unreadable::Malformed(why.to_string());
+    let file = SnapshotFile::decode(file).map_err(malformed)?;
+    if crc32c::crc32c(&file.data) != file.checksum() {
+        return Err(Unreadable::Malformed("it does not match its checksum".to_owned()));
+    }
+    Roster::from_json(&peer::Snapshot::decode(file.data).map_err(malformed)?.data)
+}
+
+/// Returns the `.snap` file of a store.
+pub(super) fn write_snap(view: &View) -> Vec<u8> {
+    let data = Bytes::from(view.raft_snapshot().encode_to_vec());
+    SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()
+}
+
+impl View {
+    /// Returns the raft snapshot that stock etcd expects with this store.
+    pub(crate) fn raft_snapshot(&self) -> peer::Snapshot {
+        let (index, term) = (self.position.0.0, self.position.1.0);
+        let conf_state = Some(conf_state(&self.membership()));
+        let metadata = Some(peer::SnapshotMetadata { conf_state, index, term });
+        peer::Snapshot { data: self.roster.to_json().into(), metadata }
+    }
+}
