@@ -68,6 +68,8 @@ pub(crate) enum Service {
     Lock,
     /// Elections.
     Election,
+    /// The end of a migration from etcd; kat's own.
+    Migration,
 }
 
 /// The calls that are served without tonic, because they are by far the most frequent.
@@ -130,6 +132,7 @@ impl Service {
             "grpc.health.v1.Health" => Service::Health,
             "v3lockpb.Lock" => Service::Lock,
             "v3electionpb.Election" => Service::Election,
+            "kat.migration.Migration" => Service::Migration,
             _ => return None,
         })
     }

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::codec::Channel;
+use super::identity::OTHER_CLUSTER;
 use super::metrics::Metrics;
 use crate::ids::MemberId;
 
@@ -28,6 +30,8 @@ struct State {
     /// When the member was last connected, if it is not.
     lost: Option<Instant>,
     logged: Option<Instant>,
+    /// When it was last logged that the member is of another cluster.
+    mismatch_logged: Option<Instant>,
 }
 
 impl Activity {
@@ -56,6 +60,31 @@ impl Activity {
             drop(state);
             self.metrics.active.with_label_values(&self.ids).set(1);
             tracing::info!("peer-id" = self.ids[1], "peer became active");
+        }
+    }
+
+    /// Logs that a stream was opened, in etcd's words: the entry point of Bitnami's image waits for
+    /// them.
+    pub(super) fn log_stream(&self, side: &str, channel: Channel) {
+        let [local, remote] = &self.ids;
+        tracing::info!(
+            "stream-type" = channel.name(),
+            side,
+            "local-member-id" = local,
+            "remote-peer-id" = remote,
+            "established TCP streaming connection with remote peer"
+        );
+    }
+
+    /// Logs that another cluster answers at the member's URL. That script matches the field `error`
+    /// exactly.
+    pub(super) fn other_cluster(&self) {
+        let mut state = self.state.lock();
+        if state.mismatch_logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
+            state.mismatch_logged = Some(Instant::now());
+            drop(state);
+            let text = "request sent was ignored by remote peer due to cluster ID mismatch";
+            tracing::warn!("remote-peer-id" = self.ids[1], error = OTHER_CLUSTER, "{text}");
         }
     }
 

@@ -21,6 +21,7 @@ use tonic::Status;
 use super::identity::{APPLIED, CLUSTER, hex, member_id, text};
 use super::lease_routes::{InternalRequest, InternalResponse, PROTOBUF};
 use super::members;
+use super::stock::Program;
 use super::transport::Transport;
 use crate::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use crate::net::client::{Answer, request};
@@ -28,8 +29,8 @@ use crate::net::connector::{host_and_port, page};
 use crate::net::refusals;
 use crate::net::resolver;
 use crate::net::respond::JSON;
-use crate::net::version::is_kat;
 use crate::proto::etcdserverpb as pb;
+use crate::store::MIGRATED_FORMAT;
 
 /// How long a call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,6 +58,16 @@ pub struct Versions {
     /// The newest format of entries and rows that the member knows. Stock etcd has none.
     #[serde(rename = "katformat")]
     pub format: Option<u32>,
+}
+
+impl From<Versions> for Program {
+    fn from(versions: Versions) -> Program {
+        match versions.format {
+            None => Program::Stock(versions.server),
+            Some(MIGRATED_FORMAT..) if !versions.cluster.starts_with("kat ") => Program::Compatible,
+            Some(_) => Program::Finished,
+        }
+    }
 }
 
 /// The members of a cluster, as one of them lists them.
@@ -168,18 +179,30 @@ impl Transport {
     /// # Errors
     /// None answers. If one does that runs stock etcd, the code is `FailedPrecondition`.
     pub async fn members(&self, urls: &[String]) -> Result<MemberList, Status> {
+        match self.members_and_program(urls).await? {
+            (_, Program::Stock(_)) => Err(Status::failed_precondition("it runs stock etcd")),
+            (list, _) => Ok(list),
+        }
+    }
+
+    /// Returns the members that the first of these URLs lists that answers, and its program.
+    ///
+    /// # Errors
+    /// None answers.
+    pub(crate) async fn members_and_program(
+        &self,
+        urls: &[String],
+    ) -> Result<(MemberList, Program), Status> {
         // A member that joins asks only once, so a slow name server must not use up the timeout.
         join_all(urls.iter().map(|url| resolve_ahead(url))).await;
         let answer = self.get(urls, "/members").await?;
-        if !is_kat(&answer.headers) && self.version(urls).await?.format.is_none() {
-            return Err(Status::failed_precondition("it runs stock etcd"));
-        }
+        let program = Program::from(self.version(urls).await?);
         let members = members::decode(&answer.body).map_err(|why| malformed(&why))?;
         let cluster = text(&answer.headers, &CLUSTER).and_then(member_id);
         let cluster = cluster.ok_or_else(|| malformed(&"the cluster has no id"))?;
         let applied = text(&answer.headers, &APPLIED).and_then(|index| index.parse().ok());
         let applied = LogIndex(applied.unwrap_or_default());
-        Ok(MemberList { cluster: ClusterId(cluster.0), members, applied })
+        Ok((MemberList { cluster: ClusterId(cluster.0), members, applied }, program))
     }
 
     /// The versions that the first of these URLs tells that answers.

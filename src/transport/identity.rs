@@ -44,6 +44,7 @@ pub(super) const KAT_VERSION: HeaderValue = HeaderValue::from_static(env!("CARGO
 /// The reasons for refusing a request; other members compare the texts.
 pub(super) const OTHER_VERSION: &str = "incompatible version";
 pub(super) const OTHER_CLUSTER: &str = "cluster ID mismatch";
+pub(super) const OTHER_MEMBER: &str = "to field mismatch";
 
 /// Which process runs a member, and how far its log goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +112,11 @@ pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'sta
         return Err(OTHER_CLUSTER);
     }
     Ok(())
+}
+
+/// Tells whether a response comes from a member of another cluster.
+pub(super) fn names_other_cluster(headers: &HeaderMap, own: ClusterId) -> bool {
+    text(headers, &CLUSTER).and_then(member_id).is_some_and(|theirs| theirs.0 != own.0)
 }
 
 /// The sender of a request and its peer URLs.

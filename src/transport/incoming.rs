@@ -12,9 +12,10 @@ use super::activity::Activity;
 use super::codec::{Channel, Decoder};
 use super::identity;
 use super::input::Input;
-use super::known::{Known, runs_kat};
+use super::known::{Exclusion, Known, runs_kat};
 use super::local::Local;
 use super::outgoing::SILENCE_MAX;
+use super::stock;
 use super::urls::Urls;
 use crate::ids::MemberId;
 
@@ -68,6 +69,7 @@ async fn receive_once(
         sender.urls.failed(&url);
     })?;
     sender.activity.connected();
+    sender.activity.log_stream("reader", channel);
     *has_worked = true;
     let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
     let input = Input::new(body, SILENCE_MAX);
@@ -89,14 +91,20 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
     let has_served = local.has_served(from.id);
     let response = local.client.send(url, &path, request, Body::empty(), SILENCE_MAX).await;
     let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
-    if !runs_kat(&local.client, response.headers(), url).await {
+    let headers = response.headers();
+    let checked = if local.is_stock(headers) {
+        stock::check_headers(headers).inspect(|()| from.known.set_stock())
+    } else if runs_kat(&local.client, headers, url).await {
+        let process = identity::process_of(headers, from.id);
+        let compared = local.differing.check_response(&local.replica, from.id, headers);
+        compared.and_then(|()| from.known.accept(process, has_served).map_err(Exclusion::reason))
+    } else {
         return Err(io::Error::other(format!("{url} does not run kat")));
+    };
+    if identity::names_other_cluster(headers, local.replica.identity().cluster) {
+        from.activity.other_cluster();
     }
-    let compared = local.differing.check_response(&local.replica, from.id, response.headers());
-    compared.map_err(|why| io::Error::other(format!("{url}: {why}")))?;
-    let process = identity::process_of(response.headers(), from.id);
-    let accepted = from.known.accept(process, has_served);
-    accepted.map_err(|why| io::Error::other(format!("{url}: {}", why.reason())))?;
+    checked.map_err(|why| io::Error::other(format!("{url}: {why}")))?;
     if response.status() == StatusCode::OK {
         return Ok(response.into_body());
     }

@@ -103,6 +103,8 @@ pub(super) struct Known(Mutex<State>);
 #[derive(Default)]
 struct State {
     is_kat: bool,
+    /// Whether stock etcd has answered at its peer URL, and kat has not since.
+    is_stock: bool,
     /// The number of the process that runs it.
     process: Option<u64>,
     /// The last place in the log up to which it has acknowledged entries, or the last term in
@@ -111,15 +113,26 @@ struct State {
 }
 
 impl Known {
-    /// Whether the member is known to run kat. Stock etcd ends itself when it gets a message of
-    /// kat.
+    /// Whether the member is known to run kat. Stock etcd must not get an entry of kat.
     pub(super) fn is_kat(&self) -> bool {
         self.0.lock().is_kat
     }
 
     /// Remembers that the member runs kat, which its requests showed before it was in the list.
     pub(super) fn set_kat(&self) {
-        self.0.lock().is_kat = true;
+        let mut state = self.0.lock();
+        (state.is_kat, state.is_stock) = (true, false);
+    }
+
+    /// Whether the member is known to run stock etcd.
+    pub(super) fn is_stock(&self) -> bool {
+        self.0.lock().is_stock
+    }
+
+    /// Remembers that stock etcd answers at the member's peer URL: it may have been swapped back.
+    pub(super) fn set_stock(&self) {
+        let mut state = self.0.lock();
+        (state.is_kat, state.is_stock) = (false, true);
     }
 
     /// Remembers what the member promises with a message on a stream.
@@ -171,7 +184,7 @@ impl Known {
             }
             self.0.lock().process = Some(process.number);
         }
-        self.0.lock().is_kat = true;
+        self.set_kat();
         Ok(())
     }
 }

@@ -18,6 +18,7 @@ use super::refused::RefusalLog;
 use super::snapshot::arrivals::Arrivals;
 use crate::ids::MemberId;
 use crate::net::client::{Client, request};
+use crate::net::version::is_kat;
 use crate::proto::kat::peer::Message;
 use crate::replica::{Replica, Status};
 
@@ -60,6 +61,11 @@ impl Local {
     /// The id of this member.
     pub(super) fn id(&self) -> MemberId {
         self.replica.identity().member
+    }
+
+    /// Tells whether the sender of these headers is stock etcd, in a cluster that may have it.
+    pub(super) fn is_stock(&self, headers: &HeaderMap) -> bool {
+        !is_kat(headers) && self.replica.reader().is_compatible()
     }
 
     /// This process, and its log as it is now.

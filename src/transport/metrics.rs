@@ -3,7 +3,9 @@
 use std::time::Instant;
 
 use prometheus::proto::MetricFamily;
-use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec, Registry, exponential_buckets};
+use prometheus::{
+    HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry, exponential_buckets,
+};
 
 use crate::replica::families::{counters, gauges, histograms};
 
@@ -28,6 +30,14 @@ pub(crate) struct Metrics {
     pub(super) sent_snapshots: Snapshots,
     /// Snapshots of other members.
     pub(super) received_snapshots: Snapshots,
+    pub(super) migration: Migration,
+}
+
+/// The state of a migration from etcd.
+pub(super) struct Migration {
+    pub(super) compatible: IntGauge,
+    pub(super) stock_members: IntGauge,
+    pub(super) equal_revision: IntGauge,
 }
 
 /// Snapshots in one direction.
@@ -84,6 +94,7 @@ impl Metrics {
             ),
             sent_snapshots: Snapshots::new(on, "send", "To"),
             received_snapshots: Snapshots::new(on, "receive", "From"),
+            migration: Migration::new(on),
             registry,
         }
     }
@@ -91,6 +102,20 @@ impl Metrics {
     /// The families that have a metric.
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
         self.registry.gather()
+    }
+}
+
+impl Migration {
+    fn new(on: &Registry) -> Migration {
+        let gauge = |name: &str, help| {
+            let family = gauges(on, &format!("kat_migration_{name}"), help, &[]);
+            family.with_label_values::<&str>(&[])
+        };
+        Migration {
+            compatible: gauge("compatible", "1 until the migration from etcd is finished."),
+            stock_members: gauge("stock_members", "Other members that run stock etcd."),
+            equal_revision: gauge("equal_revision", "The last revision with an equal HashKV."),
+        }
     }
 }
 

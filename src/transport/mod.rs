@@ -14,6 +14,7 @@
 //! `routes.rs` serves the peer port, with `raft_routes.rs`, `lease_routes.rs` and
 //! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
 //! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
+//! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
 //!   space it drops the message and reports that to raft.
@@ -24,6 +25,7 @@
 mod activity;
 mod calls;
 mod codec;
+mod finish;
 mod history;
 mod identity;
 mod incoming;
@@ -44,6 +46,7 @@ mod relocation;
 mod removal;
 mod routes;
 mod snapshot;
+mod stock;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -55,5 +58,6 @@ mod version_route;
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
+pub(crate) use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::version as version_response;

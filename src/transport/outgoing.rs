@@ -15,6 +15,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::codec::{Channel, Encoder};
 use super::local::Local;
 use super::queue::Taker;
+use super::stock::has_own_entries;
 use crate::ids::MemberId;
 
 /// How long a member may send nothing before the connection counts as dead; etcd's number.
@@ -28,6 +29,8 @@ const PIECE_BYTES: usize = 256 << 10;
 pub(super) struct Outgoing {
     local: Arc<Local>,
     to: MemberId,
+    /// Whether stock etcd has opened the connection.
+    is_stock: bool,
     messages: Taker,
     encoder: Encoder,
     heartbeats: Interval,
@@ -40,12 +43,14 @@ impl Outgoing {
         local: Arc<Local>,
         to: MemberId,
         channel: Channel,
+        is_stock: bool,
         messages: Taker,
     ) -> Outgoing {
         let mut heartbeats = interval(SILENCE_MAX / 3);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let sent_bytes = local.metrics.sent_bytes.with_label_values(&[to.to_string()]);
-        Outgoing { local, to, messages, encoder: Encoder::new(channel), heartbeats, sent_bytes }
+        let encoder = Encoder::new(channel);
+        Outgoing { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
     }
 }
 
@@ -59,6 +64,11 @@ impl Body for Outgoing {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut piece = BytesMut::new();
         match self.messages.poll_take(cx, PIECE_BYTES) {
+            Poll::Ready(Some(messages))
+                if self.is_stock && messages.iter().any(has_own_entries) =>
+            {
+                return Poll::Ready(None);
+            }
             Poll::Ready(Some(messages)) => {
                 messages.iter().for_each(|message| self.encoder.write(message, &mut piece));
             }

@@ -149,12 +149,13 @@ impl Peer {
 
     /// The messages of a channel, for a connection that the member has opened. Its earlier
     /// one ends.
-    pub(super) fn connect(&self, channel: Channel) -> Outgoing {
+    pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> Outgoing {
+        self.activity.log_stream("writer", channel);
         let queue = match channel {
             Channel::Messages => &self.messages,
             Channel::Appends => &self.appends,
         };
-        Outgoing::new(Arc::clone(&self.local), self.id, channel, queue.connect())
+        Outgoing::new(Arc::clone(&self.local), self.id, channel, is_stock, queue.connect())
     }
 }
 

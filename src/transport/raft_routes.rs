@@ -18,10 +18,11 @@ use super::identity;
 use super::local::{Local, REMOVED};
 use super::posts::POST_BYTES_MAX;
 use super::refused::Refused;
+use super::stock;
 use super::transport::{Transport, UNKNOWN};
 use crate::ids::{ClusterId, LogIndex, MemberId};
 use crate::net::respond::{JSON, respond};
-use crate::proto::kat::peer::{Message, MessageType};
+use crate::proto::kat::peer::{Message, MessageType, Snapshot};
 
 /// How long a member may take to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +43,9 @@ pub(super) async fn admit(
 ) -> Response {
     let Ok(local) = transport.attached() else { return next.run(request).await };
     let headers = request.headers().clone();
+    let is_stock = local.is_stock(&headers);
     let checked = match identity::check(&headers, local.replica.identity().cluster) {
+        Ok(()) if is_stock => stock::check_headers(&headers),
         Ok(()) if !transport.runs_kat(&local, &headers).await => Err(identity::OTHER_VERSION),
         Ok(()) => history::check_request(&local.replica, &headers).await,
         refused => refused,
@@ -57,7 +60,8 @@ pub(super) async fn admit(
         }
         return response;
     }
-    if let Err(why) = transport.recognise(&local, &headers).await {
+    // Stock etcd does not name its process.
+    if !is_stock && let Err(why) = transport.recognise(&local, &headers).await {
         let told = format!("{}; {}", why.reason(), why.fix());
         local.exclusions.add(&Refused(StatusCode::CONFLICT, told.into()), &headers);
         return Refused::new(StatusCode::CONFLICT, why.reason()).into_response();
@@ -82,7 +86,11 @@ pub(super) async fn message(
         let bytes = read(body, POST_BYTES_MAX).await?;
         let size = bytes.len();
         let message = Message::decode(bytes);
-        let message = message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
+        let mut message =
+            message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
+        // etcd 3.5 puts an empty one into every message.
+        let is_empty = |it: &Snapshot| it.metadata.as_ref().is_some_and(|place| place.index == 0);
+        message.snapshot.take_if(|it| local.is_stock(&head.headers) && is_empty(it));
         if message.entries.len() > ENTRIES_MAX || message.snapshot.is_some() {
             return Err(Refused::bad("the message has too many entries, or a snapshot"));
         }
@@ -144,9 +152,12 @@ pub(super) async fn stream(
         }
         let to = identity::text(&headers, &identity::TO).and_then(identity::member_id);
         if to != Some(local.id()) {
-            return Err(Refused::new(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
+            return Err(Refused::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_MEMBER));
         }
-        transport.connect(from, channel).ok_or_else(|| not_found("error sender not found"))
+        let is_stock = local.is_stock(&headers);
+        transport
+            .connect(from, channel, is_stock)
+            .ok_or_else(|| not_found("error sender not found"))
     };
     let messages = connect().inspect_err(|refused| local.refusals.add(refused, &headers))?;
     Ok(Response::new(Body::new(messages)))

@@ -58,6 +58,11 @@ impl RefusalLog {
             std::mem::replace(&mut *state, State { last: Some(Instant::now()), unlogged: 0 });
         drop(state);
         let header = |name| identity::text(headers, name).unwrap_or_default().to_owned();
+        let text = match &*refused.1 {
+            // etcd's line, which the entry point of Bitnami's image waits for.
+            identity::OTHER_MEMBER => "ignored streaming request; ID mismatch",
+            _ => "refused a request on the peer port",
+        };
         tracing::warn!(
             "remote-peer-server-name" = header(&identity::FROM),
             "remote-peer-server-version" = header(&identity::VERSION),
@@ -65,7 +70,7 @@ impl RefusalLog {
             "remote-peer-cluster-id" = header(&identity::CLUSTER),
             error = &*refused.1,
             unlogged,
-            "refused a request on the peer port"
+            "{text}"
         );
     }
 }

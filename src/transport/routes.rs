@@ -11,6 +11,7 @@ use serde_json::json;
 use tower::ServiceExt as _;
 
 use super::calls::{Hash, HashHeader, HashRequest};
+use super::finish;
 use super::history;
 use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
 use super::lease_routes::{renew, time_to_live};
@@ -41,6 +42,8 @@ impl Transport {
             .route("/raft", post(message))
             .route("/raft/snapshot", post(snapshot))
             .route("/raft/stream/{channel}/{from}", any(stream))
+            .route(finish::FINISH, post(finish::serve_finish))
+            .route(finish::CLOSE, post(finish::serve_close))
             .layer(middleware::from_fn_with_state(self.clone(), admit));
         Router::new()
             .route("/raft/probing", any(probe))
@@ -49,6 +52,7 @@ impl Transport {
             .route("/leases", post(renew))
             .route("/leases/internal", post(time_to_live))
             .route("/version", get(versions))
+            .route("/downgrade/enabled", get(is_downgrading))
             .merge(of_raft)
             .fallback(async || not_found())
             .layer(middleware::from_fn_with_state(self.clone(), introduce))
@@ -107,6 +111,12 @@ async fn probe() -> Response {
 
 async fn versions(State(transport): State<Transport>) -> Page {
     Ok(version(transport.attached()?.replica.reader(), Some(FORMAT)))
+}
+
+/// Stock etcd asks this before it joins a cluster of a newer version.
+async fn is_downgrading(State(transport): State<Transport>) -> Page {
+    let is_downgrading = transport.attached()?.replica.reader().downgrade().is_some();
+    Ok(respond(StatusCode::OK, "text/plain", is_downgrading.to_string()))
 }
 
 async fn members(State(transport): State<Transport>) -> Page {

@@ -29,6 +29,7 @@ use super::posts;
 use super::queue::Queue;
 use super::refused::{RefusalLog, Refused};
 use super::snapshot::arrivals::Arrivals;
+use super::stock::has_own_entries;
 use super::urls::Urls;
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::net::client::Client;
@@ -202,7 +203,9 @@ impl Transport {
         // new member proposes to the leader as soon as its snapshot has brought the list.
         correspondents.retain(|(id, queue)| {
             let Some(peer) = peers.get(id) else { return true };
-            peer.known().set_kat();
+            if !local.replica.reader().is_compatible() {
+                peer.known().set_kat();
+            }
             for message in queue.drain() {
                 peer.send(message);
             }
@@ -347,9 +350,14 @@ impl Transport {
 
     /// The messages of a channel, for a connection that a member has opened; `None` if it is
     /// not in the list of members.
-    pub(super) fn connect(&self, member: MemberId, channel: Channel) -> Option<Outgoing> {
+    pub(super) fn connect(
+        &self,
+        member: MemberId,
+        channel: Channel,
+        is_stock: bool,
+    ) -> Option<Outgoing> {
         let members = self.shared.members.read();
-        Some(members.as_ref()?.peers.get(&member)?.connect(channel))
+        Some(members.as_ref()?.peers.get(&member)?.connect(channel, is_stock))
     }
 
     /// The name of a member in metrics. A sender may call itself anything, so only those in
@@ -395,18 +403,45 @@ impl Transport {
 
     /// The metrics of the connections.
     pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
+        let members = self.shared.members.read();
+        let migration = &self.shared.metrics.migration;
+        if let Some(Members { local, peers, .. }) = &*members {
+            migration.compatible.set(local.replica.reader().is_compatible().into());
+            let stock = peers.values().map(|peer| i64::from(peer.known().is_stock()));
+            migration.stock_members.set(stock.sum());
+        }
         self.shared.metrics.gather()
+    }
+
+    /// Tells whether a member ran stock etcd when it last answered.
+    pub(crate) fn runs_stock(&self, member: MemberId) -> bool {
+        let members = self.shared.members.read();
+        let peer = members.as_ref().and_then(|members| members.peers.get(&member));
+        peer.is_some_and(|peer| peer.known().is_stock())
+    }
+
+    /// Tells whether all other members ran kat when they last answered.
+    pub(crate) fn all_run_kat(&self) -> bool {
+        let members = self.shared.members.read();
+        members.as_ref().is_some_and(|it| it.peers.values().all(|peer| peer.known().is_kat()))
+    }
+
+    /// Exports the last revision at which the other members had the same HashKV.
+    pub(crate) fn set_equal_revision(&self, revision: i64) {
+        let gauge = &self.shared.metrics.migration.equal_revision;
+        gauge.set(revision.max(gauge.get()));
     }
 }
 
 impl Peers for Transport {
     fn send(&self, message: Message) -> bool {
         let members = self.shared.members.read();
-        let Some(Members { peers, correspondents, .. }) = &*members else { return false };
+        let Some(Members { local, peers, correspondents }) = &*members else { return false };
+        let suits_stock = || local.replica.reader().is_compatible() && !has_own_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
         match peers.get(&to) {
-            Some(peer) if !peer.known().is_kat() => false,
+            Some(peer) if !peer.known().is_kat() && !suits_stock() => false,
             Some(peer) if is_snapshot => {
                 self.shared.tasks.spawn(peer.upload(message));
                 true

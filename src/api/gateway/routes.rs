@@ -89,7 +89,7 @@ mod tests {
     fn every_method_that_etcd_maps_has_a_path() {
         let unmapped = METHODS.iter().filter(|method| {
             let is_mapped = ROUTES.values().any(|mapped| mapped.path == method.path);
-            method.service != Service::Health && !is_mapped
+            !matches!(method.service, Service::Health | Service::Migration) && !is_mapped
         });
         let unmapped: Vec<_> = unmapped.map(|method| method.path.as_str()).collect();
         assert_eq!(unmapped, ["/etcdserverpb.KV/RangeStream"]);

@@ -263,6 +263,7 @@ impl Services {
             Service::Health => self.health.clone().call(request),
             Service::Lock => self.lock.clone().call(request),
             Service::Election => self.election.clone().call(request),
+            Service::Migration => self.migration.clone().call(request),
         }
         .await;
         response.map(Body::Other)

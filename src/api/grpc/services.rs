@@ -18,6 +18,7 @@ use crate::api::services::kv::KvService;
 use crate::api::services::lease::LeaseService;
 use crate::api::services::lock::LockService;
 use crate::api::services::maintenance::MaintenanceService;
+use crate::api::services::migration::MigrationService;
 use crate::api::services::watch::WatchService;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
@@ -26,6 +27,7 @@ use crate::proto::etcdserverpb::lease_server::LeaseServer;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::health::health_server::HealthServer;
+use crate::proto::kat::migration::migration_server::MigrationServer;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::replica::Replica;
@@ -44,6 +46,7 @@ pub(crate) struct Services {
     pub(crate) health: HealthServer<HealthService>,
     pub(crate) lock: LockServer<LockService>,
     pub(crate) election: ElectionServer<ElectionService>,
+    pub(crate) migration: MigrationServer<MigrationService>,
     /// Limits the open calls of the JSON gateway, as HTTP/2 does for other clients.
     pub(crate) gateway_calls: Arc<Semaphore>,
     /// The unsent bytes of all connections.
@@ -89,6 +92,7 @@ impl Services {
             auth: server!(AuthServer, Arc::new(AuthService::new(shared())), bytes_max),
             lock: server!(LockServer, Arc::new(locks), bytes_max),
             election: server!(ElectionServer, Arc::new(elections), bytes_max),
+            migration: server!(MigrationServer, Arc::new(MigrationService(shared())), bytes_max),
             health: server!(HealthServer, Arc::new(HealthService::new(&member)), bytes_max),
             member,
         }

@@ -192,6 +192,11 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         self.member.may_administer(&Credentials::of(&request)).await?;
+        if self.member.reader().is_compatible() {
+            let text =
+                "kat: a downgrade is not supported until the migration from etcd is finished";
+            return Err(Status::failed_precondition(text));
+        }
         let pb::DowngradeRequest { action, version } = request.into_inner();
         let target = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => {

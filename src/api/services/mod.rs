@@ -20,6 +20,7 @@ pub(super) mod lease;
 pub(super) mod lock;
 pub(super) mod long_read;
 pub(super) mod maintenance;
+pub(super) mod migration;
 pub(super) mod outline;
 pub(super) mod password_queue;
 pub(super) mod queue;

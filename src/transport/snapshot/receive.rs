@@ -3,6 +3,9 @@
 //! A thread imports the store while it arrives. One arrives at a time. A newer raft leader does
 //! not wait for the snapshot of an older one.
 //!
+//! In a compatible cluster a snapshot is a database of etcd, of unknown size. Its reader seeks, so
+//! it is written to a file first.
+//!
 //! A snapshot is refused before anything is written if the disk has no room for it, or if the
 //! sender is not the raft leader that this member knows.
 
@@ -19,7 +22,8 @@ use tokio::sync::mpsc;
 use super::room;
 use crate::ids::{MemberId, Term};
 use crate::proto::kat::peer::{Message, MessageType};
-use crate::replica::Status;
+use crate::replica::etcd::SNAP_BYTES_MAX;
+use crate::replica::{Received, Replica, Status};
 use crate::transport::codec::take_message;
 use crate::transport::identity::STORE_BYTES;
 use crate::transport::input::Input;
@@ -27,7 +31,7 @@ use crate::transport::local::Local;
 use crate::transport::refused::Refused;
 use crate::transport::transport::Transport;
 
-/// The largest message in front of a store. That of etcd holds the list of members.
+/// The largest message in front of a store of kat. That of etcd also holds the v2 store.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the raft leader may send nothing: its disk may be slow.
@@ -67,9 +71,10 @@ pub(crate) async fn snapshot(
     let local = transport.attached()?;
     let (head, body) = request.into_parts();
     let log = |refused: &Refused| local.refusals.add(refused, &head.headers);
-    let size = declared_size(&head.headers).inspect_err(log)?;
+    let is_etcd = local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES);
+    let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
     let mut input = Input::new(body, SILENCE_MAX);
-    let message = read_message(&local, &mut input).await.inspect_err(log)?;
+    let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
     let sender = transport.name(MemberId(message.from));
     let transfer = local.metrics.received_snapshots.begin(&sender);
     let busy = || {
@@ -85,7 +90,8 @@ pub(crate) async fn snapshot(
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
     let (out, pieces) = mpsc::channel(PIECES_MAX);
-    let download = Download { local: Arc::clone(&local), sender: sender.clone(), index, size };
+    let download =
+        Download { local: Arc::clone(&local), sender: sender.clone(), index, size, is_etcd };
     // The connection may end at any time, but a store that has arrived is used.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
@@ -110,8 +116,9 @@ fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
 }
 
 /// The message in front of the store.
-async fn read_message(local: &Local, input: &mut Input) -> Result<Message, Refused> {
-    let read = take_message::<Message>(input, MESSAGE_BYTES_MAX).await;
+async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result<Message, Refused> {
+    let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+    let read = take_message::<Message>(input, bytes_max).await;
     let (message, _) = read.map_err(|why| {
         let text = format!("failed to decode raft message ({why})");
         Refused(StatusCode::BAD_REQUEST, text.into())
@@ -142,12 +149,14 @@ struct Download {
     index: u64,
     /// The bytes that the sender has declared, which may be wrong.
     size: u64,
+    /// Whether it is a database of etcd.
+    is_etcd: bool,
 }
 
 impl Download {
     /// Passes the store on to the import, until one of them ends.
     async fn receive(&self, mut input: Input, out: mpsc::Sender<Bytes>) -> io::Result<()> {
-        let Download { local, sender, index, size } = self;
+        let Download { local, sender, index, size, .. } = self;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
             "incoming-snapshot-index" = index,
@@ -176,8 +185,11 @@ impl Download {
     /// Hands the store to the replica, and returns when it is in use, or was not needed.
     async fn install(&self, message: Message, stream: Joiner) -> io::Result<()> {
         let Download { local, sender, index, .. } = self;
-        let replica = local.replica.clone();
-        let import = move || replica.import(message, stream).map_err(io::Error::other);
+        let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
+        let import = move || match is_etcd {
+            true => import_database(&replica, message, stream),
+            false => replica.import(message, stream).map_err(io::Error::other),
+        };
         let received = tokio::task::spawn_blocking(import).await??;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
@@ -194,6 +206,22 @@ impl Download {
         }
         Ok(())
     }
+}
+
+/// Writes a database of etcd to a file, and imports it if the disk has room for both.
+fn import_database(
+    replica: &Replica,
+    message: Message,
+    mut stream: Joiner,
+) -> io::Result<Received> {
+    let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
+    let bytes = io::copy(&mut stream, &mut file)?;
+    let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+    if bytes > room::largest(replica.reader().free_bytes()) {
+        let text = format!("a database of {} MiB needs twice as much free space", bytes >> 20);
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    replica.import_etcd(message, file).map_err(io::Error::other)
 }
 
 /// Joins the pieces of a store, for a thread that may block.

@@ -1,9 +1,9 @@
 //! Sends the store to a member that is too far behind for the log.
 //!
 //! A thread writes the store into a short queue, from which the request takes it: nothing is
-//! written to disk, and writes to the store go on.
+//! written to disk, and writes to the store go on. In a compatible cluster it is always written as
+//! etcd's database, which both programs read: the receiver may be swapped at any time.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ids::MemberId;
 use crate::proto::kat::peer::Message;
+use crate::store::Reader;
 use crate::transport::codec::put;
 use crate::transport::identity::STORE_BYTES;
 use crate::transport::local::Local;
@@ -166,19 +167,26 @@ async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> 
     let reader = local.replica.reader().clone();
     let bytes = reader.sizes().in_use;
     tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
-    let (out, pieces) = mpsc::channel(PIECES_MAX);
-    let mut splitter = Splitter { out, piece: BytesMut::new(), bytes: 0 };
-    put(message, &mut splitter.piece);
-    // The thread ends with the request. The member refuses a stream that ends early.
+    let (out, mut pieces) = mpsc::channel(PIECES_MAX);
+    let (message, is_compatible) = (message.clone(), reader.is_compatible());
+    // The thread ends with the request.
     let writing = tokio::task::spawn_blocking(move || {
-        let written = reader.write_stream(&mut splitter);
+        let mut splitter = Splitter { out, piece: BytesMut::new(), bytes: 0 };
+        let written = write(&reader, message, is_compatible, &mut splitter);
         if let Some(error) = written.as_ref().err().filter(|_| !splitter.out.is_closed()) {
             tracing::error!(%error, "cannot read the store for a snapshot");
+            // etcd would take a body that just ends for a whole database.
+            splitter.out.blocking_send(Err(error.kind().into())).ok();
         }
         written.map(|()| splitter.bytes)
     });
-    let body = Body::from_stream(ReceiverStream::new(pieces).map(Ok::<_, Infallible>));
-    let request = local.post("application/octet-stream").header(STORE_BYTES, bytes);
+    // Counting the pages of a database takes long, and etcd hangs up after 5 s of silence.
+    let first = futures::stream::iter(pieces.recv().await);
+    let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
+    let mut request = local.post("application/octet-stream");
+    if !is_compatible {
+        request = request.header(STORE_BYTES, bytes);
+    }
     // It answers when the store is in place. The kernel notices a member that is gone.
     let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;
     let answer = answer.inspect_err(|_why| urls.failed(&url))?;
@@ -191,9 +199,29 @@ async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> 
     Err(io::Error::other(format!("{url} refuses it: {}: {text}", answer.status.as_u16())))
 }
 
+/// Writes the message, and the store after it.
+fn write(
+    reader: &Reader,
+    mut message: Message,
+    as_etcd: bool,
+    splitter: &mut Splitter,
+) -> io::Result<()> {
+    if !as_etcd {
+        put(&message, &mut splitter.piece);
+        return reader.write_stream(splitter);
+    }
+    // etcd takes the position and the members from the message, and the rest from the database.
+    let written = reader.export_for_etcd(|view| {
+        message.snapshot = Some(view.raft_snapshot());
+        put(&message, &mut splitter.piece);
+        splitter
+    });
+    written?.flush()
+}
+
 /// Splits the store into pieces.
 struct Splitter {
-    out: mpsc::Sender<Bytes>,
+    out: mpsc::Sender<io::Result<Bytes>>,
     piece: BytesMut,
     /// The bytes of all pieces before.
     bytes: u64,
@@ -216,7 +244,7 @@ impl Write for Splitter {
         }
         let piece = self.piece.split().freeze();
         self.bytes += piece.len() as u64;
-        self.out.blocking_send(piece).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
+        self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
     }
 }
 

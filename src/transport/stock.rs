@@ -1,0 +1,106 @@
+//! The rules for members that run stock etcd.
+//!
+//! They are admitted only while the cluster is compatible (`store/etcd/`). No entry of kat may
+//! reach one: 3.5 skips it without an error, and later versions crash.
+
+use http::HeaderMap;
+
+use super::identity::{self, OTHER_VERSION};
+use crate::proto::kat::peer::{EntryType, Message, MessageType};
+use crate::store::etcd::is_etcd_entry;
+
+/// The oldest release that kat mixes with, and the first that it does not know.
+const OLDEST: [u64; 3] = [3, 5, 16];
+const TOO_NEW: [u64; 3] = [3, 8, 0];
+
+/// For each minor version, the first release that checks permissions as kat does.
+const OLDEST_WITH_AUTH: [[u64; 3]; 2] = [[3, 5, 30], [3, 6, 11]];
+
+/// The program of a member, as its `/version` shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Program {
+    /// Stock etcd of this version.
+    Stock(String),
+    /// kat, in a cluster that may have stock members.
+    Compatible,
+    /// kat, in a cluster that it has created, or whose migration is finished.
+    Finished,
+}
+
+/// Checks that kat can be in one cluster with stock etcd of a version.
+///
+/// # Errors
+/// The text says which versions it can.
+pub(crate) fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
+    let numbers = version.split(['.', '-', '+']).map_while(|number| number.parse().ok());
+    let release = <[u64; 3]>::try_from(numbers.take(3).collect::<Vec<_>>()).unwrap_or_default();
+    let lacks_checks = |oldest: &[u64; 3]| release[..2] == oldest[..2] && release < *oldest;
+    let (condition, supported) = if !(OLDEST..TOO_NEW).contains(&release) {
+        ("", "3.5.16 to 3.7")
+    } else if is_auth_on && OLDEST_WITH_AUTH.iter().any(lacks_checks) {
+        (" while authentication is on", "3.5.30, 3.6.11 and later")
+    } else {
+        return Ok(());
+    };
+    Err(format!("etcd {version} is not supported beside kat{condition}, only {supported}"))
+}
+
+/// Checks the version in a request or a response of a stock member. Authentication is not
+/// considered: enabling it must not split a running cluster.
+pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
+    let version = identity::text(headers, &identity::VERSION).unwrap_or_default();
+    check_stock_version(version, false).or(Err(OTHER_VERSION))
+}
+
+/// Tells whether a message has an entry that only kat reads.
+pub(super) fn has_own_entries(message: &Message) -> bool {
+    matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose)
+        && message.entries.iter().any(|entry| match entry.r#type() {
+            EntryType::Normal => !entry.data.is_empty() && !is_etcd_entry(&entry.data),
+            EntryType::ConfChange => false,
+            EntryType::ConfChangeV2 => true,
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::kat::peer::Entry;
+    use crate::store::begin_entry;
+
+    #[test]
+    fn authentication_needs_newer_releases() {
+        for (version, without, with) in [
+            ("3.4.37", false, false),
+            ("3.5.15", false, false),
+            ("3.5.16", true, false),
+            ("3.5.30", true, true),
+            ("3.6.10", true, false),
+            ("3.6.11", true, true),
+            ("3.7.0-rc.1", true, true),
+            ("3.8.0-alpha.0", false, false),
+            ("3.7", false, false),
+            ("", false, false),
+        ] {
+            let is_ok = |is_auth_on| check_stock_version(version, is_auth_on).is_ok();
+            assert_eq!((is_ok(false), is_ok(true)), (without, with), "{version}");
+        }
+    }
+
+    #[test]
+    fn an_entry_of_kat_is_found_among_those_of_etcd() {
+        let append = |entries: &[(EntryType, &[u8])]| {
+            let entry = |(kind, data): &(EntryType, &[u8])| Entry {
+                r#type: (*kind).into(),
+                data: data.to_vec().into(),
+                ..Entry::default()
+            };
+            let (r#type, entries) = (MessageType::MsgAppend.into(), entries.iter().map(entry));
+            has_own_entries(&Message { r#type, entries: entries.collect(), ..Message::default() })
+        };
+        let (empty, put) = ((EntryType::Normal, &b""[..]), (EntryType::Normal, &b"\x22\x00"[..]));
+        assert!(!append(&[empty, put, (EntryType::ConfChange, b"\x08\x01")]));
+        assert!(append(&[put, (EntryType::Normal, &begin_entry())]));
+        assert!(append(&[put, (EntryType::ConfChangeV2, b"")]));
+    }
+}
