@@ -23,7 +23,7 @@ use scanner::{File, Finding, read_house, words};
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["cli", "agent"]),
     ("cli", &["agent", "ids", "proto", "small_file"]),
-    ("fuzz", &["api", "store", "engine", "ids", "proto"]),
+    ("fuzz", &["api", "replica", "store", "engine", "ids", "proto"]),
     (
         "agent",
         &[
@@ -68,7 +68,7 @@ const WRAPPERS: &[(&str, &[&str])] = &[
         &["src/api/", "src/transport/", "src/replica/counters.rs", "src/replica/families.rs"],
     ),
     ("hyper", &["src/api/", "src/transport/", "src/net/", "src/agent/admin/client.rs"]),
-    ("bcrypt", &["src/api/services/"]),
+    ("bcrypt", &["src/api/services/", "src/store/etcd/"]),
     ("rsa", &["src/api/tokens/keys.rs", "src/net/tls/"]),
     ("p256", &["src/api/tokens/keys.rs", "src/net/tls/"]),
     ("p384", &["src/api/tokens/keys.rs", "src/net/tls/"]),

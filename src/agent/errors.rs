@@ -121,6 +121,14 @@ impl Kind {
     pub(super) const REPLACED: Kind = Kind("KAT-E0509", 13);
     /// The automatic join must wait: the token file is missing, or a voter is down.
     pub(super) const JOIN_LATER: Kind = Kind("KAT-E0511", 7);
+    /// kat cannot take over this data directory of etcd, or join its cluster.
+    pub(super) const TAKEOVER: Kind = Kind("KAT-E0601", 1);
+    /// The member cannot go back to etcd.
+    pub(super) const NO_WAY_BACK: Kind = Kind("KAT-E0602", 8);
+    /// A member prevents the end of the migration: it runs stock etcd, is down, or differs.
+    pub(super) const NOT_FINISHED: Kind = Kind("KAT-E0603", 7);
+    /// The store of the member differs from that of the stock members.
+    pub(super) const DIVERGED: Kind = Kind("KAT-E0604", 11);
     /// A remote endpoint uses plaintext; use `https://` or `--insecure-plaintext`.
     pub(super) const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
     /// The CA of the node at the join URL does not match the token.

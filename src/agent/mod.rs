@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   node  ┐
-//!   etcd  ├─ member ─ process ─ log ─ errors ─ config
+//!   etcd  ├─ migration ─ member ─ process ─ log ─ errors ─ config
 //!   embed ┘
 //! ```
 //!
@@ -12,10 +12,12 @@
 //! - `etcd` implements `kat-agent etcd`, which replaces an etcd server.
 //! - [`embed`] starts a member inside another Rust program.
 //! - `member` runs one member of an etcd cluster, for each of these three.
+//! - `migration` takes over the data directory of stock etcd, and gives it back.
 //! - `admin` is the Unix socket through which local commands reach the running node.
 //! - `pki` issues and revokes node and client certificates.
 //! - `process` handles signals, resource limits and panics; `log` formats and writes log lines.
-//! - `errors` defines the errors that the operator sees, and their exit codes.
+//! - `errors` defines the errors that the operator sees, and their exit codes; `units`
+//!   formats durations and sizes.
 //! - [`config`] parses `cluster.kat` and its overrides.
 //!
 //! Imports go to the right only; `tests/tidy/modules.rs` checks this.
@@ -27,9 +29,11 @@ mod errors;
 mod etcd;
 mod log;
 mod member;
+pub(crate) mod migration;
 mod node;
 mod pki;
 mod process;
+mod units;
 
 pub use crate::api::ETCD_VERSION;
 pub use errors::{Failure, Report, quoted};
@@ -46,7 +50,7 @@ pub(crate) use node::combine;
 pub use node::{
     Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
     LargePrefix, MemberState, NodeFacts, NodeStatus, Position, Problem, Role, Status,
-    StoppedStatus, duration, size, status,
+    StoppedStatus, status,
 };
 pub use node::{
     ClientFiles, JoinProgress, JoinRequest, ListedSnapshot, NewToken, OnJoinProgress, OnReady,
@@ -64,5 +68,6 @@ pub(crate) use node::{Reconnection, reconnect};
 pub(crate) use node::{RemoteTls, init_with_tls, run_with_tls};
 pub(crate) use node::{join_and_exit, read_token};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};
+pub use units::{duration, size};
 // The names in release fe73450.
 pub use node::{JoinProgress as News, OnJoinProgress as OnNews};

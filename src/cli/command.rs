@@ -14,6 +14,7 @@ use super::global::{Format, Global, print_error};
 use super::init::{self, InitArgs};
 use super::join::{self, JoinArgs};
 use super::member::{self, MemberArgs};
+use super::migrate::{self, MigrateArgs};
 use super::reconnect::{self, ReconnectArgs};
 use super::recover::{self, RecoverArgs};
 use super::run::{self, RunArgs};
@@ -81,6 +82,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
+    /// Check a takeover from etcd, go back to etcd, or finish the migration
+    Migrate(MigrateArgs),
     /// Print a shell completion script
     Completion(CompletionArgs),
     /// Print the version
@@ -128,6 +131,7 @@ pub fn main() -> ExitCode {
         Command::Config(args) => return config::run(&args, &global),
         Command::Env(args) => env::run(&args, &global),
         Command::Etcd { flags } => return etcd::run(&flags),
+        Command::Migrate(args) => migrate::run(&args, &global),
         Command::Completion(args) => {
             completion::run(&args, CommandLine::command());
             Ok(())

@@ -50,6 +50,11 @@ impl Global {
         if self.json { Format::Json } else { self.output }
     }
 
+    /// The data directory, if the flag names one.
+    pub(super) fn data_dir(&self) -> Option<&str> {
+        self.data_dir.as_deref()
+    }
+
     /// What the global flags and the environment say about the configuration.
     pub(super) fn inputs(&self) -> Inputs {
         let named = |flag: &str, field: &str, value: &Option<String>| {

@@ -25,6 +25,7 @@ mod global;
 mod init;
 mod join;
 mod member;
+mod migrate;
 mod node_args;
 mod progress;
 mod reconnect;

@@ -9,7 +9,18 @@ use super::scanner::{File, Finding};
 const ORDER: &[(&str, &[&str])] = &[
     (
         "agent",
-        &["node embed", "etcd", "admin", "member", "pki", "process", "log", "errors", "config"],
+        &[
+            "node embed",
+            "etcd",
+            "migration",
+            "admin",
+            "member",
+            "pki",
+            "process",
+            "log",
+            "errors units",
+            "config",
+        ],
     ),
     (
         "agent::node",

@@ -3,22 +3,22 @@
 //!
 //! A founder first asks the others whether it has been a member before. A member that has
 //! lost its data must not vote a second time, so it is refused; etcd refuses only founders.
-//! A member whose cluster runs stock etcd is refused as well: neither program can read the log
-//! entries of the other one, and stock etcd ends itself when it has to, on every member.
+//! If another member runs stock etcd or is compatible, this one becomes compatible too, and gets
+//! its log from the leader even if it is an initial member.
 //! Deliberately not here: members that have data. They ignore these flags, as in etcd.
 
 use futures::future::join_all;
-use tonic::{Code, Status};
 
 use super::discovery::Discovery;
 use super::flag_error::FlagError;
 use super::parse::Flags;
 use super::url::{are_same, check_url, urls};
 use crate::agent::errors::{Kind, Report};
-use crate::agent::member::{NamedMembers, Origin, TAKE_OVER};
+use crate::agent::member::{NamedMembers, Origin};
 use crate::api::{MemberList, Transport};
-use crate::ids::MemberId;
+use crate::ids::{ClusterId, MemberId};
 use crate::proto::etcdserverpb::Member;
+use crate::transport::{Program, check_stock_version};
 
 /// The flags for a member without data.
 #[derive(Clone, Debug)]
@@ -84,7 +84,7 @@ impl Bootstrap {
             return self.join(transport).await;
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
-        let clusters = self.ask_others(transport).await?;
+        let (clusters, compatible) = self.ask_others(transport).await?;
         if clusters.iter().any(|cluster| has_served(cluster, own)) {
             return Err(already_bootstrapped(own));
         }
@@ -96,28 +96,49 @@ impl Bootstrap {
         if clusters.iter().any(|cluster| was_removed(cluster, &origin)) {
             return Err(removed(own));
         }
-        Ok(origin)
+        match compatible {
+            None => Ok(origin),
+            Some(cluster) if cluster == origin.identity.cluster => {
+                Ok(Origin { is_compatible: true, ..Origin::joined(own, cluster) })
+            }
+            Some(cluster) => Err(other_cluster(cluster, origin.identity.cluster)),
+        }
     }
 
-    /// What the other members know of their cluster. An error means that one of them runs
-    /// stock etcd.
-    async fn ask_others(&self, transport: &Transport) -> Result<Vec<MemberList>, Report> {
+    /// Returns the member lists of the others, and the id of their cluster if it is compatible. An
+    /// error means that one runs a version of stock etcd that kat does not mix with.
+    async fn ask_others(
+        &self,
+        transport: &Transport,
+    ) -> Result<(Vec<MemberList>, Option<ClusterId>), Report> {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
-        let answers = join_all(others.map(|(_, urls)| transport.members(urls))).await;
-        let known = |answer: Result<_, Status>| match answer {
-            Ok(list) => Some(Ok(list)),
-            Err(why) if why.code() == Code::FailedPrecondition => Some(Err(stock_cluster())),
-            Err(why) => {
-                tracing::info!(error = why.message(), "another member does not answer yet");
-                None
+        let (mut lists, mut programs) = (Vec::new(), Vec::new());
+        for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
+            match answer {
+                Ok((list, program)) => {
+                    if let Program::Stock(version) = &program {
+                        check_stock_version(version, false).map_err(|why| stock_cluster(&why))?;
+                    }
+                    programs.push((list.cluster, program));
+                    lists.push(list);
+                }
+                Err(why) => {
+                    tracing::info!(error = why.message(), "another member does not answer yet");
+                }
             }
-        };
-        answers.into_iter().filter_map(known).collect()
+        }
+        let is_finished = programs.iter().any(|(_, program)| *program == Program::Finished);
+        Ok((lists, programs.first().filter(|_| !is_finished).map(|(cluster, _)| *cluster)))
     }
 
     /// Finds this member in a cluster that exists.
     async fn join(&self, transport: &Transport) -> Result<Origin, Report> {
-        self.joined(self.ask_others(transport).await?)
+        let (mut lists, compatible) = self.ask_others(transport).await?;
+        if compatible.is_some() && lists.iter().any(|list| self.find_own(list).is_ok()) {
+            // Stock etcd does not say how recent its list is.
+            lists.retain(|list| self.find_own(list).is_ok());
+        }
+        Ok(Origin { is_compatible: compatible.is_some(), ..self.joined(lists)? })
     }
 
     /// Finds this member in the newest list. A member that is behind may still list the one that
@@ -224,14 +245,20 @@ fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
         && cluster.members.iter().all(|member| member.id != own)
 }
 
-fn stock_cluster() -> Report {
-    let fix = format!(
-        "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
-         member remove`. To migrate, restore its snapshot into a new kat cluster:\n{TAKE_OVER}"
-    );
-    let what = "members of the cluster run stock etcd, which cannot work with kat";
+fn stock_cluster(why: &str) -> Report {
+    let fix = "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
+               member remove`. Upgrade etcd first; or stop all members, and start kat on each";
     // etcd's text.
-    Kind::STORE.report(what, fix).because("incompatible with current running cluster")
+    let why = format!("incompatible with current running cluster: {why}");
+    Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why)
+}
+
+fn other_cluster(theirs: ClusterId, own: ClusterId) -> Report {
+    let what = format!("the other members have cluster ID {theirs}, and the flags give {own}");
+    let fix = "use their --initial-cluster and --initial-cluster-token; for a member that was \
+               added later, --initial-cluster-state=existing";
+    // etcd's text, which start scripts look for.
+    Kind::STORE.report(what, fix).because("cluster ID mismatch")
 }
 
 fn removed(id: MemberId) -> Report {

@@ -17,11 +17,12 @@ use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
 use crate::agent::errors::{Kind, Report, disk};
 use crate::agent::member::{
-    Lock, Member, Routes, Services, check_at_start, create, import_restored, member_exists,
+    LOCK, Lock, Member, Routes, Services, check_at_start, create, etcd_limits, member_exists,
     refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
+use crate::agent::migration::{self, Plan};
 use crate::agent::process::{SecondSignal, Stop, crash_report, notify};
-use crate::api::Listener;
+use crate::api::{Listener, Transport};
 
 /// How long another member may take to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
@@ -114,6 +115,7 @@ pub(in crate::agent) async fn run_member(
         on_stage(Stage::Serving);
         std::future::pending::<Result<Infallible, Report>>().await
     };
+    let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
     let outcome = tokio::select! {
         biased;
         reason = member.replica().crashed() => Err(crash_report(&reason)),
@@ -129,6 +131,7 @@ pub(in crate::agent) async fn run_member(
             }
         },
         report = member.diverged() => Err(report),
+        report = migration::supervise(replica, peers, data_dir, wal_dir(settings)) => Err(report),
         () = stop.cancelled() => Ok(false),
     };
     on_stage(Stage::Stopping);
@@ -230,8 +233,10 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,
     };
+    let takeover = plan_takeover(settings, &transport).await?;
     let peers = bind_for_peers(settings, tls.server.as_ref())?;
     make_data_dir(data_dir)?;
+    let new_lock = Some(data_dir.join(LOCK)).filter(|path| takeover.is_some() && !path.exists());
     let lock = Lock::wait(data_dir).await?;
     let was_initialized = member_exists(data_dir)?;
     log_start(settings, was_initialized);
@@ -239,26 +244,54 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
     // As in etcd, a member without data ignores the flag: founders with the same flags would
     // otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
-    let open = move || {
-        let wal_dir =
-            Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new);
+    let member = blocking(move || {
+        let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(&settings));
         match origin {
             Some(origin) if !was_initialized => {
-                wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(&settings.data_dir, it))?;
-                create(&settings.data_dir, &origin)?;
+                wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+                create(data_dir, &origin)?;
             }
             None if !was_initialized => {
-                let what = format!("{} was emptied meanwhile", settings.data_dir.display());
+                let what = format!("{} was emptied meanwhile", data_dir.display());
                 return Err(Kind::STORE.report(what, "start again"));
             }
-            _ => import_restored(&settings.data_dir, wal_dir)?,
+            // A refusal leaves the directory of etcd as it was.
+            _ => migration::take_over(data_dir, wal_dir, takeover)
+                .inspect_err(|_report| drop(new_lock.map(fs::remove_file)))?,
         }
-        Member::open(&settings.data_dir, &settings.replica, settings.api, transport)
-    };
-    let member = tokio::task::spawn_blocking(open).await.map_err(|why| {
+        let member = Member::open(data_dir, &settings.replica, settings.api.clone(), transport)?;
+        if member.replica().reader().is_compatible() {
+            migration::remember_wal_dir(data_dir, wal_dir)?;
+        }
+        Ok(member)
+    });
+    Ok(Opened { lock, member: member.await?, peers, was_initialized })
+}
+
+/// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
+/// compatible; `None` for any other directory.
+async fn plan_takeover(
+    settings: &Settings,
+    transport: &Transport,
+) -> Result<Option<(Plan, bool)>, Report> {
+    let settings = settings.clone();
+    let read =
+        move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
+    let Some(plan) = blocking(read).await? else { return Ok(None) };
+    let is_compatible = migration::is_compatible(&plan, transport).await?;
+    Ok(Some((plan, is_compatible)))
+}
+
+fn wal_dir(settings: &Settings) -> Option<&Path> {
+    Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Report> + Send + 'static,
+) -> Result<T, Report> {
+    tokio::task::spawn_blocking(work).await.map_err(|why| {
         Kind::STORE.report("the store cannot be opened", "check the log").because(why)
-    })??;
-    Ok(Opened { lock, member, peers, was_initialized })
+    })?
 }
 
 fn log_published(settings: &Settings, member: &Member) {

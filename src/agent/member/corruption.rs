@@ -226,7 +226,8 @@ async fn ask(
     join_all(members.map(ask)).await
 }
 
-async fn raise_alarm(replica: &Replica, member: MemberId) {
+/// Raises the alarm `CORRUPT` for a member.
+pub(crate) async fn raise_alarm(replica: &Replica, member: MemberId) {
     let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Corrupt.into());
     let request = pb::AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = replica.propose(&Caller::default(), Request::Alarm(request)).await {

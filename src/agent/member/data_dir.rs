@@ -3,11 +3,10 @@
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::etcd_wal;
 use super::marker::{SNAP, WAL};
 use crate::agent::errors::{Kind, Report, disk, quoted};
 
@@ -16,13 +15,15 @@ pub(crate) const MEMBER: &str = "member";
 /// The same directory while the member is created.
 pub(crate) const NEW_MEMBER: &str = "member.new";
 /// The directory of the raft log, below [`MEMBER`].
-pub(super) const LOG: &str = "log";
+pub(crate) const LOG: &str = "log";
 /// The directory of the store, below [`MEMBER`]. Later generations add a number to the name.
-pub(super) const STATE: &str = "state";
+pub(crate) const STATE: &str = "state";
 /// The directory below an existing [`MEMBER`] in which a new member is written.
 pub(super) const STAGING: &str = "new";
 /// The same for a member that is made of the files of stock etcd.
-pub(super) const IMPORT: &str = "import";
+pub(crate) const IMPORT: &str = "import";
+/// The database of stock etcd, below [`MEMBER`].
+pub(crate) const DATABASE: &str = "snap/db";
 /// The lock file.
 pub(crate) const LOCK: &str = "lock";
 /// The directory of certificates that a member makes for itself; etcd's name for it.
@@ -63,7 +64,7 @@ pub(crate) fn member_exists(data_dir: &Path) -> Result<bool, Report> {
             STATE => !is_staged,
             // As a file it is the marker, which shows that there was a member.
             SNAP => !path.is_dir() || path.join("db").try_exists().map_err(cannot_read)?,
-            WAL => etcd_wal::exists(&path),
+            WAL => has_wal(&path),
             name => name.starts_with("state.") || name.ends_with(".imported"),
         };
         if is_data {
@@ -71,6 +72,23 @@ pub(crate) fn member_exists(data_dir: &Path) -> Result<bool, Report> {
         }
     }
     Ok(false)
+}
+
+/// Lists the files of etcd's WAL in a directory, which may not exist; the oldest is first.
+pub(crate) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|path| path.extension().is_some_and(|it| it == "wal"));
+    files.sort();
+    Ok(files)
+}
+
+/// Tells whether a directory holds a WAL of etcd. One that cannot be read may hold one.
+pub(super) fn has_wal(directory: &Path) -> bool {
+    directory.is_dir() && !wal_files(directory).is_ok_and(|files| files.is_empty())
 }
 
 /// Tells whether the log of a new member is still in its staging directory (`staging.rs`).

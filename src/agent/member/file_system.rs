@@ -19,7 +19,7 @@ const REFUSALS: [&str; 8] = [
 ];
 
 /// Reports a storage engine that does not open.
-pub(super) fn engine_failure(why: &Damage) -> Report {
+pub(crate) fn engine_failure(why: &Damage) -> Report {
     match why {
         Damage::Io(text) if REFUSALS.iter().any(|refusal| text.contains(refusal)) => {
             let fix = "check the mount and the kernel's log: the store needs a writable file \

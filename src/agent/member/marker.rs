@@ -11,18 +11,19 @@ use std::path::Path;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 /// The name of the marker, and of etcd's directory of snapshots.
-pub(super) const SNAP: &str = "snap";
+pub(crate) const SNAP: &str = "snap";
 /// The name of etcd's directory for the write-ahead log, unless `--wal-dir` names another.
-pub(super) const WAL: &str = "wal";
+pub(crate) const WAL: &str = "wal";
 
 const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
                     serve an empty store; this file makes it refuse to start. Do not delete it.\n\
+                    Until a migration from etcd is finished: kat-agent migrate back --data-dir DIR\n\
                     To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
                     then etcdutl snapshot restore FILE.\n";
 
 /// Makes sure that a member directory has the marker. A failure is logged: a member that cannot
 /// write it, for example on a full disk, tries again at its next start.
-pub(super) fn ensure(member_dir: &Path) {
+pub(crate) fn ensure(member_dir: &Path) {
     let path = member_dir.join(SNAP);
     if path.is_file() {
         return;
@@ -40,7 +41,7 @@ pub(super) fn ensure(member_dir: &Path) {
 
 /// Renames etcd's `snap` directory, and puts the marker in its place. Both happen in one step if
 /// the file system can exchange names; otherwise [`ensure`] does the second one.
-pub(super) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result<()> {
+pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result<()> {
     let (snap, aside) = (member_dir.join(SNAP), member_dir.join(new_name));
     if aside.is_file() {
         // The marker of an interrupted attempt.
@@ -56,10 +57,23 @@ pub(super) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
     if fs::rename(&snap, &aside).is_err() {
         // overlayfs renames the files of a lower layer, but not its directories.
         fs::create_dir_all(&aside)?;
-        for entry in fs::read_dir(&snap)?.collect::<io::Result<Vec<_>>>()? {
+        // Without its database, the directory is no longer etcd's.
+        let mut entries = fs::read_dir(&snap)?.collect::<io::Result<Vec<_>>>()?;
+        entries.sort_by_key(|entry| entry.file_name() != "db");
+        for entry in entries {
             fs::rename(entry.path(), aside.join(entry.file_name()))?;
         }
         fs::remove_dir(&snap)?;
+    }
+    File::open(member_dir)?.sync_all()
+}
+
+/// Puts a directory in the place of the marker, which gets its name or is removed.
+pub(crate) fn exchange_for(member_dir: &Path, name: &str) -> io::Result<()> {
+    let (snap, directory) = (member_dir.join(SNAP), member_dir.join(name));
+    if renameat_with(CWD, &directory, CWD, &snap, RenameFlags::EXCHANGE).is_err() {
+        fs::remove_file(&snap).ok();
+        fs::rename(&directory, &snap)?;
     }
     File::open(member_dir)?.sync_all()
 }

@@ -20,8 +20,9 @@ use crate::ids::{ClusterId, MemberId};
 use crate::proto::kat::log::{MemberAttributes, MemberUpdate};
 use crate::replica::{
     Engines, Failure, FoundError, Identity, LOG_FAMILIES, Options, Replica, Running, SystemClock,
-    Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot, start,
+    Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot, start_with_limits,
 };
+use crate::store::etcd::{Limits, begin_compatible};
 use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
 
 /// A file that every RocksDB database has.
@@ -48,6 +49,9 @@ pub(crate) fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     staging::create(data_dir, |directory| {
         let engines = engines(directory)?;
         found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
+        if origin.is_compatible {
+            begin_compatible(&*engines.states.open(0).map_err(|why| engine_failure(&why))?);
+        }
         randomize_boot(&engines);
         Ok(())
     })
@@ -55,7 +59,7 @@ pub(crate) fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
 
 /// Makes the commands of a new member differ from those of an earlier one with the same ids, so
 /// that their clusters can be told apart. The number is small, because every command holds it.
-pub(super) fn randomize_boot(engines: &Engines) {
+pub(crate) fn randomize_boot(engines: &Engines) {
     let random = getrandom::u64().expect("the system has random numbers");
     set_first_boot(&*engines.log, random % (1 << 20));
 }
@@ -99,8 +103,13 @@ pub(crate) fn transport(
     })
 }
 
+/// Returns the limits with which a member applies the entries of stock etcd.
+pub(crate) fn etcd_limits(api: &api::Options) -> Limits {
+    Limits { ttl_min: api.lease_ttl_min, learners_max: api.learners_max }
+}
+
 /// Opens the storage engines below a directory, and creates them if they do not exist.
-pub(super) fn engines(place: &Path) -> Result<Engines, Report> {
+pub(crate) fn engines(place: &Path) -> Result<Engines, Report> {
     let log = Rocks::open(&place.join(LOG), LOG_ENGINE).map_err(|why| engine_failure(&why))?;
     let states = RocksGenerations::new(place.to_owned(), STATE, store::ENGINE);
     Ok(Engines { log: Arc::new(log), states: Arc::new(states) })
@@ -119,7 +128,8 @@ impl Member {
         check_files(&place)?;
         let engines = engines(&place)?;
         marker::ensure(&place);
-        let running = start(engines, Arc::new(SystemClock), Arc::new(peers.clone()), options)
+        let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
+        let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
             .map_err(|why| unusable(&place, &why))?;
         let replica = running.replica();
         let api = Api::new(replica.clone(), peers.clone(), api);

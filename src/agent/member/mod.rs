@@ -15,7 +15,7 @@
 //! - `staging.rs`: creates a new member atomically, so that it is crash-safe.
 //! - `file_system.rs`: distinguishes file system errors from store corruption.
 //! - `marker.rs`: the file that prevents stock etcd from starting on the directory.
-//! - `stock.rs`: imports the output of `etcdutl snapshot restore`; `etcd_wal.rs` reads its log.
+//! - `stock.rs`: refuses data of stock etcd that is not taken over.
 //! - `services.rs`: serves the listeners, and runs the periodic tasks.
 //! - `compaction.rs`: compacts the history automatically.
 //! - `versions.rs`: negotiates the cluster version.
@@ -28,10 +28,9 @@
 mod compaction;
 mod corruption;
 mod data_dir;
-mod etcd_wal;
 mod file_system;
 mod lock;
-mod marker;
+pub(super) mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod member;
 mod monitor;
@@ -43,15 +42,21 @@ mod stopped;
 mod versions;
 
 pub(super) use compaction::History;
-pub(super) use corruption::{Checks, check_at_start};
+pub(super) use corruption::{Checks, check_at_start, raise_alarm as raise_corrupt};
 pub(super) use data_dir::{
-    LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SELF_SIGNED,
-    SOCKET, is_mount_point, make_private, member_exists, refuse_node,
+    DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,
+    RESERVE, SELF_SIGNED, SOCKET, STATE, is_mount_point, make_private, member_exists, refuse_node,
+    wal_files,
 };
+pub(super) use file_system::engine_failure;
 pub(super) use lock::Lock;
-pub(super) use member::{Member, create, create_from, transport};
+pub(super) use marker::{SNAP, WAL};
+pub(super) use member::{
+    Member, create, create_from, engines, etcd_limits, randomize_boot, transport,
+};
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
 pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
-pub(super) use stock::{TAKE_OVER, import_restored, refuse_orphaned_wal};
-pub(super) use stopped::StoppedMember;
+pub(super) use staging::write_in_place;
+pub(super) use stock::refuse_orphaned_wal;
+pub(super) use stopped::{StoppedMember, with_engines};

@@ -19,6 +19,8 @@ pub(crate) type NamedMembers = BTreeMap<String, Vec<String>>;
 pub(crate) struct Origin {
     pub(crate) identity: Identity,
     pub(crate) genesis: Genesis,
+    /// Whether the member joins a cluster that may have members of stock etcd.
+    pub(crate) is_compatible: bool,
 }
 
 impl Origin {
@@ -46,6 +48,7 @@ impl Origin {
         Origin {
             identity: Identity { cluster, member: own },
             genesis: Genesis { cluster, members, index, term },
+            is_compatible: false,
         }
     }
 
@@ -56,6 +59,7 @@ impl Origin {
         Origin {
             identity: Identity { cluster, member: own },
             genesis: Genesis { cluster, members: Vec::new(), index, term },
+            is_compatible: false,
         }
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn create<T>(
 
 /// Writes a member into a staging directory below `member_dir`, and moves its parts up. The empty
 /// staging directory remains.
-pub(super) fn write_in_place<T>(
+pub(crate) fn write_in_place<T>(
     member_dir: &Path,
     staging: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
@@ -70,7 +70,7 @@ fn write_into<T>(
 }
 
 /// Removes a directory with its contents, if it exists.
-pub(super) fn remove(directory: &Path) -> Result<(), Report> {
+fn remove(directory: &Path) -> Result<(), Report> {
     match fs::remove_dir_all(directory) {
         Err(why) if why.kind() != io::ErrorKind::NotFound => Err(disk("remove", directory, &why)),
         _ => Ok(()),

@@ -26,7 +26,7 @@ use super::member::{check_files, engines, unusable};
 use crate::agent::errors::{Kind, Report, damage, damaged, disk};
 use crate::engine::Damage;
 use crate::ids::{LogIndex, Term};
-use crate::replica::{Identity, Options, Stopped, last_log_entry, read_stopped};
+use crate::replica::{Engines, Identity, Options, Stopped, last_log_entry, read_stopped};
 use crate::store::Reader;
 
 /// The end of the names of files that are never changed after they were written.
@@ -71,6 +71,23 @@ impl StoppedMember {
         // A node that has started meanwhile may have changed files while they were read.
         Lock::check_free(data_dir).and(read)
     }
+}
+
+/// Works on a copy of the engines of a member, in which nothing is applied. This blocks. The caller
+/// holds the lock of the directory.
+pub(crate) fn with_engines<T>(
+    data_dir: &Path,
+    work: impl FnOnce(&Engines) -> Result<T, Report>,
+) -> Result<T, Report> {
+    let place = data_dir.join(MEMBER);
+    check_files(&place)?;
+    let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+    // A container may have no temporary directory.
+    let copy = copy_to(&env::temp_dir(), &place).or_else(|_| copy_to(Path::new(IN_MEMORY), &place));
+    let copy = copy.map_err(|why| disk("copy files of", &place, &why))?;
+    let done = catch(|| work(&engines(copy.path())?));
+    let done = done.unwrap_or_else(|why| Err(damage(&Damage::Io(why))));
+    done.map_err(|report| about(report, copy.path(), &place))
 }
 
 /// Reads a member in a temporary directory below another one.

@@ -7,6 +7,9 @@
 //! A new cluster gets the oldest version of the members that answer. A member that does not
 //! answer can only raise it later, which it never has to: it has this version or a newer one,
 //! or it is refused. etcd begins with 3.0.0 in this case.
+//!
+//! A compatible cluster keeps its version until the migration is finished: stock etcd crashes on
+//! one above its own.
 
 use std::time::Duration;
 
@@ -15,8 +18,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::api::{Transport, Version};
 use crate::proto::kat::log::ClusterVersion;
-use crate::replica::{Failure, Replica};
-use crate::store::{Caller, FORMAT, Request};
+use crate::replica::{Failure, Replica, Unavailable};
+use crate::store::{Caller, NATIVE_FORMAT, Request};
 
 /// How often the raft leader checks the version.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -39,13 +42,19 @@ pub(crate) async fn run(replica: Replica, peers: Transport) {
 
 /// Proposes the version and the format of the store, unless the cluster has them already.
 pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), Failure> {
-    let others = others(replica, peers).await;
     let reader = replica.reader();
+    if reader.is_compatible() && reader.cluster_version().is_some() {
+        return Ok(());
+    }
+    let others = others(replica, peers).await;
+    if reader.is_compatible() && others.iter().any(Option::is_none) {
+        return Err(Unavailable::TimedOut.into());
+    }
     let parsed = |version: Option<String>| version.and_then(|version| Version::parse(&version));
     let (now, target) = (parsed(reader.cluster_version()), parsed(reader.downgrade()));
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
-    let format = newer_format(reader.format(), FORMAT, &formats);
+    let format = newer_format(reader.format(), NATIVE_FORMAT, &formats);
     let Some(version) = decide(now, target, &versions).or(now.filter(|_| format.is_some())) else {
         return Ok(());
     };
@@ -63,7 +72,8 @@ async fn others(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u3
     let members = replica.reader().members().into_iter().filter(|member| member.id != own);
     let ask = async |urls: Vec<String>| {
         let answer = timeout(ANSWER_WITHIN, peers.version(&urls)).await.ok()?.ok()?;
-        Some((Version::parse(&answer.server)?, answer.format?))
+        let format = answer.format.or(replica.reader().is_compatible().then_some(0))?;
+        Some((Version::parse(&answer.server)?, format))
     };
     join_all(members.map(|member| ask(member.peer_ur_ls))).await
 }

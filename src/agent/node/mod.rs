@@ -70,4 +70,3 @@ pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub(crate) use moves::{Reconnection, reconnect};
 #[cfg(test)]
 pub(crate) use status::combine;
-pub use status::{duration, size};

@@ -299,7 +299,7 @@ impl PlannedRestore {
         let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
         // Never the ids of another cluster, not even of an earlier restore.
         let token = format!("{}/{}/{}", self.record.cluster_name, self.record.uid, Uuid::new_v4());
-        let Origin { identity, genesis } = Origin::alone(&config.node_name, peer_urls, &token);
+        let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
         let configuration = self.record.newer_config.as_ref();
         let cluster_json = configuration.unwrap_or(&self.record.cluster_config).clone();
         let name = self.record.cluster_name.clone();

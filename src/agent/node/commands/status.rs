@@ -28,8 +28,8 @@ use crate::agent::node::data_dir::remember::start_command;
 use crate::agent::node::data_dir::state_file::{Contents, Record, State};
 use crate::agent::node::options::replica_options;
 use crate::agent::node::ports::Ports;
-use crate::agent::node::status::units::size;
 use crate::agent::node::status::voters::UNLESS_REPLACED;
+use crate::agent::units::size;
 use crate::ids::{LogIndex, Term};
 
 /// How long a running node has to answer. It waits up to 3.5 s for other members.

@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 
-use super::units::duration;
 use crate::agent::node::context::facts::AuthorityFacts;
+use crate::agent::units::duration;
 
 const DAY: i64 = 24 * 3600;
 /// The end of a CA is mentioned a year before, and is a fault for the last 90 days: every client

@@ -17,7 +17,7 @@
 //! - An unknown value is `None`, never zero.
 //!
 //! `routes.rs` serves the status, `signal.rs` logs it on SIGUSR1, and `monitor.rs` polls it for the
-//! metrics. `units.rs` formats durations and sizes. Observations over time are in
+//! metrics. Observations over time are in
 //! `context/memory.rs`, and the command is in `commands/status.rs`.
 
 mod authority;
@@ -33,7 +33,6 @@ mod routes;
 mod signal;
 mod stuck;
 mod tally;
-pub(super) mod units;
 pub(super) mod voters;
 
 pub(super) use self::routes::{for_members, routes};
@@ -43,5 +42,4 @@ pub(crate) use cluster::combine;
 pub(super) use monitor::run;
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};
 pub(super) use stuck::stuck_voters;
-pub use units::{duration, size};
 pub(super) use voters::UNLESS_REPLACED;

@@ -7,12 +7,12 @@ use jiff::Timestamp;
 
 use super::authority::{self, Urgency};
 use super::moved;
-use super::units::{duration, size};
 use super::{room, voters};
 use crate::agent::node::context::facts::{
     Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
 use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX};
+use crate::agent::units::{duration, size};
 
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
 /// does not.

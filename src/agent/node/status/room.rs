@@ -1,7 +1,7 @@
 //! Warns of a member whose disk could not take a snapshot: after an outage it would never catch up.
 
-use super::units::size;
 use crate::agent::node::context::facts::{ClusterStatus, Health, MemberState, NodeFacts, Problem};
+use crate::agent::units::size;
 
 /// Finds the members that lack the space, or will when the store has grown by half.
 pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {

@@ -5,11 +5,11 @@
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
 use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed};
-use super::units::{duration, size};
 use crate::agent::node::context::facts::{
     ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role,
 };
 use crate::agent::process::START;
+use crate::agent::units::{duration, size};
 
 /// The condition under which a node of a cluster without a quorum may be started.
 pub(in crate::agent::node) const UNLESS_REPLACED: &str =

@@ -1,0 +1,37 @@
+//! Migration from stock etcd: the takeover of a data directory, the way back, and the end.
+//!
+//! ```text
+//!            kat-agent etcd                  migrate finish
+//!   etcd's ──────────────────▶ compatible ──────────────────▶ finished
+//!   directory ◀──────────────
+//!             migrate back
+//! ```
+//!
+//! `member/snap` decides who owns a data directory. As a directory with a database it is etcd's.
+//! As a file it is kat's, and stock etcd refuses to start. Each direction writes the new files
+//! beside the old ones, and then exchanges `snap` in one rename. A crash before that leaves files
+//! that the next attempt discards; after it, the next start or command completes the clean-up.
+//!
+//! - `plan.rs` locks and verifies etcd's files, and `others.rs` asks the other members. Neither
+//!   changes anything; `check.rs` is the command that runs only these.
+//! - `takeover.rs` and `back.rs` convert the directory; `files.rs` has the names of its files.
+//! - `comparison.rs` compares the stores while the cluster is compatible.
+//! - `finish.rs` is the client of the call that ends that phase.
+
+mod back;
+mod check;
+mod comparison;
+mod files;
+mod finish;
+mod others;
+mod plan;
+mod takeover;
+
+pub(crate) use back::{Returned, back};
+pub(crate) use check::{Checked, check};
+pub(super) use comparison::supervise;
+pub(crate) use finish::{Finished, Login, finish};
+pub(crate) use others::TlsFiles;
+pub(super) use others::is_compatible;
+pub(super) use plan::Plan;
+pub(super) use takeover::{remember_wal_dir, take_over};
