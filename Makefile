@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps rocksdb env run dist quick test suites bench fuzz lint peers clients
+.PHONY: help deps rocksdb env run dist dist-etcd quick test suites bench fuzz lint peers clients
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -23,6 +23,7 @@ help:
 	@echo 'make quick   unit tests and house rules, on an incremental unoptimised build'
 	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'
+	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the gRPC, JSON and bbolt parsers (FUZZ_SECONDS=60 each)'
@@ -50,6 +51,10 @@ dist: rocksdb
 		cargo build --locked --profile dist --bin kat-agent
 	@echo '==> packing'
 	@sh deploy/package.sh dist '$(TARGET)/dist/kat-agent'
+
+# Apart from `dist`, which needs no Go.
+dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
+	@sh deploy/etcd-tools.sh dist '$(PEERS)'
 
 # Optional programs of some tests, and their Debian packages.
 TOOLS := systemd-analyze:systemd promtool:prometheus dpkg-deb:dpkg chromium:chromium
