@@ -70,18 +70,25 @@ libraries() {
 name=kat-agent-$version-linux-$architecture
 archive=$folder/$name
 put 755 "$program" "$archive/kat-agent"
-for file in LICENSE examples/cluster.kat deploy/kat-agent.service \
-	deploy/etcd.service deploy/alerts.yml deploy/Containerfile; do
-	put 644 "$file" "$archive/$(basename "$file")"
+# A hard link still works after it was moved away from kat-agent.
+ln "$archive/kat-agent" "$archive/etcd"
+examples='etcd.service alerts.yml Containerfile statefulset.yaml compose.yaml'
+for file in kat-agent.service $examples; do
+	put 644 "deploy/$file" "$archive/$file"
 done
+put 644 LICENSE "$archive/LICENSE"
+put 644 examples/cluster.kat "$archive/cluster.kat"
 put_manual "$archive"
 mkdir "$archive/completions"
 "$program" completion bash >"$archive/completions/kat-agent"
 "$program" completion zsh >"$archive/completions/_kat-agent"
 "$program" completion fish >"$archive/completions/kat-agent.fish"
 libraries | gzip -9n >"$archive/libraries.gz"
-tar --create --directory "$folder" --sort=name --format=gnu --mtime="@$SOURCE_DATE_EPOCH" \
-	--owner=0 --group=0 --numeric-owner "$name" | gzip -9n >"$to/$name.tar.gz"
+# etcd comes last, so that it is the link, and kat-agent can be extracted alone.
+(cd "$folder" && find "$name" ! -path "$name/etcd" | sort && echo "$name/etcd") |
+	tar --create --directory "$folder" --format=gnu --mtime="@$SOURCE_DATE_EPOCH" \
+		--owner=0 --group=0 --numeric-owner --no-recursion --files-from - |
+	gzip -9n >"$to/$name.tar.gz"
 
 # report FILE: prints the path and the size of a package.
 report() {
@@ -113,6 +120,9 @@ dependencies() {
 root=$folder/root
 documents=$root/usr/share/doc/kat-agent
 put 755 "$archive/kat-agent" "$root/usr/bin/kat-agent"
+# /usr/bin/etcd belongs to Debian's etcd-server. This one is outside PATH, and shadows nothing.
+put 644 deploy/etcd.conf "$root/usr/lib/kat-agent/etcd.conf"
+ln -s ../../bin/kat-agent "$root/usr/lib/kat-agent/etcd"
 put 644 "$archive/cluster.kat" "$root/etc/kat/cluster.kat"
 put 644 "$archive/kat-agent.service" "$root/usr/lib/systemd/system/kat-agent.service"
 put 644 "$archive/completions/kat-agent" "$root/usr/share/bash-completion/completions/kat-agent"
@@ -122,7 +132,7 @@ put 644 "$archive/completions/kat-agent.fish" \
 put 644 deploy/debian/copyright "$documents/copyright"
 put 644 "$archive/libraries.gz" "$documents/libraries.gz"
 put_manual "$documents"
-for file in etcd.service alerts.yml Containerfile; do
+for file in $examples; do
 	put 644 "$archive/$file" "$documents/examples/$file"
 done
 printf 'kat-agent (%s) unstable; urgency=medium\n\n  * Version %s, from commit %s.\n\n -- %s  %s\n' \
