@@ -1,4 +1,5 @@
-//! The packages of `make dist`, made of the program under test, and the completion of shells.
+//! The packages of `make dist`, made of the program under test, the recipes for containers, and
+//! the completion of shells.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,18 +25,29 @@ pub(super) fn pack(program: &Path, folder: &Path) -> Vec<PathBuf> {
     packages
 }
 
-#[test]
+/// Reads a file of `deploy/`.
+fn deployed(name: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name)).unwrap()
+}
+
+/// Returns the program under test without its symbols, or nothing on a system other than Debian.
 #[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
-fn packages_are_complete_and_equal_each_time() {
+fn program_to_pack(folder: &Folder) -> Option<PathBuf> {
     let dpkg = ["dpkg-query", "--show", "libc6"];
     if !Command::new(dpkg[0]).args(&dpkg[1..]).output().is_ok_and(|found| found.status.success()) {
         // The test harness hides this when the test passes; `make` prints it again.
         eprintln!("SKIPPED: packages are made on Debian");
-        return;
+        return None;
     }
-    let folder = Folder::new();
     let program = folder.path("kat-agent");
     run(Command::new("strip").arg("-o").arg(&program).arg(env!("CARGO_BIN_EXE_kat-agent")));
+    Some(program)
+}
+
+#[test]
+fn packages_are_complete_and_equal_each_time() {
+    let folder = Folder::new();
+    let Some(program) = program_to_pack(&folder) else { return };
     let packages = pack(&program, &folder.path("first"));
     let again = pack(&program, &folder.path("second"));
     let [archive, package] = &packages[..] else { panic!("{packages:?}") };
@@ -56,6 +68,7 @@ fn packages_are_complete_and_equal_each_time() {
                 "./usr/share/doc/kat-agent/copyright",
                 "./usr/share/doc/kat-agent/changelog.gz",
                 "./usr/share/doc/kat-agent/examples/alerts.yml",
+                "./usr/share/doc/kat-agent/examples/statefulset.yaml",
                 "./usr/share/doc/kat-agent/docs/operations.md",
                 "./usr/share/doc/kat-agent/docs/security.md",
             ][..],
@@ -67,6 +80,7 @@ fn packages_are_complete_and_equal_each_time() {
                 "/LICENSE",
                 "/kat-agent.service",
                 "/cluster.kat",
+                "/compose.yaml",
                 "/_kat-agent",
                 "/docs/operations.md",
             ],
@@ -91,6 +105,142 @@ fn packages_are_complete_and_equal_each_time() {
     for script in ["postinst", "prerm", "postrm"] {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/debian").join(script);
         run(Command::new("sh").arg("-n").arg(script));
+    }
+}
+
+fn assert_acts_as_etcd(program: &Path) {
+    let version = run(Command::new(program).arg("--version"));
+    assert!(version.starts_with("etcd Version: 3."), "{}: {version}", program.display());
+}
+
+/// Builds a package with the program and the unit of Debian's `etcd-server`, both as text.
+fn etcd_server(folder: &Folder) -> PathBuf {
+    let control = "Package: etcd-server\nVersion: 1\nArchitecture: all\nMaintainer: kat\n\
+                   Description: stand-in\n";
+    for (path, text) in [
+        ("DEBIAN/control", control),
+        ("usr/bin/etcd", "stock"),
+        ("usr/lib/systemd/system/etcd.service", "stock"),
+    ] {
+        let path = folder.path("etcd-server").join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    let mut build = Command::new("dpkg-deb");
+    run(build.args(["--nocheck", "--build"]).arg(folder.path("etcd-server")));
+    folder.path("etcd-server.deb")
+}
+
+/// Returns dpkg for a scratch directory. kat's maintainer scripts leave systemd alone there.
+fn dpkg(root: &Path) -> Command {
+    fs::create_dir_all(root.join("var/lib/dpkg")).unwrap();
+    let mut dpkg = Command::new("dpkg");
+    dpkg.arg("--root").arg(root).arg("--log").arg(root.join("dpkg.log"));
+    dpkg.arg("--force-not-root,bad-path,depends,script-chrootless,unsafe-io");
+    dpkg
+}
+
+#[test]
+fn packages_provide_etcd_and_leave_that_of_debian_alone() {
+    let folder = Folder::new();
+    let Some(program) = program_to_pack(&folder) else { return };
+    let packages = pack(&program, &folder.path("dist"));
+    let [archive, kat] = &packages[..] else { panic!("{packages:?}") };
+
+    let extract = || {
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(archive).arg("--strip-components=1").current_dir(folder.path("dist"));
+        tar
+    };
+    run(extract().args(["--wildcards", "--no-wildcards-match-slash", "*/kat-agent"]));
+    run(&mut extract());
+    fs::rename(folder.path("dist/etcd"), folder.path("etcd")).unwrap();
+    assert_acts_as_etcd(&folder.path("etcd"));
+
+    let stock = etcd_server(&folder);
+    for (name, order) in [("kat-first", [kat, &stock]), ("stock-first", [&stock, kat])] {
+        let root = folder.path(name);
+        for package in order {
+            run(dpkg(&root).arg("--install").arg(package));
+        }
+        let assert_stock_is_intact = || {
+            for path in ["usr/bin/etcd", "usr/lib/systemd/system/etcd.service"] {
+                assert!(fs::read(root.join(path)).unwrap() == b"stock", "{name}: {path}");
+            }
+        };
+        assert_stock_is_intact();
+        for path in
+            ["usr/local", "usr/sbin", "etc/systemd", "usr/lib/systemd/system/etcd.service.d"]
+        {
+            assert!(!root.join(path).exists(), "{name}: {path} could override Debian's etcd");
+        }
+
+        // The switch of docs/deployment.md.
+        let switch = root.join("etc/systemd/system/etcd.service.d/kat.conf");
+        let drop_in = root.join("usr/lib/kat-agent/etcd.conf");
+        run(Command::new("install").arg("-D").args([&drop_in, &switch]));
+        let text = fs::read_to_string(switch).unwrap();
+        let (_, start) = text.split_once("\nExecStart=\nExecStart=/").expect("it is replaced");
+        assert_acts_as_etcd(&root.join(start.split_once(" $DAEMON_ARGS\n").unwrap().0));
+
+        let removal = dpkg(&root).args(["--purge", "kat-agent"]).output().unwrap();
+        let said = String::from_utf8_lossy(&removal.stderr);
+        assert!(removal.status.success() && said.contains("etcd.service runs kat"), "{said}");
+        assert_stock_is_intact();
+    }
+}
+
+#[test]
+fn the_drop_in_image_starts_as_that_of_etcd() {
+    let recipe = deployed("Containerfile.etcd");
+    let arguments = |instruction: &str| -> Vec<&str> {
+        recipe
+            .lines()
+            .filter_map(|line| line.strip_prefix(instruction)?.strip_prefix(' '))
+            .collect()
+    };
+    assert_eq!(arguments("CMD"), [r#"["/usr/local/bin/etcd"]"#]);
+    assert_eq!(arguments("USER"), ["0"]);
+    // A variable such as ETCD_DATA_DIR would conflict with the caller's flag.
+    for instruction in ["ENTRYPOINT", "HEALTHCHECK", "VOLUME", "ENV"] {
+        assert!(arguments(instruction).is_empty(), "{instruction}");
+    }
+    assert!(recipe.contains("ln /usr/bin/kat-agent /usr/local/bin/etcd"));
+    let copies = arguments("COPY");
+    assert_eq!(copies[0], "etcd-tools/etcdctl etcd-tools/etcdutl /usr/local/bin/");
+    assert!(copies[1].starts_with("etcd-tools/LICENSE "), "{copies:?}");
+}
+
+#[test]
+fn manifests_name_three_members_with_flags_that_kat_knows() {
+    let help = run(Command::new(env!("CARGO_BIN_EXE_kat-agent")).args(["etcd", "--help"]));
+    let (set, compose) = (deployed("statefulset.yaml"), deployed("compose.yaml"));
+    let settings = |manifest: &str| -> Vec<(String, String)> {
+        let setting = |line: &str| {
+            let variable = || line.strip_prefix("ETCD_")?.split_once(": ");
+            let (name, value) =
+                line.strip_prefix("- --").map_or_else(variable, |flag| flag.split_once('='))?;
+            Some((name.to_lowercase().replace('_', "-"), value.to_owned()))
+        };
+        manifest.lines().map(str::trim).filter_map(setting).collect()
+    };
+    // Each pod of the set runs the same command, with its own name.
+    let pods = (0..3).flat_map(|pod| settings(&set.replace("$(POD)", &format!("kat-{pod}"))));
+    for settings in [pods.collect(), settings(&compose)] {
+        for (name, _) in &settings {
+            assert!(help.split_whitespace().any(|word| word == format!("--{name}")), "{name}");
+        }
+        let values = |flag: &'static str| {
+            settings.iter().filter(move |(name, _)| name == flag).map(|(_, value)| value)
+        };
+        let members = values("name").zip(values("initial-advertise-peer-urls"));
+        let members: Vec<_> = members.map(|(name, url)| format!("{name}={url}")).collect();
+        assert_eq!(members.len(), 3);
+        assert_eq!(values("initial-cluster").next(), Some(&members.join(",")));
+    }
+    // Without one of these, the members never form a quorum.
+    for line in ["replicas: 3", "podManagementPolicy: Parallel", "publishNotReadyAddresses: true"] {
+        assert!(set.lines().any(|found| found.trim() == line), "{line}");
     }
 }
 
