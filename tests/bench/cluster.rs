@@ -180,16 +180,30 @@ fn change_leader(
     let leader = group.leader()?;
     let mut others = group.endpoints();
     others.remove(leader);
+    let (new_leader, mut sample) = while_putting(bench, others, || {
+        cause(&group.members[leader])?;
+        wait("the election", ELECTION_MAX, || {
+            let mut others = (0..group.members.len()).filter(|place| *place != leader);
+            Ok(others.any(|place| group.members[place].leads()).then_some(()))
+        })
+    })?;
+    sample.insert(0, (Metric::NewLeader, new_leader.as_secs_f64() * 1000.0));
+    Ok(sample)
+}
+
+/// Runs a disturbance while clients of these members put. Returns its duration, and a sample
+/// with the longest time without a write and the number of failed writes.
+pub(crate) fn while_putting(
+    bench: &Bench,
+    endpoints: Vec<String>,
+    disturb: impl FnOnce() -> Result<()>,
+) -> Result<(Duration, Sample)> {
     let (over, is_over) = oneshot::channel();
-    let puts = bench.runtime.spawn(put_steadily(others, is_over));
+    let puts = bench.runtime.spawn(put_steadily(endpoints, is_over));
     rest(MARGIN)?;
     let begin = Instant::now();
-    cause(&group.members[leader])?;
-    wait("the election", ELECTION_MAX, || {
-        let mut others = (0..group.members.len()).filter(|place| *place != leader);
-        Ok(others.any(|place| group.members[place].leads()).then_some(()))
-    })?;
-    let new_leader = begin.elapsed();
+    disturb()?;
+    let duration = begin.elapsed();
     rest(MARGIN)?;
     over.send(()).map_err(|()| anyhow!("no client puts any more"))?;
     let puts = bench.runtime.block_on(puts)??;
@@ -197,11 +211,11 @@ fn change_leader(
     written.sort_unstable();
     let silences = written.windows(2).filter(|pair| begin < pair[1]).map(|pair| pair[1] - pair[0]);
     let silence = silences.max().context("clients could not write again")?;
-    Ok(vec![
-        (Metric::NewLeader, new_leader.as_secs_f64() * 1000.0),
+    let sample = vec![
         (Metric::Silence, silence.as_secs_f64() * 1000.0),
         (Metric::Failed, puts.iter().filter(|put| put.is_none()).count() as f64),
-    ])
+    ];
+    Ok((duration, sample))
 }
 
 /// Puts at a steady pace, at each member in turn, until told to stop. Returns when each put

@@ -11,9 +11,10 @@
 //!
 //! - `--quick`: small loads, one round; `--full`: the largest, such as a store of 1 GiB;
 //! - `--rounds N`: how often each side has its turn (3);
-//! - `--rows TEXT`: only rows whose title holds the text;
+//! - `--rows TEXT`: only rows whose title holds the text, such as `migration`;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
-//! - `--report docs`: writes the results into `docs/performance.md`, with a chart.
+//! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The rows of
+//!   a migration have their own table; a table without a measured row stays as it is.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a person reads it")]
 
@@ -23,6 +24,7 @@ mod cluster;
 mod embedded;
 mod floor;
 mod load;
+mod migration;
 mod report;
 mod rows;
 mod servers;
@@ -44,7 +46,7 @@ use table::Outcome;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The usual run ends before this: rounds are left out first, then rows.
-const RUN_MAX: Duration = Duration::from_secs(1200);
+const RUN_MAX: Duration = Duration::from_secs(1600);
 const RUN_MAX_FULL: Duration = Duration::from_secs(4 * 3600);
 
 struct Options {
@@ -89,7 +91,7 @@ fn main() -> Result<()> {
         begin.elapsed().as_secs(),
         std::fs::read_to_string("/proc/loadavg")?.split(' ').next().unwrap_or("unknown"),
     );
-    options.report.map_or(Ok(()), |directory| report::write(&directory, &machine, &results))
+    options.report.map_or(Ok(()), |directory| report::write(&directory, &machine, results))
 }
 
 struct Deadlines {
@@ -182,7 +184,8 @@ fn take_turn(
     let mut group = match running {
         Some(group) => group,
         None => {
-            let group = Group::start(side, row.members, row.disk)?;
+            let start = if row.starts_as_etcd { Group::start_as_etcd } else { Group::start };
+            let group = start(side, row.members, row.disk)?;
             (row.prepare)(bench, &group).context("it could not be prepared")?;
             group
         }

@@ -1,4 +1,4 @@
-//! Writes the results into the manual: the table of `performance.md`, and its chart.
+//! Writes the results into the manual: the tables of `performance.md`, and its chart.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,7 +10,6 @@ use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread, verdict};
 
-const BEGIN: &str = "<!-- generated: bench -->\n";
 const END: &str = "<!-- end -->";
 
 /// The layout of the chart, in pixels.
@@ -21,18 +20,35 @@ const TOP: f64 = 44.0;
 /// Longer bars are cut at this ratio; their label has the true one.
 const RATIO_MAX: f64 = 4.0;
 
-/// Replaces the table in `performance.md` of a directory, and `performance.svg` beside it.
-pub(crate) fn write(directory: &Path, machine: &str, results: &[(&Row, Outcome)]) -> Result<()> {
+/// A row and its outcome.
+type Measured<'a> = (&'a Row, Outcome);
+
+/// Replaces the tables in `performance.md` of a directory that have results, and with the main
+/// table `performance.svg` beside it.
+pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>) -> Result<()> {
     let path = directory.join("performance.md");
-    let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let (before, rest) = page.split_once(BEGIN).context("the page has no place for the table")?;
-    let (_, after) = rest.split_once(END).context("the place for the table has no end")?;
-    let table = table(results)?;
-    fs::write(&path, format!("{before}{BEGIN}\nMachine: {machine}.\n\n{table}\n{END}{after}"))?;
-    Ok(fs::write(directory.join("performance.svg"), chart(results)?)?)
+    let (migration, main): (Vec<_>, Vec<_>) =
+        results.into_iter().partition(|(row, _)| row.starts_as_etcd);
+    if !main.is_empty() {
+        replace_table(&path, "bench", machine, &main)?;
+        fs::write(directory.join("performance.svg"), chart(&main)?)?;
+    }
+    if !migration.is_empty() {
+        replace_table(&path, "migration", machine, &migration)?;
+    }
+    Ok(())
 }
 
-fn table(results: &[(&Row, Outcome)]) -> Result<String> {
+fn replace_table(path: &Path, name: &str, machine: &str, results: &[Measured<'_>]) -> Result<()> {
+    let page = fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    let begin = format!("<!-- generated: {name} -->\n");
+    let (before, rest) = page.split_once(&begin).context("the page has no place for the table")?;
+    let (_, after) = rest.split_once(END).context("the place for the table has no end")?;
+    let table = table(results)?;
+    Ok(fs::write(path, format!("{before}{begin}\nMachine: {machine}.\n\n{table}\n{END}{after}"))?)
+}
+
+fn table(results: &[Measured<'_>]) -> Result<String> {
     let mut text = "| load | figure | kat | etcd | kat : etcd | target |\n".to_owned();
     text += "|---|---|--:|--:|--:|---|\n";
     for (row, outcome) in results {
@@ -52,7 +68,7 @@ fn table(results: &[(&Row, Outcome)]) -> Result<String> {
 }
 
 /// One bar for each row that has a rate: that of kat, divided by that of etcd.
-fn chart(results: &[(&Row, Outcome)]) -> Result<String> {
+fn chart(results: &[Measured<'_>]) -> Result<String> {
     let ratio = |outcome: &Outcome| middle(&outcome.ratios(Side::Etcd, Metric::Rate));
     let bars: Vec<_> =
         results.iter().filter_map(|(row, outcome)| Some((&row.title, ratio(outcome)?))).collect();

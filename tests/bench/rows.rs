@@ -13,6 +13,7 @@ use crate::clients::{self, Readers, fill, hammer, range_of};
 use crate::cluster;
 use crate::embedded;
 use crate::load::{self, Clients, Load, MANY, ONE, Tool};
+use crate::migration;
 use crate::servers::{Disk, Group, Members, Side, Usage, rest, wait};
 use crate::stalls;
 
@@ -112,6 +113,8 @@ pub(crate) enum Metric {
     Elections,
     PeakOfAll,
     Slowdown,
+    PeakOfStart,
+    OfNewCluster,
 }
 
 impl Metric {
@@ -142,6 +145,8 @@ impl Metric {
             Metric::Elections => "elections",
             Metric::PeakOfAll => "peak memory of all, MiB",
             Metric::Slowdown => "p50 : p50 without",
+            Metric::PeakOfStart => "peak memory, MiB",
+            Metric::OfNewCluster => "of the rate of a new cluster",
         }
     }
 }
@@ -181,6 +186,8 @@ pub(crate) struct Row {
     pub(crate) members: usize,
     pub(crate) disk: Disk,
     pub(crate) life: Life,
+    /// The members of every side run stock etcd until they are restarted.
+    pub(crate) starts_as_etcd: bool,
     pub(crate) prepare: fn(&Bench, &Group) -> Result<()>,
     pub(crate) measure: fn(&Bench, &mut Group) -> Result<Sample>,
 }
@@ -194,6 +201,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(stalls::rows(bench));
     rows.extend(cluster::rows(bench));
     rows.extend(embedded::rows(bench));
+    rows.extend(migration::rows(bench));
     rows
 }
 
@@ -299,6 +307,7 @@ fn row(title: String, lines: Vec<(Metric, Target)>, measure: Measure) -> Row {
         members: 1,
         disk: Disk::AsItIs,
         life: Life::Row,
+        starts_as_etcd: false,
         prepare: |_, _| Ok(()),
         measure,
     }

@@ -92,12 +92,15 @@ pub(crate) struct Usage {
 pub(crate) struct Group {
     /// Each is there as long as the group, also when its process has ended.
     pub(crate) members: Vec<Member>,
+    /// The side that is measured.
+    pub(crate) side: Side,
     folder: TempDir,
 }
 
 /// One server process.
 pub(crate) struct Member {
-    program: PathBuf,
+    /// The side whose program the next start runs.
+    side: Side,
     arguments: Vec<String>,
     preload: Option<PathBuf>,
     /// Its disk is slow while this file exists.
@@ -125,28 +128,34 @@ impl Group {
             .map(|(number, port)| format!("bench{number}=http://127.0.0.1:{port}"))
             .collect();
         let cluster = cluster.join(",");
-        let mut group = Group { members: Vec::new(), folder };
+        let mut group = Group { members: Vec::new(), side, folder };
         for (number, (&client_port, &peer_port)) in (1..).zip(client_ports.iter().zip(peer_ports)) {
             let name = format!("bench{number}");
             let data = group.folder.path().join(&name);
-            let (program, mut arguments) = program(side)?;
-            if side == Side::Floor {
-                arguments.push(client_port.to_string());
-            } else {
-                arguments.extend(flags(&name, &data, client_port, peer_port, &cluster));
-            }
+            let arguments = match side {
+                Side::Floor => vec![client_port.to_string()],
+                Side::Kat | Side::Etcd => flags(&name, &data, client_port, peer_port, &cluster),
+            };
             let output = group.folder.path().join(format!("{name}.output"));
             let slow_while = (disk == Disk::MaySlowDown).then(|| output.with_extension("slow"));
             let preload = preload.clone();
             let child = None;
             let mut member =
-                Member { program, arguments, preload, slow_while, client_port, output, child };
+                Member { side, arguments, preload, slow_while, client_port, output, child };
             member.spawn()?;
             group.members.push(member);
         }
         for member in &mut group.members {
             member.await_start(side != Side::Floor)?;
         }
+        Ok(group)
+    }
+
+    /// Starts members of stock etcd. Each runs the program of `side` from its next start on.
+    pub(crate) fn start_as_etcd(side: Side, members: usize, disk: Disk) -> Result<Group> {
+        let mut group = Group::start(Side::Etcd, members, disk)?;
+        group.side = side;
+        group.members.iter_mut().for_each(|member| member.side = side);
         Ok(group)
     }
 
@@ -259,6 +268,14 @@ impl Member {
         Ok(())
     }
 
+    /// Ends the process with SIGTERM, starts it again, and waits until it is healthy.
+    pub(crate) fn restart(&mut self) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.await_end()?;
+        self.spawn()?;
+        self.await_start(true)
+    }
+
     /// Waits until the process serves, and says so if it can.
     pub(crate) fn await_start(&mut self, health: bool) -> Result<()> {
         wait("the start", PATIENCE, || self.serves(health))
@@ -267,20 +284,22 @@ impl Member {
     /// Starts the process on the data it has, and does not wait.
     pub(crate) fn spawn(&mut self) -> Result<()> {
         let output = File::options().create(true).append(true).open(&self.output)?;
-        let mut command = Command::new(&self.program);
+        let (program, subcommand) = program(self.side)?;
+        let mut command = Command::new(&program);
         if let Some(library) = &self.preload {
             let count = library.with_extension("count");
             command.env("LD_PRELOAD", library).env("SLOW_SYNC_COUNT", count);
         }
         command.envs(self.slow_while.iter().map(|file| ("SLOW_SYNC_WHILE", file)));
         let child = command
+            .args(subcommand)
             .args(&self.arguments)
             // The empty handler ends when this pipe does; etcd and ours do not read it.
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)
             .stderr(output)
             .spawn()
-            .with_context(|| self.program.display().to_string())?;
+            .with_context(|| program.display().to_string())?;
         self.child = Some(child);
         Ok(())
     }
