@@ -2,7 +2,8 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps rocksdb env run dist dist-etcd quick test suites bench fuzz lint peers clients
+.PHONY: help deps rocksdb env run dist dist-etcd quick test suites kubernetes bench fuzz lint
+.PHONY: peers clients
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -25,6 +26,7 @@ help:
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
+	@echo 'make kubernetes  migrate the etcd cluster of a real kube-apiserver, under load'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the gRPC, JSON and bbolt parsers (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
@@ -93,6 +95,20 @@ $(PREVIOUS): | rocksdb
 suites: rocksdb peers
 	cargo build --release --bins --test tidy
 	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(SUITES)'
+
+KUBERNETES := $(TARGET)/kubernetes
+
+kubernetes: rocksdb peers $(KUBERNETES)/bin/kube-apiserver
+	cargo build --release --bins --test tidy
+	@sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' '$(KUBERNETES)'
+
+$(KUBERNETES)/bin/kube-apiserver:
+	@echo '==> installing kube-apiserver and kubeadm'
+	@command -v micromamba >/dev/null || { \
+		echo 'error: kube-apiserver and kubeadm are installed with micromamba' >&2; \
+		echo '  fix: install micromamba, or put both programs into $(@D)' >&2; exit 1; }
+	micromamba create --yes --quiet --prefix '$(KUBERNETES)' --override-channels \
+		--channel conda-forge kubernetes-server=1.34.3
 
 bench: rocksdb peers
 	@echo '==> kat, stock etcd and an empty handler, in turn'
