@@ -16,6 +16,7 @@ mod invariant;
 mod joining;
 mod keys;
 mod machine;
+mod migration_manual;
 mod moves;
 mod operations;
 mod packages;

@@ -1,0 +1,53 @@
+#!/bin/bash
+# Stands in for systemctl, the kubelet or crictl, by the name under which it is called. Each does
+# only what docs/migration.md needs, for one etcd.
+
+pid=/var/service.pid
+log=/var/log/etcd.log
+
+# The settings and the user are those of Debian's etcd.service.
+start_service() {
+	local command='/usr/bin/etcd $DAEMON_ARGS' drop_in=/run/etcd.conf
+	[ ! -s $drop_in ] || command=$(sed -n 's/^ExecStart=//p' $drop_in | tail -n 1)
+	set -a
+	. /etc/default/etcd
+	setsid setpriv --reuid=etcd --regid=etcd --clear-groups sh -c "exec $command" \
+		</dev/null >>$log 2>&1 &
+	echo $! >$pid
+}
+
+stop() {
+	kill "$(cat $pid)"
+	while kill -0 "$(cat $pid)" 2>/dev/null; do sleep 0.05; done
+	rm $pid
+}
+
+# The image decides which program `etcd` is.
+start_pod() {
+	local program=/usr/bin/etcd
+	! grep -q 'image: localhost/kat-etcd$' "$1" || program=/usr/lib/kat-agent/etcd
+	mapfile -t flags < <(sed -n 's/^ *- --/--/p' "$1")
+	$program "${flags[@]}" </dev/null >>$log 2>&1 &
+	echo $! >$pid
+}
+
+case "${0##*/} $1" in
+'systemctl daemon-reload')
+	cat /etc/systemd/system/etcd.service.d/*.conf >/run/etcd.conf 2>/dev/null || true
+	;;
+'systemctl start') [ -e $pid ] || start_service ;;
+'systemctl stop') stop ;;
+'crictl ps') cat $pid 2>/dev/null || true ;;
+'kubelet ')
+	manifest=/etc/kubernetes/manifests/etcd.yaml
+	echo 'watching the manifests' >&2
+	while sleep 0.1; do
+		if [ -e $manifest ] && [ ! -e $pid ]; then start_pod $manifest; fi
+		if [ ! -e $manifest ] && [ -e $pid ]; then stop; fi
+	done
+	;;
+*)
+	echo "error: no stand-in for $0 $*" >&2
+	exit 1
+	;;
+esac
