@@ -28,7 +28,7 @@ help:
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
 	@echo 'make kubernetes  migrate the etcd cluster of a real kube-apiserver, under load'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
-	@echo 'make fuzz    fuzz the gRPC, JSON and bbolt parsers (FUZZ_SECONDS=60 each)'
+	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
 	@echo 'make deps    install the Debian packages that the build needs'
 	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
@@ -117,7 +117,7 @@ bench: rocksdb peers
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.
 FUZZ_SECONDS := 60
-FUZZ_TARGETS := requests json bolt
+FUZZ_TARGETS := requests json bolt wal snap entry snapshot
 FUZZ := $(TARGET)/fuzz
 FUZZER := $(TARGET)/release/examples/kat-fuzz
 CORPUS := tests/fuzz/corpus

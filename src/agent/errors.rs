@@ -87,7 +87,7 @@ impl Kind {
     pub(super) const TIMED_OUT: Kind = Kind("KAT-E0304", 10);
     /// The disk is full, or the store has reached its quota.
     pub(super) const NO_SPACE: Kind = Kind("KAT-E0305", 14);
-    /// The member cannot start or join: stock etcd's data or peers, lost or differing data.
+    /// The member cannot start or join: its data is lost, misplaced or differs.
     pub(super) const STORE: Kind = Kind("KAT-E0306", 1);
     /// The store's user lacks permission for the request.
     pub(super) const DENIED: Kind = Kind("KAT-E0307", 4);

@@ -1,5 +1,5 @@
-//! The targets of `make fuzz`: the parsers of client requests and of files that an operator
-//! supplies.
+//! The targets of `make fuzz`: the parsers of client requests, of files that an operator
+//! supplies, and of what stock etcd writes.
 //!
 //! A target takes arbitrary bytes and panics when it finds a bug. Its seeds are built here from
 //! valid messages. The fuzzer (`tests/fuzz/`) mutates them and keeps inputs that reach new code.
@@ -10,6 +10,7 @@
 //! - A target is deterministic: it uses no clock, randomness or threads.
 
 mod bolt;
+mod etcd;
 mod json;
 mod requests;
 mod target;

@@ -1,6 +1,6 @@
 //! [`TARGETS`]: the functions that are fuzzed, with their first inputs.
 
-use super::{bolt, json, requests};
+use super::{bolt, etcd, json, requests};
 
 /// A function that is fuzzed.
 #[derive(Debug)]
@@ -34,6 +34,30 @@ pub const TARGETS: &[Target] = &[
         run: bolt::run,
         seeds: bolt::seeds,
         found: include_str!("../../tests/fuzz/corpus/bolt.hex"),
+    },
+    Target {
+        name: "wal",
+        run: etcd::wal,
+        seeds: etcd::wal_seeds,
+        found: include_str!("../../tests/fuzz/corpus/wal.hex"),
+    },
+    Target {
+        name: "snap",
+        run: etcd::snap,
+        seeds: etcd::snap_seeds,
+        found: include_str!("../../tests/fuzz/corpus/snap.hex"),
+    },
+    Target {
+        name: "entry",
+        run: etcd::entry,
+        seeds: etcd::entry_seeds,
+        found: include_str!("../../tests/fuzz/corpus/entry.hex"),
+    },
+    Target {
+        name: "snapshot",
+        run: etcd::snapshot,
+        seeds: etcd::snapshot_seeds,
+        found: include_str!("../../tests/fuzz/corpus/snapshot.hex"),
     },
 ];
 

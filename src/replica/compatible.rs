@@ -132,6 +132,15 @@ impl Replica {
     /// # Errors
     /// `LeaderChanged` if this member does not lead, or the members are others by now.
     pub(crate) async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
+        let outcome = self.submit_finish(members, version)?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+
+    pub(super) fn submit_finish(
+        &self,
+        members: Membership,
+        version: String,
+    ) -> Result<oneshot::Receiver<Outcome>, Unavailable> {
         let shared = self.shared();
         let (answer, outcome) = oneshot::channel();
         let count =
@@ -140,7 +149,7 @@ impl Replica {
         let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
         let proposal = shared.encode_own(count, &Caller::default(), request);
         shared.inbox.push(Input::Finish(members, proposal));
-        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+        Ok(outcome)
     }
 }
 

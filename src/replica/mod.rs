@@ -42,7 +42,7 @@ mod compatible;
 mod counters;
 mod crash;
 mod driver;
-pub(crate) mod etcd;
+pub mod etcd;
 mod failure;
 pub(crate) mod families;
 mod flusher;

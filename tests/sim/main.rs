@@ -20,7 +20,8 @@
 //!
 //! The members consist of the parts that `replica::start` runs in threads; sockets, clocks
 //! and disks are simulated. Members join and leave while clients write, read, watch and keep
-//! leases; one that is far behind receives a snapshot.
+//! leases; one that is far behind receives a snapshot. In a fifth of the seeds the cluster has
+//! etcd's entries until it finishes its migration, and members go back to etcd's files and return.
 //!
 //! `SEED=7 cargo test --release --test sim` runs one seed and, if it fails,
 //! prints what happened before; `KAT_SLOW=1` runs two hundred thousand, and
@@ -147,6 +148,7 @@ fn no_seed_violates_a_property() {
     assert!(all.answers > 200 * seeds && all.leaders as u64 > 2 * seeds, "{all:?}");
     assert!(all.crashes as u64 > 4 * seeds, "{all:?}");
     assert!(all.moves as u64 > seeds && all.snapshots as u64 > seeds, "{all:?}");
+    assert!(all.swaps as u64 >= seeds / 10 && all.finished as u64 >= seeds / 20, "{all:?}");
 }
 
 #[test]

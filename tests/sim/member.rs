@@ -12,6 +12,7 @@ use kat::consensus::{Committed, Fetch, Identity};
 use kat::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat::proto::etcdserverpb;
 use kat::proto::kat::peer;
+use kat::replica::etcd::in_memory::{self, EtcdFiles};
 use kat::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings};
 use kat::store::{Genesis, Reader};
 use tokio::sync::oneshot::Receiver;
@@ -95,6 +96,9 @@ impl Member {
         let genesis = Genesis { cluster: CLUSTER, members, index, term };
         let identity = Identity { cluster: CLUSTER, member: id };
         replica::found(&disk.engines(), identity, &genesis).expect("memory has engines");
+        if plan.migrates {
+            in_memory::begin_compatible(&disk.engines());
+        }
         Member {
             id,
             rate: rng.between(1000 - plan.skew, 1000 + plan.skew),
@@ -106,6 +110,16 @@ impl Member {
             paused_until: Duration::ZERO,
             running: None,
         }
+    }
+
+    /// Gives the disk of a member that is down back to etcd, and takes it over again. Returns
+    /// false if the member has no way back.
+    pub fn swap(&mut self) -> bool {
+        let Some(files) = EtcdFiles::of(&self.disk.engines()) else { return false };
+        self.disk = Disk::new();
+        let taken = files.take_over(&self.disk.engines(), self.rng.between(0, 1 << 40));
+        taken.unwrap_or_else(|why| panic!("member {} is not taken over: {why}", self.id));
+        true
     }
 
     /// Opens what is on its disk.
@@ -217,7 +231,10 @@ impl Member {
         let Some(running) = &mut self.running else { return false };
         let from = MemberId(message.from);
         let replica = &running.parts.replica;
-        let received = replica.import(message, stream);
+        let received = match message.snapshot.as_ref().is_some_and(|it| !it.data.is_empty()) {
+            true => Ok(in_memory::import(replica, message, stream)),
+            false => replica.import(message, stream),
+        };
         let received = received.unwrap_or_else(|why| panic!("{} imports: {why}", self.id));
         running.offered.push((from, replica.install(received)));
         true

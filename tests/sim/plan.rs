@@ -55,11 +55,13 @@ pub struct Plan {
     pub fault_every: Option<Duration>,
     /// How much faster or slower than true a member's clock runs at most, in thousandths.
     pub skew: u64,
+    /// Whether the cluster begins as one that was taken over from etcd.
+    pub migrates: bool,
 }
 
 impl Plan {
     /// The plan of a seed.
-    pub fn draw(rng: &mut Rng) -> Plan {
+    pub fn draw(seed: u64, rng: &mut Rng) -> Plan {
         let mut maybe = |most: u64| if rng.chance(333) { 0 } else { rng.between(1, most) };
         let (loss, duplicate, late) = (maybe(150), maybe(100), maybe(250));
         let (apply_pause, flush, skew) = (maybe(900), maybe(50), maybe(SKEW_MAX));
@@ -89,6 +91,8 @@ impl Plan {
             crash_after_vote,
             fault_every: millis(fault_every),
             skew,
+            // No seed of the regressions is among these.
+            migrates: seed % 5 == 2,
         }
     }
 }

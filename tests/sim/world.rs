@@ -10,6 +10,7 @@ use std::time::Duration;
 use kat::ids::{LogIndex, MemberId};
 use kat::proto::kat::peer::{Message, MessageType};
 use kat::replica::Status;
+use kat::replica::etcd::in_memory;
 use kat::store::{Membership, Reader};
 
 use crate::audience::Audience;
@@ -46,6 +47,10 @@ pub struct Sum {
     pub moves: usize,
     /// Snapshots that a member received.
     pub snapshots: usize,
+    /// Members that went back to etcd, and were taken over again.
+    pub swaps: usize,
+    /// Migrations that were finished.
+    pub finished: usize,
 }
 
 impl Sum {
@@ -58,6 +63,8 @@ impl Sum {
         self.crashes += other.crashes;
         self.moves += other.moves;
         self.snapshots += other.snapshots;
+        self.swaps += other.swaps;
+        self.finished += other.finished;
     }
 }
 
@@ -68,6 +75,8 @@ impl Sum {
 pub fn run(seed: u64, trace: Trace) -> (Trace, Result<Sum, String>) {
     let mut world = World::new(seed, trace);
     let outcome = world.live();
+    // The entry that finishes a migration is the only one that sets a version.
+    let is_finished = world.newest().is_some_and(|reader| reader.cluster_version().is_some());
     let record = world.record;
     let sum = Sum {
         answers: world.workload.answered(),
@@ -77,6 +86,8 @@ pub fn run(seed: u64, trace: Trace) -> (Trace, Result<Sum, String>) {
         crashes: world.crashes,
         moves: world.operator.changes,
         snapshots: world.snapshots,
+        swaps: world.swaps,
+        finished: is_finished.into(),
     };
     (record.trace, outcome.map(|()| sum))
 }
@@ -103,6 +114,7 @@ struct World {
     record: Record,
     crashes: usize,
     snapshots: usize,
+    swaps: usize,
     /// Whether members hear at once that the process of another one has ended. The seeds of the
     /// regressions are among the others.
     hears_of_ends: bool,
@@ -118,7 +130,7 @@ struct Fate {
 impl World {
     fn new(seed: u64, trace: Trace) -> World {
         let mut rng = Rng::new(seed);
-        let plan = Plan::draw(&mut rng);
+        let plan = Plan::draw(seed, &mut rng);
         let ids: Vec<MemberId> = (1..=plan.members as u64).map(MemberId).collect();
         let found = |id: &MemberId| {
             let mut member = Member::new(*id, &ids, &plan, rng.fork());
@@ -143,6 +155,7 @@ impl World {
             record,
             crashes: 0,
             snapshots: 0,
+            swaps: 0,
             hears_of_ends: matches!(seed % 7, 0 | 2 | 5),
             rng,
             plan,
@@ -152,6 +165,7 @@ impl World {
     fn live(&mut self) -> Result<(), String> {
         while self.now < self.plan.trouble {
             self.maybe_fault();
+            self.maybe_finish();
             self.step()?;
         }
         self.heal();
@@ -346,10 +360,14 @@ impl World {
             return false;
         }
         if message.r#type() == MessageType::MsgSnapshot {
-            let reader = self.members[at].reader().expect("it has just sent this");
-            let mut database = Vec::new();
-            reader.write_stream(&mut database).expect("memory takes all bytes");
-            self.network.send_snapshot(self.now, message, database);
+            let replica = self.members[at].replica().expect("it has just sent this");
+            let mut message = message.clone();
+            let database = in_memory::export(replica, &mut message).unwrap_or_else(|| {
+                let mut stream = Vec::new();
+                replica.reader().write_stream(&mut stream).expect("memory takes all bytes");
+                stream
+            });
+            self.network.send_snapshot(self.now, &message, database);
             return false;
         }
         self.network.send(self.now, message);
@@ -490,11 +508,23 @@ impl World {
     }
 
     fn start(&mut self, at: usize) {
+        if self.plan.migrates && self.rng.chance(500) && self.members[at].swap() {
+            self.swaps += 1;
+            self.record.trace.note(self.now, || format!("{} is swapped", self.members[at].id()));
+        }
         self.members[at].start();
         self.fates[at].restarts = None;
         let member = &self.members[at];
         let applied = member.reader().expect("it runs").applied();
         self.record.trace.note(self.now, || format!("{} starts at {applied}", member.id()));
+    }
+
+    /// Asks a member to finish the migration, in the second half of the faults. Only a leader does.
+    fn maybe_finish(&mut self) {
+        if self.plan.migrates && self.now > self.plan.trouble / 2 && self.rng.chance(1) {
+            let at = self.rng.place(self.members.len());
+            drop(self.members[at].replica().and_then(in_memory::finish));
+        }
     }
 
     /// Ends all faults.

@@ -7,15 +7,15 @@
 //! - `wal.rs` reads and writes the records of etcd's WAL, and `snap.rs` its `.snap` files.
 //! - `log.rs` resolves the records into entries, and aligns those with the database.
 //! - `takeover.rs` writes a member of kat, and `back.rs` the files of etcd.
+//! - `in_memory.rs` runs both without files, for tests.
 //!
 //! Paths, locks and the order of renames are in `agent/migration/`.
 
 mod back;
+pub mod in_memory;
 mod log;
 mod snap;
 mod takeover;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod unfit;
@@ -26,3 +26,5 @@ pub(crate) use self::log::EtcdLog;
 pub(crate) use self::snap::{SNAP_BYTES_MAX, read_snap};
 pub(crate) use self::takeover::Takeover;
 pub(crate) use self::unfit::Unfit;
+#[cfg(any(test, fuzzing))]
+pub(crate) use self::wal::Writer as WalWriter;

@@ -195,7 +195,16 @@ impl Writer {
         kind: Kind,
         message: &impl Message,
     ) -> io::Result<()> {
-        let data = Bytes::from(message.encode_to_vec());
+        self.write_data(file, kind, message.encode_to_vec())
+    }
+
+    pub(crate) fn write_data(
+        &mut self,
+        file: &mut impl Write,
+        kind: Kind,
+        data: Vec<u8>,
+    ) -> io::Result<()> {
+        let data = Bytes::from(data);
         self.checksum = crc32c_append(self.checksum, &data);
         let record = Record { kind: kind.into(), checksum: Some(self.checksum), data };
         let mut bytes = record.encode_to_vec();

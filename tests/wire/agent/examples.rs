@@ -36,6 +36,10 @@ const WAYS: &[(&str, Way)] = &[
     ("kat-agent snapshot restore", Way::Stopped),
     ("zstd -dc", Way::Stopped),
     ("kat-agent reconnect", Way::Refused("no other node of this cluster answers")),
+    // `migration` runs these on the directories and members of stock etcd.
+    ("kat-agent migrate check", Way::Refused("holds no database of etcd")),
+    ("kat-agent migrate back", Way::Refused("holds no member")),
+    ("kat-agent migrate finish", Way::Refused("is not the id of the cluster")),
     ("kat-agent etcd --version", Way::Beside),
     ("kat-agent etcd", Way::Serves("ready to serve client requests")),
 ];
@@ -94,6 +98,7 @@ fn every_example_in_the_help_works() {
                 machine.run(&example.replace("zstd -dc home.db.zst", "gzip -dc home.db.gz"));
             }
             Way::Refused(text) => {
+                let example = example.replace("/var/lib/etcd", "$PWD/etcd");
                 machine.run(&format!("{example} 2>&1 | grep '{text}'"));
             }
             Way::Joins => {
