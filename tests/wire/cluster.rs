@@ -57,7 +57,7 @@ impl Cluster {
     }
 
     /// The same with members that a test has described itself.
-    fn found(program: Program, founders: &[Builder]) -> Cluster {
+    pub(crate) fn found(program: Program, founders: &[Builder]) -> Cluster {
         let mut members: Vec<_> = founders.iter().map(Builder::spawn).collect();
         for member in &mut members {
             member.wait_for(READY);
@@ -119,7 +119,7 @@ fn founders(program: Program, count: usize, flags: &[&str]) -> Vec<Builder> {
 }
 
 /// The same with servers that have their places already.
-fn found_on(builders: Vec<Builder>, flags: &[&str]) -> Vec<Builder> {
+pub(crate) fn found_on(builders: Vec<Builder>, flags: &[&str]) -> Vec<Builder> {
     let urls = builders.iter().map(|builder| builder.url(PEER)).enumerate();
     let members: Vec<_> = urls.map(|(at, url)| format!("m{at}={url}")).collect();
     let founder = |(at, builder)| named(builder, at, &members).flags(flags);
@@ -127,7 +127,7 @@ fn found_on(builders: Vec<Builder>, flags: &[&str]) -> Vec<Builder> {
 }
 
 /// A member with a name and the URLs that it has, in a cluster of these members.
-fn named(builder: Builder, at: usize, members: &[String]) -> Builder {
+pub(crate) fn named(builder: Builder, at: usize, members: &[String]) -> Builder {
     builder
         .default_flag(&format!("--name=m{at}"))
         .default_flag("--advertise-client-urls=CLIENT_URL")

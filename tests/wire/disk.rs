@@ -1,5 +1,5 @@
-//! Disks that fail: a [`SmallDisk`] can be full, a [`SlowDisk`] needs long for each sync, and a
-//! [`LimitedDisk`] lacks features.
+//! Disks that fail: a [`SmallDisk`] can be full, a [`SlowDisk`] needs long for each sync, a
+//! [`LimitedDisk`] lacks features, and a [`CrashingDisk`] kills the program that changes it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,8 @@ const FOREIGN: &str = "foreign";
 
 /// The name of a compiled library in its folder.
 const LIBRARY: &str = "disk.so";
+/// The file in which a crashing disk records steps.
+const STEPS: &str = "steps";
 
 /// A file system in memory.
 pub(crate) struct SmallDisk(PathBuf);
@@ -124,10 +126,47 @@ impl LimitedDisk {
     }
 }
 
+/// A library that kills the programs that load it before their Nth step: a sync, a rename, or the
+/// creation or removal of a directory or a name.
+pub(crate) struct CrashingDisk {
+    folder: Folder,
+}
+
+impl CrashingDisk {
+    /// Compiles the library.
+    pub(crate) fn new() -> CrashingDisk {
+        CrashingDisk { folder: compile("tests/wire/crashing_disk.c") }
+    }
+
+    /// Returns the environment of a program that is killed before a step; 0 lets it live. No step
+    /// counts until [`CrashingDisk::count`] is called.
+    pub(crate) fn variables(&self, step: usize) -> [(&'static str, String); 3] {
+        fs::remove_file(self.folder.path(STEPS)).ok();
+        let path = |name| self.folder.path(name).display().to_string();
+        [
+            ("LD_PRELOAD", path(LIBRARY)),
+            ("CRASH_STEPS", path(STEPS)),
+            ("CRASH_AT", step.to_string()),
+        ]
+    }
+
+    /// Counts steps from now on.
+    pub(crate) fn count(&self) {
+        fs::write(self.folder.path(STEPS), "").unwrap();
+    }
+
+    /// The steps so far, one character each: `x` for an exchange of two names, `.` for any other.
+    pub(crate) fn steps(&self) -> String {
+        fs::read_to_string(self.folder.path(STEPS)).unwrap()
+    }
+}
+
 fn compile(source: &str) -> Folder {
     let (folder, source) = (Folder::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
     let mut compiler = Command::new("cc");
-    compiler.args(["-O2", "-shared", "-fPIC", "-o"]).args([&folder.path(LIBRARY), &source]);
+    compiler
+        .args(["-O2", "-shared", "-fPIC", "-pthread", "-o"])
+        .args([&folder.path(LIBRARY), &source]);
     let output = compiler.output().expect("cc is there, as RocksDB needs it");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     folder

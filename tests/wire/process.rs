@@ -50,9 +50,14 @@ pub(crate) struct Process {
 impl Process {
     /// Starts a process that appends its log to a file.
     pub(crate) fn start(command: &mut Command, log: PathBuf) -> Process {
+        Process::start_with(command, Stdio::null(), log)
+    }
+
+    /// The same with a destination for standard output.
+    pub(crate) fn start_with(command: &mut Command, stdout: Stdio, log: PathBuf) -> Process {
         let begin = fs::read(&log).map_or(0, |text| text.len());
         let output = File::options().create(true).append(true).open(&log).unwrap();
-        let child = command.stdout(Stdio::null()).stderr(output).spawn();
+        let child = command.stdout(stdout).stderr(output).spawn();
         Process { child: child.expect("the program can be started"), log, begin }
     }
 

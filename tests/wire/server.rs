@@ -31,6 +31,10 @@ pub(crate) const CLIENT: usize = 0;
 pub(crate) const PEER: usize = 1;
 pub(crate) const EXTRA: usize = 2;
 
+/// The part of a log that a failed test prints.
+const PRINTED_LINES: usize = 80;
+const PRINTED_COLUMNS: usize = 700;
+
 /// The flags of a server, but for those that a test gives itself. Cluster and member
 /// ids follow from the advertised URLs, so all servers have the same; no client
 /// connects to these URLs.
@@ -43,11 +47,13 @@ const DEFAULTS: [&str; 6] = [
     "--initial-advertise-peer-urls=http://127.0.0.1:2380",
 ];
 
-/// The two programs that are compared.
+/// The programs that are compared.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Program {
     /// Stock etcd.
     Etcd,
+    /// Stock etcd of an earlier minor version, such as `3.5`.
+    Older(&'static str),
     /// `kat-agent etcd`.
     Kat,
     /// The same of another version, if `KAT_PREVIOUS` names its program.
@@ -56,6 +62,24 @@ pub(crate) enum Program {
 
 impl Program {
     pub(crate) const BOTH: [Program; 2] = [Program::Etcd, Program::Kat];
+
+    pub(crate) fn is_stock(self) -> bool {
+        matches!(self, Program::Etcd | Program::Older(_))
+    }
+
+    /// The minor version of etcd that the program is, or implements.
+    pub(crate) fn version(self) -> &'static str {
+        if let Program::Older(version) = self { version } else { "3.7" }
+    }
+
+    /// Spells a flag as this version does; `None` if it has no such flag.
+    fn spell(self, flag: String) -> Option<String> {
+        match (self.version(), name(&flag)) {
+            ("3.4", "snapshot-catchup-entries") => None,
+            ("3.5", "snapshot-catchup-entries") => Some(flag.replacen("--", "--experimental-", 1)),
+            _ => Some(flag),
+        }
+    }
 }
 
 /// How a server is started. It can be started several times, on the same data and ports.
@@ -70,6 +94,8 @@ pub(crate) struct Builder {
     files_max: Option<usize>,
     host: Option<Host>,
     ready: Option<&'static str>,
+    has_peer_tls: bool,
+    prints_log: bool,
 }
 
 impl Builder {
@@ -129,6 +155,24 @@ impl Builder {
         self
     }
 
+    /// Makes the peer URL an `https` URL. The test gives the flags for the certificates.
+    pub(crate) fn peer_tls(mut self) -> Builder {
+        self.has_peer_tls = true;
+        self
+    }
+
+    /// Prints the end of the log if the test fails while the server exists.
+    pub(crate) fn print_log_on_failure(mut self) -> Builder {
+        self.prints_log = true;
+        self
+    }
+
+    /// The value of a flag that was given as `--name=value`.
+    pub(crate) fn value(&self, flag: &str) -> Option<&str> {
+        let given = self.defaults.iter().chain(&self.flags).rfind(|given| name(given) == flag);
+        Some(given?.split_once('=')?.1)
+    }
+
     /// Makes the certificate authorities `ca.pem` and `other-ca.pem` in the folder, which
     /// sign the certificates that flags name.
     pub(crate) fn certificates(&self) -> Certificates {
@@ -149,7 +193,8 @@ impl Builder {
     }
 
     pub(crate) fn url(&self, port: usize) -> String {
-        format!("http://{}:{}", self.address(), self.ports[port])
+        let scheme = if port == PEER && self.has_peer_tls { "https" } else { "http" };
+        format!("{scheme}://{}:{}", self.address(), self.ports[port])
     }
 
     /// Replaces the names of ports by the ports.
@@ -167,6 +212,7 @@ impl Builder {
         let kat = PathBuf::from(env!("CARGO_BIN_EXE_kat-agent"));
         let (program, subcommand) = match self.program {
             Program::Etcd => (peer("etcd"), None),
+            Program::Older(version) => (peer(&format!("etcd-{version}")), None),
             Program::Kat => (kat, Some("etcd")),
             Program::Previous => {
                 (std::env::var_os("KAT_PREVIOUS").map_or(kat, PathBuf::from), Some("etcd"))
@@ -184,7 +230,8 @@ impl Builder {
         };
         let is_given = |flag: &&String| self.flags.iter().any(|given| name(given) == name(flag));
         let defaults = self.defaults.iter().filter(|flag| !is_given(flag));
-        command.args(subcommand).args(defaults.chain(&self.flags).map(|flag| self.fill(flag)));
+        let flags = defaults.chain(&self.flags).map(|flag| self.fill(flag));
+        command.args(subcommand).args(flags.filter_map(|flag| self.program.spell(flag)));
         let variables = self.variables.iter().map(|(name, value)| (name, self.fill(value)));
         command.env_clear().env("PATH", PROGRAMS).envs(variables);
         command.current_dir(self.path("")).stdin(Stdio::null());
@@ -241,6 +288,19 @@ impl DerefMut for Server {
     }
 }
 
+impl Drop for Server {
+    #[allow(clippy::print_stdout, reason = "the log explains a failed test")]
+    fn drop(&mut self) {
+        if self.builder.prints_log && std::thread::panicking() {
+            let (name, log) = (self.builder.value("name").unwrap_or_default(), self.whole_log());
+            println!("\n==> {name} at {}, last run by {:?}", self.endpoint(), self.program());
+            for line in log.lines().skip(log.lines().count().saturating_sub(PRINTED_LINES)) {
+                println!("{line:.PRINTED_COLUMNS$}");
+            }
+        }
+    }
+}
+
 impl Server {
     pub(crate) fn builder(program: Program) -> Builder {
         Builder {
@@ -253,6 +313,8 @@ impl Server {
             files_max: None,
             host: None,
             ready: None,
+            has_peer_tls: false,
+            prints_log: false,
         }
     }
 
@@ -279,6 +341,15 @@ impl Server {
     /// A server that logs nothing but warnings.
     pub(crate) fn quiet(program: Program) -> Builder {
         Server::builder(program).default_flag("--log-level=warn")
+    }
+
+    pub(crate) fn program(&self) -> Program {
+        self.builder.program
+    }
+
+    /// The flags, ports and folder of the server.
+    pub(crate) fn setup(&self) -> &Builder {
+        &self.builder
     }
 
     /// Where clients connect to.
@@ -322,11 +393,17 @@ impl Server {
 
     /// The same with another program, from now on.
     pub(crate) fn start_again_as(&mut self, program: Program) {
-        self.builder = self.builder.clone().program(program);
-        self.start_again();
+        self.spawn_again_as(program);
+        self.wait_until_ready();
     }
 
     /// The same without waiting until the server serves.
+    pub(crate) fn spawn_again_as(&mut self, program: Program) {
+        self.builder.program = program;
+        self.spawn_again_with(&[]);
+    }
+
+    /// Starts the same program with further flags, and does not wait.
     pub(crate) fn spawn_again_with(&mut self, more: &[&str]) {
         self.process.kill();
         let mut command = self.builder.clone().flags(more).command();
