@@ -11,6 +11,7 @@
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
 //! | clusters of several members | `cluster/` |
+//! | takeovers from stock etcd, mixed clusters, `kat-agent migrate` | `migration/` |
 //! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
 //! | a command in `docs/operations.md` or in a help text | nothing: they are run as they are |
 //! | service units, packages, alerts | `agent/service.rs`, `packages.rs`, `alerts.rs` |
@@ -34,6 +35,7 @@ mod disk;
 mod dropin;
 mod embedded;
 mod metrics;
+mod migration;
 mod network;
 mod pages;
 mod process;

@@ -7,6 +7,9 @@
 //! `KAT_SLOW=1` goes on with random faults for `KAT_FAULT_SECONDS`; `KAT_FAULT_SEED` chooses
 //! other ones, and `KAT_FAULT=Replaced` only those of one kind. `KAT_FAULT_STOCK=1` lets members
 //! of stock etcd fail, to compare the pauses.
+//!
+//! In a mixed cluster, members also change between kat and stock etcd. `KAT_FAULT_ETCD=3.5` or
+//! `3.6` chooses an older etcd.
 
 #![allow(clippy::print_stdout, reason = "the pauses are for readers")]
 
@@ -23,6 +26,7 @@ use tokio::time::timeout;
 
 use super::{Cluster, READY, found_on, id, status};
 use crate::disk::{SlowDisk, SmallDisk};
+use crate::migration::{self, go_back};
 use crate::network::{Link, Network, Relay};
 use crate::server::{Builder, PEER, Program, Server, connect};
 use crate::simulator::Rng;
@@ -41,6 +45,9 @@ const FLAGS: [&str; 4] = [
     "--strict-reconfig-check=false",
     "--data-dir=disk/data",
 ];
+/// The size of a member's disk. In a mixed cluster it also holds etcd's preallocated WAL files.
+const DISK_MIB: u32 = 200;
+const MIXED_DISK_MIB: u32 = 500;
 /// Where the disk of a member is, and the file that makes it slow, in the member's folder.
 const DISK: &str = "disk";
 const SLOW: &str = "slow";
@@ -87,6 +94,8 @@ enum Fault {
     StalledDisk,
     /// Other files take all the space of their disks, which ends them.
     FullDisk,
+    /// Their processes are killed, and the other program takes over: kat, or stock etcd.
+    Swapped,
 }
 
 const FAULTS: [Fault; 13] = [
@@ -105,6 +114,9 @@ const FAULTS: [Fault; 13] = [
     Fault::AllKilled,
 ];
 
+/// Stock etcd loads no library, and has taken the space for its log in advance.
+const DISK_FAULTS: [Fault; 3] = [Fault::SlowDisk, Fault::StalledDisk, Fault::FullDisk];
+
 /// A cluster under load. The processes end before their hosts do.
 struct Trial {
     load: Load,
@@ -114,6 +126,8 @@ struct Trial {
     relay: Option<Relay>,
     network: Network,
     rng: Rng,
+    /// The program that the members had at first.
+    first: Program,
     /// The library that the members have loaded.
     _slow_disk: SlowDisk,
 }
@@ -121,20 +135,61 @@ struct Trial {
 impl Trial {
     /// Starts the members and the clients; `None`, and a message, if this machine has no
     /// network namespaces.
-    fn start(program: Program, members: u32, rng: &mut Rng) -> Option<Trial> {
+    fn start(program: Program, members: u32, disk_mib: u32) -> Option<Trial> {
+        let seed = variable("KAT_FAULT_SEED").unwrap_or(1);
+        println!("KAT_FAULT_SEED={seed}");
+        let mut rng = Rng::new(seed);
         let network = or_skip(&format!("faults of {members} members"), Network::new(members))?;
         let slow_disk = SlowDisk::new();
         let variables = slow_disk.variables(SLOW);
         let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
         let builder = |host| Server::builder(program).host(host).variables(&variables);
         let builders: Vec<_> = network.hosts().iter().map(builder).collect();
-        let disk = |builder: &Builder| SmallDisk::mount(builder.path(DISK));
+        let disk = |builder: &Builder| SmallDisk::mount_mib(builder.path(DISK), disk_mib);
         let disks = builders.iter().map(disk).collect::<Option<_>>();
         let disks = disks.expect("a user who has network namespaces can mount disks");
         let cluster = Cluster::found(program, &found_on(builders, &FLAGS));
-        let load = Load::start(cluster.iter().map(Server::endpoint).collect(), rng);
-        let rng = rng.fork();
-        Some(Trial { load, cluster, disks, relay: None, network, rng, _slow_disk: slow_disk })
+        let load = Load::start(cluster.iter().map(Server::endpoint).collect(), &mut rng);
+        let (relay, first) = (None, program);
+        Some(Trial { load, cluster, disks, relay, network, rng, first, _slow_disk: slow_disk })
+    }
+
+    /// Lets a fault happen to the raft leader, and as many other members as the cluster can lose.
+    fn suffer_at_leader(&mut self, fault: Fault) {
+        let (leader, count) = (self.cluster.leader(), self.cluster.len());
+        let victims: Vec<_> = (leader..).map(|at| at % count).take((count - 1) / 2).collect();
+        self.suffer(fault, &victims);
+    }
+
+    /// In the slow tests, lets random faults of these kinds happen to random members.
+    fn suffer_at_random(&mut self, kinds: &[Fault]) {
+        if std::env::var_os("KAT_SLOW").is_none() {
+            return;
+        }
+        let seconds = variable("KAT_FAULT_SECONDS").unwrap_or(SLOW_SECONDS);
+        let (begin, count, kinds) = (Instant::now(), self.cluster.len(), chosen_kinds(kinds));
+        while begin.elapsed() < Duration::from_secs(seconds) {
+            let (mut fault, mut first) =
+                (kinds[self.rng.place(kinds.len())], self.rng.place(count));
+            let program = self.cluster[first].program();
+            let alike = self.cluster.iter().filter(|member| member.program() == program).count();
+            if fault == Fault::Swapped && alike == 1 {
+                // The cluster stays mixed.
+                first += 1;
+            } else if program.is_stock() && DISK_FAULTS.contains(&fault) {
+                fault = Fault::Killed;
+            }
+            let victims = 1 + self.rng.place((count - 1) / 2);
+            let victims: Vec<_> = (first..).map(|at| at % count).take(victims).collect();
+            self.suffer(fault, &victims);
+        }
+    }
+
+    /// Ends the clients, and checks their history.
+    fn check(&mut self, changes_min: usize) {
+        let changes = self.load.end();
+        println!("{changes} changes");
+        assert!(changes > changes_min, "{changes} changes");
     }
 
     /// Lets a fault happen, and waits until all members serve again.
@@ -143,7 +198,8 @@ impl Trial {
         let begin = Instant::now();
         self.begin(fault, victims, &others);
         if fault != Fault::AllKilled {
-            until("the fault lasts", || (begin.elapsed() > LASTS).then_some(()));
+            let is_over = || fault == Fault::Swapped || begin.elapsed() > LASTS;
+            until("the fault lasts", || is_over().then_some(()));
             // Of two members that are parted, one may be without a leader.
             let connected = if fault == Fault::Parted { &others[1..] } else { &others[..] };
             self.load.await_changes(&format!("others write: {fault:?} {victims:?}"), connected);
@@ -171,7 +227,7 @@ impl Trial {
         }
         for victim in victims {
             match fault {
-                Fault::Killed => self.cluster[*victim].kill(),
+                Fault::Killed | Fault::Swapped => self.cluster[*victim].kill(),
                 Fault::Paused => self.cluster[*victim].signal(Signal::STOP),
                 Fault::Replaced => self.replace(*victim, others[0]),
                 Fault::SlowDisk => fs::write(self.cluster[*victim].path(SLOW), "").unwrap(),
@@ -210,6 +266,7 @@ impl Trial {
                     fs::remove_file(self.cluster[*victim].path(SLOW)).unwrap();
                 }
                 Fault::FullDisk => self.disks[*victim].make_room(),
+                Fault::Swapped => self.swap(*victim),
                 _ => {}
             }
         }
@@ -217,6 +274,18 @@ impl Trial {
         if fault == Fault::Paused {
             victims.iter().for_each(|at| self.cluster[*at].signal(Signal::CONT));
         }
+    }
+
+    /// Starts a killed member with the other program.
+    fn swap(&mut self, victim: usize) {
+        let member = &mut self.cluster[victim];
+        let program = if member.program().is_stock() { Program::Kat } else { self.first };
+        if program.is_stock() {
+            go_back(member.setup());
+        }
+        member.spawn_again_as(program);
+        member.wait_for(READY);
+        println!("member {victim} runs {program:?}");
     }
 
     /// A member loses its data. It cannot start without them, so the operator removes it, and
@@ -278,39 +347,19 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
 }
 
 /// The kinds of faults among which the slow tests choose.
-fn chosen_kinds() -> Vec<Fault> {
-    let Ok(name) = std::env::var("KAT_FAULT") else { return FAULTS.to_vec() };
-    let kind = FAULTS.into_iter().find(|kind| format!("{kind:?}") == name);
-    vec![kind.unwrap_or_else(|| panic!("KAT_FAULT is one of {FAULTS:?}"))]
+fn chosen_kinds(kinds: &[Fault]) -> Vec<Fault> {
+    let Ok(name) = std::env::var("KAT_FAULT") else { return kinds.to_vec() };
+    let kind = kinds.iter().find(|kind| format!("{kind:?}") == name);
+    vec![*kind.unwrap_or_else(|| panic!("KAT_FAULT is one of {kinds:?}"))]
 }
 
 /// Lets faults happen to the raft leader and as many other members as the cluster can lose;
 /// in the slow tests, then random ones to random members.
 fn suffer_all(program: Program, members: u32, faults: &[Fault]) {
-    let seed = variable("KAT_FAULT_SEED").unwrap_or(1);
-    println!("KAT_FAULT_SEED={seed}");
-    let mut rng = Rng::new(seed);
-    let Some(mut trial) = Trial::start(program, members, &mut rng) else { return };
-    let count = trial.cluster.len();
-    for fault in faults {
-        let leader = trial.cluster.leader();
-        let victims: Vec<_> = (leader..).map(|at| at % count).take((count - 1) / 2).collect();
-        trial.suffer(*fault, &victims);
-    }
-    if std::env::var_os("KAT_SLOW").is_some() {
-        let seconds = variable("KAT_FAULT_SECONDS").unwrap_or(SLOW_SECONDS);
-        let begin = Instant::now();
-        let kinds = chosen_kinds();
-        while begin.elapsed() < Duration::from_secs(seconds) {
-            let (fault, first) = (kinds[rng.place(kinds.len())], rng.place(count));
-            let victims = 1 + rng.place((count - 1) / 2);
-            let victims: Vec<_> = (first..).map(|at| at % count).take(victims).collect();
-            trial.suffer(fault, &victims);
-        }
-    }
-    let changes = trial.load.end();
-    println!("{changes} changes");
-    assert!(changes > 100 * faults.len(), "{changes} changes");
+    let Some(mut trial) = Trial::start(program, members, DISK_MIB) else { return };
+    faults.iter().for_each(|fault| trial.suffer_at_leader(*fault));
+    trial.suffer_at_random(&FAULTS);
+    trial.check(100 * faults.len());
 }
 
 #[test]
@@ -318,13 +367,34 @@ fn three_members_keep_their_promises_through_each_fault() {
     if std::env::var_os("KAT_FAULT_STOCK").is_none() {
         return suffer_all(Program::Kat, 3, &FAULTS);
     }
-    // Stock etcd loads no library, and has taken the space for its log in advance.
     let mut faults = FAULTS.to_vec();
-    faults.retain(|fault| !matches!(fault, Fault::SlowDisk | Fault::StalledDisk | Fault::FullDisk));
+    faults.retain(|fault| !DISK_FAULTS.contains(fault));
     suffer_all(Program::Etcd, 3, &faults);
 }
 
 #[test]
 fn five_members_keep_their_promises_while_two_fail() {
     suffer_all(Program::Kat, 5, &[Fault::Isolated, Fault::Killed]);
+}
+
+#[test]
+fn a_mixed_cluster_keeps_its_promises_through_faults_and_swaps() {
+    let stock = match std::env::var("KAT_FAULT_ETCD").as_deref() {
+        Err(_) | Ok("3.7") => Program::Etcd,
+        Ok("3.6") => Program::Older("3.6"),
+        Ok("3.5") => Program::Older("3.5"),
+        Ok(_) => panic!("KAT_FAULT_ETCD is 3.5, 3.6 or 3.7"),
+    };
+    let Some(mut trial) = Trial::start(stock, 3, MIXED_DISK_MIB) else { return };
+    migration::await_cluster_version(&trial.cluster);
+    let first = trial.cluster.leader();
+    trial.suffer(Fault::Swapped, &[first]);
+    trial.suffer_at_leader(Fault::Isolated);
+    trial.suffer(Fault::Swapped, &[(first + 1) % 3]);
+    migration::lead(&trial.cluster[first], trial.cluster.iter());
+    trial.suffer_at_leader(Fault::Paused);
+    trial.suffer(Fault::Swapped, &[first]);
+    trial.suffer_at_leader(Fault::AllKilled);
+    trial.suffer_at_random(&[&FAULTS[..], &[Fault::Swapped; 5]].concat());
+    trial.check(200);
 }

@@ -150,21 +150,19 @@ fn a_copy_of_a_running_member_is_refused() {
     }
 }
 
-/// Each would end the other one with its log entries, and again at every start.
+/// Stock etcd cannot read the log entries of such a cluster.
 #[test]
-fn kat_and_stock_etcd_do_not_join_each_other() {
-    for [running, joining] in [[Program::Etcd, Program::Kat], [Program::Kat, Program::Etcd]] {
-        let cluster = Cluster::start(running, 1, &[]);
-        let (_, builder) = cluster.add(true);
-        let (exit, log) = builder.program(joining).refused();
-        let reason = "incompatible with current running cluster";
-        assert!(exit == 1 && log.contains(reason), "{joining:?}: {exit}: {log}");
-        block_on(async {
-            let mut client = connect(&cluster[0].endpoint()).await;
-            client.put("key", "value", None).await.unwrap();
-            assert_eq!(value(&mut client, "key").await, "value");
-        });
-    }
+fn stock_etcd_does_not_join_a_cluster_that_kat_bootstrapped() {
+    let cluster = Cluster::start(Program::Kat, 1, &[]);
+    let (_, builder) = cluster.add(true);
+    let (exit, log) = builder.program(Program::Etcd).refused();
+    let reason = "incompatible with current running cluster";
+    assert!(exit == 1 && log.contains(reason), "{exit}: {log}");
+    block_on(async {
+        let mut client = connect(&cluster[0].endpoint()).await;
+        client.put("key", "value", None).await.unwrap();
+        assert_eq!(value(&mut client, "key").await, "value");
+    });
 }
 
 /// Stock etcd joins with an empty log, and panics at the next heartbeat of the leader.

@@ -12,6 +12,7 @@
 //! makes a difference is run again with fewer and fewer steps, until each step matters.
 
 mod accounts;
+mod mixed;
 mod rng;
 mod session;
 mod shrink;
@@ -245,6 +246,13 @@ fn random_requests_to_a_follower_make_no_difference() {
 fn random_requests_to_a_learner_make_no_difference() {
     let start: Start = || (Tested::learner(Program::Etcd), Tested::learner(Program::Kat));
     run(start, sequences_of_clusters());
+}
+
+#[test]
+fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
+    if is_slow() {
+        run(|| (Tested::follower(Program::Etcd), Tested::follower_of_stock()), SEQUENCES);
+    }
 }
 
 /// Answers of stock etcd that differ from run to run would prove nothing.

@@ -477,6 +477,10 @@ impl Wire {
 fn settle(server: &Server) {
     until("the server knows its versions", || {
         let versions = server.http_get("/version")?;
+        if versions.contains(r#""etcdcluster":"3.5."#) {
+            // A cluster of 3.5 has no storage version.
+            return Some(());
+        }
         let storage = versions.split_once(r#""storage":"3."#)?.1;
         (!storage.starts_with('5')).then_some(())
     });

@@ -26,11 +26,13 @@ pub(super) struct Rng {
     /// Whether all ranges end after their keys. With permissions, stock etcd allows or
     /// denies other ranges by chance.
     pub(super) has_ordered_ends: bool,
+    /// Whether enums have known values only. An unknown sort target crashes etcd 3.5.
+    pub(super) has_known_kinds: bool,
 }
 
 impl Rng {
     pub(super) fn new(seed: u64) -> Rng {
-        Rng { state: seed, has_ordered_ends: false }
+        Rng { state: seed, has_ordered_ends: false, has_known_kinds: false }
     }
 
     pub(super) fn next_u64(&mut self) -> u64 {
@@ -87,7 +89,8 @@ impl Rng {
 
     /// A value of an enum, sometimes an unknown one.
     fn kind(&mut self, percent: u64, end: u64) -> i32 {
-        let kind = if self.chance(1) { self.pick(&[-1, 7]) } else { self.seldom(percent, end) };
+        let is_unknown = self.chance(1) && !self.has_known_kinds;
+        let kind = if is_unknown { self.pick(&[-1, 7]) } else { self.seldom(percent, end) };
         i32::try_from(kind).expect("small")
     }
 

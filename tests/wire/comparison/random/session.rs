@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kat::proto::etcdserverpb::request_op::Request;
 use kat::proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest,
-    ResponseHeader, WatchCreateRequest,
+    AlarmRequest, CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest, RequestOp,
+    ResponseHeader, TxnRequest, WatchCreateRequest,
 };
 
 use super::super::Server;
@@ -13,6 +14,7 @@ use super::super::wire::{Exchange, Wire};
 use super::rng::{LEASES, Rng};
 use super::streams::{MARKER, Stream};
 use super::tested::Tested;
+use crate::server::Program;
 
 /// Watch streams that are open at the same time.
 const STREAMS_MAX: usize = 3;
@@ -92,6 +94,12 @@ impl Session {
 
     /// Runs a sequence that begins and ends with an empty store, and returns all answers.
     pub(super) async fn run(&mut self, sequence: &Sequence) -> Vec<Exchange> {
+        self.play(sequence).await;
+        self.tidy_up(sequence).await
+    }
+
+    /// Runs the steps of a sequence, and leaves the store as they have made it.
+    pub(super) async fn play(&mut self, sequence: &Sequence) {
         self.has_accounts = sequence.has_accounts;
         // Leases are sorted by their ids if this member does not know the order.
         self.draws_leases = sequence.draws_leases && self.wire.is_leader;
@@ -109,9 +117,25 @@ impl Session {
         }
         self.section(sequence.seed, "the end");
         self.end().await;
+    }
+
+    /// Empties the store after a sequence, and returns all answers.
+    pub(super) async fn tidy_up(&mut self, sequence: &Sequence) -> Vec<Exchange> {
         self.section(sequence.seed, "tidying up");
         self.empty_the_store().await;
         std::mem::take(&mut self.wire.exchanges)
+    }
+
+    /// Continues after the sequences that went to another member of the same cluster.
+    pub(super) fn continue_after(&mut self, other: &Session) {
+        (self.now, self.compacted) = (other.now, other.compacted);
+        (self.is_purging, self.lost) = (other.is_purging, other.lost);
+    }
+
+    /// Whether the server is etcd 3.5 or 3.6. It gets no watches, which differ from those of 3.7,
+    /// and no requests that crash it or make the members differ.
+    fn is_older(&self) -> bool {
+        matches!(self.wire.server.program(), Program::Older(_))
     }
 
     fn section(&mut self, seed: u64, name: &str) {
@@ -125,6 +149,7 @@ impl Session {
 
     async fn step(&mut self, mut rng: Rng) {
         rng.has_ordered_ends = self.has_accounts;
+        rng.has_known_kinds = self.is_older();
         if self.has_accounts {
             if rng.chance(35) {
                 return self.administer(&mut rng).await;
@@ -135,6 +160,7 @@ impl Session {
             0..560 => self.use_keys(&mut rng).await,
             560..620 => self.read_on(&mut rng).await,
             620..780 => self.use_leases(&mut rng).await,
+            780..960 if self.is_older() => self.use_keys(&mut rng).await,
             780..960 => self.use_streams(&mut rng).await,
             960..985 => self.use_maintenance(&mut rng).await,
             985..998 => self.use_alarms(&mut rng).await,
@@ -162,7 +188,13 @@ impl Session {
                 let answer = self.wire.delete_range(rng.delete()).await;
                 answer.and_then(|answer| answer.header)
             }
-            _ => self.wire.txn(rng.txn(now, &leases, 0)).await.and_then(|answer| answer.header),
+            _ => {
+                let mut txn = rng.txn(now, &leases, 0);
+                if self.is_older() {
+                    remove_ranges_that_may_fail(&mut txn, self.has_accounts);
+                }
+                self.wire.txn(txn).await.and_then(|answer| answer.header)
+            }
         };
         self.later(header);
     }
@@ -371,7 +403,9 @@ impl Session {
         while self.now < awaited && self.write_marker().await {}
         self.synchronize().await;
         self.close_streams();
-        self.watch_history().await;
+        if !self.is_older() {
+            self.watch_history().await;
+        }
         for revision in [0, self.compacted, self.compacted.midpoint(self.now)] {
             self.wire.range(RangeRequest { revision, ..all() }).await;
             self.hash(revision).await;
@@ -414,4 +448,19 @@ impl Session {
             self.lost = self.now;
         }
     }
+}
+
+/// Up to etcd 3.6, only the member that was asked checks the top-level ranges of a txn. If one of
+/// them fails, the other members still make the txn's writes.
+fn remove_ranges_that_may_fail(txn: &mut TxnRequest, has_accounts: bool) {
+    let is_range = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
+    if txn.success.iter().chain(&txn.failure).all(is_range) {
+        return;
+    }
+    let is_safe = |op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => range.revision == 0 && !has_accounts,
+        _ => true,
+    };
+    txn.success.retain(is_safe);
+    txn.failure.retain(is_safe);
 }

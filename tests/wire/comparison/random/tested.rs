@@ -45,6 +45,14 @@ impl Tested {
         Tested::last_of(cluster)
     }
 
+    /// A follower that kat has taken over, beside two voters of stock etcd.
+    pub(super) fn follower_of_stock() -> Tested {
+        let mut tested = Tested::follower(Program::Etcd);
+        tested.server.terminate();
+        tested.server.start_again_as(Program::Kat);
+        tested
+    }
+
     /// A learner beside two voters.
     pub(super) fn learner(program: Program) -> Tested {
         let flags = [&QUICK[..], &CALM].concat();
