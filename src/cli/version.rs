@@ -48,6 +48,6 @@ mod tests {
     fn the_version_of_etcd_has_four_lines() {
         let text = as_etcd();
         assert_eq!(text.lines().count(), 4);
-        assert_eq!(text.lines().next(), Some("etcd Version: 3.7.4"));
+        assert_eq!(text.lines().next(), Some("etcd Version: 3.7.5"));
     }
 }

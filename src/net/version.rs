@@ -5,7 +5,7 @@ use std::fmt;
 use http::header::{HeaderMap, HeaderName};
 
 /// The version of etcd whose API is served, as clients see it.
-pub const ETCD_VERSION: &str = "3.7.4";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The header with the sender's version of kat. Stock etcd does not send it, and crashes on kat's
 /// log entries.

@@ -3,3 +3,14 @@ module kat/tests/suites
 go 1.26.0
 
 require go.etcd.io/etcd/tests/v3 v3.7.4
+
+// The suites expect the version that these modules have. Their own module is one release older.
+require (
+	go.etcd.io/etcd/api/v3 v3.7.5
+	go.etcd.io/etcd/client/pkg/v3 v3.7.5
+	go.etcd.io/etcd/client/v3 v3.7.5
+	go.etcd.io/etcd/etcdctl/v3 v3.7.5
+	go.etcd.io/etcd/etcdutl/v3 v3.7.5
+	go.etcd.io/etcd/pkg/v3 v3.7.5
+	go.etcd.io/etcd/server/v3 v3.7.5
+)

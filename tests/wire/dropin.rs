@@ -71,9 +71,9 @@ fn it_starts_logs_and_ends_as_etcd_does() {
     assert!(page(&etcd.url(CLIENT), "/health").contains(r#""health":"true""#));
     assert!(
         page(&etcd.url(CLIENT), "/version")
-            .contains(r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#)
+            .contains(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#)
     );
-    assert!(page(&etcd.url(PEER), "/version").contains(r#""etcdserver":"3.7.4""#));
+    assert!(page(&etcd.url(PEER), "/version").contains(r#""etcdserver":"3.7.5""#));
     let mode = |below: &str| fs::metadata(etcd.path(below)).unwrap().permissions().mode() & 0o777;
     for folder in ["data", "data/member", "data/member/log", "data/member/state"] {
         assert_eq!(mode(folder), 0o700, "{folder}");
@@ -119,7 +119,7 @@ fn called_as_etcd_it_needs_no_command() {
     let text = String::from_utf8(output.stdout).unwrap();
     let starts: Vec<&str> = text.lines().map(|line| line.split(": ").next().unwrap()).collect();
     assert_eq!(starts, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
-    assert_eq!(text.lines().next(), Some("etcd Version: 3.7.4"));
+    assert_eq!(text.lines().next(), Some("etcd Version: 3.7.5"));
     let output = Command::new(&etcd).arg("-help").output().unwrap();
     assert!(output.status.success());
     let help = String::from_utf8(output.stdout).unwrap();

@@ -179,13 +179,13 @@ mod tests {
             ("content-type", b"application/grpc"),
             ("grpc-timeout", b"4999999u"),
             ("hasleader", b"true"),
-            ("client-api-version", b"3.7.4"),
+            ("client-api-version", b"3.7.5"),
             ("token", b"anything"),
         ]);
         let metadata = Metadata::read(&headers);
         assert!(metadata.is_grpc && metadata.wants_leader && !metadata.is_compressed);
         assert_eq!(metadata.timeout, Some(Duration::from_micros(4_999_999)));
-        assert_eq!(metadata.version(), Ok("3.7.4"));
+        assert_eq!(metadata.version(), Ok("3.7.5"));
         assert!(metadata.refuse(&Access::Local).is_none());
     }
 

@@ -243,16 +243,16 @@ mod tests {
     #[test]
     fn a_limited_number_of_client_versions_is_counted() {
         let metrics = Metrics::new(&Options::default());
-        metrics.client(Kind::Unary, "3.7.4").inc();
-        metrics.client(Kind::BidiStream, "3.7.4").inc();
+        metrics.client(Kind::Unary, "3.7.5").inc();
+        metrics.client(Kind::BidiStream, "3.7.5").inc();
         for version in 0..2 * VERSIONS_MAX {
             metrics.client(Kind::Unary, &version.to_string()).inc();
         }
         metrics.client(Kind::Unary, &"9".repeat(VERSION_BYTES_MAX + 1)).inc();
-        metrics.client(Kind::Unary, "3.7.4").inc();
+        metrics.client(Kind::Unary, "3.7.5").inc();
         let count = |kind, version| metrics.clients.with_label_values(&[kind, version]).get();
-        assert_eq!(count("unary", "3.7.4"), 2);
-        assert_eq!(count("stream", "3.7.4"), 1);
+        assert_eq!(count("unary", "3.7.5"), 2);
+        assert_eq!(count("stream", "3.7.5"), 1);
         assert_eq!(count("unary", "other"), VERSIONS_MAX as u64 + 2);
     }
 

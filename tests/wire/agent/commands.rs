@@ -76,10 +76,10 @@ fn a_dry_run_prints_the_plan_and_changes_nothing() {
 fn the_version_names_ours_and_that_of_the_api() {
     let host = Host::new("home");
     let text = said(&host, &["version"]);
-    assert!(text.contains(env!("CARGO_PKG_VERSION")) && text.contains("3.7.4"), "{text}");
+    assert!(text.contains(env!("CARGO_PKG_VERSION")) && text.contains("3.7.5"), "{text}");
     let json: serde_json::Value =
         serde_json::from_str(&said(&host, &["version", "--json"])).unwrap();
-    assert_eq!(json["etcd"], "3.7.4");
+    assert_eq!(json["etcd"], "3.7.5");
 }
 
 #[test]

@@ -1,9 +1,18 @@
 //! Ranges: revisions, order, limit, filters, streams.
 
+use futures::{StreamExt as _, stream};
+use http::uri::PathAndQuery;
 use kat::proto::etcdserverpb::kv_client::KvClient;
 use kat::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kat::proto::etcdserverpb::{PutRequest, RangeRequest};
+use kat::proto::etcdserverpb::{
+    DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, TxnResponse, WatchResponse,
+};
+use prost::Message;
+use tonic::Request;
+use tonic::client::Grpc;
+use tonic_prost::ProstCodec;
 
+use super::gateway::{ask, ask_all, ask_with, begin};
 use super::requests::{ON, all, compact, delete, get, put, range};
 use super::wire::Wire;
 
@@ -83,6 +92,126 @@ async fn reading_a_range(wire: &mut Wire) {
     let both = RangeRequest { keys_only: true, count_only: true, limit: 1, ..all() };
     wire.range(both).await;
     wire.range(RangeRequest { serializable: true, ..all() }).await;
+}
+
+/// A key and a range end that is encoded although it is empty, which prost would leave out. Ranges,
+/// deletions and watches have these fields.
+#[derive(Clone, Message)]
+struct Span {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, optional, tag = "2")]
+    range_end: Option<String>,
+}
+
+/// A compare of the version, which must be 2.
+#[derive(Clone, Message)]
+struct SpanCompare {
+    #[prost(string, tag = "3")]
+    key: String,
+    #[prost(int64, tag = "4")]
+    version: i64,
+    #[prost(string, optional, tag = "64")]
+    range_end: Option<String>,
+}
+
+/// An operation of a txn; with `first` alone also a request that creates a watch.
+#[derive(Clone, Message)]
+struct SpanOp {
+    #[prost(message, optional, tag = "1")]
+    first: Option<Span>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<Span>,
+}
+
+#[derive(Clone, Message)]
+struct SpanTxn {
+    #[prost(message, optional, tag = "1")]
+    compare: Option<SpanCompare>,
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<SpanOp>,
+}
+
+fn span(key: &str) -> Span {
+    Span { key: key.to_owned(), range_end: Some(String::new()) }
+}
+
+async fn call<R>(wire: &mut Wire, path: &'static str, request: impl Message + 'static) -> R
+where
+    R: Message + Default + std::fmt::Debug + 'static,
+{
+    let mut grpc = Grpc::new(wire.channel());
+    grpc.ready().await.expect("the channel is open");
+    let path_and_query = PathAndQuery::from_static(path);
+    let response = grpc.unary(Request::new(request), path_and_query, ProstCodec::default()).await;
+    wire.note(path, response).expect("the call succeeds")
+}
+
+comparison!(sending_an_empty_range_end);
+async fn sending_an_empty_range_end(wire: &mut Wire) {
+    some_keys(wire).await;
+    let mut grpc = Grpc::new(wire.channel());
+    grpc.ready().await.expect("the channel is open");
+    let create = SpanOp { first: Some(span("c")), delete: None };
+    let requests = Request::new(stream::iter([create]).chain(stream::pending()));
+    let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+    let watch = grpc.streaming(requests, path, ProstCodec::<_, WatchResponse>::default()).await;
+    let mut watch = watch.expect("a stream").into_inner();
+    assert!(watch.message().await.unwrap().unwrap().created);
+
+    let found: RangeResponse = call(wire, "/etcdserverpb.KV/Range", span("b")).await;
+    let gone: DeleteRangeResponse = call(wire, "/etcdserverpb.KV/DeleteRange", span("d")).await;
+    assert_eq!((found.count, gone.deleted), (1, 1));
+    let compare = SpanCompare { key: "a".to_owned(), version: 2, range_end: Some(String::new()) };
+    let success = vec![
+        SpanOp { first: Some(span("a")), delete: None },
+        SpanOp { first: None, delete: Some(span("c")) },
+    ];
+    let txn = SpanTxn { compare: Some(compare), success };
+    assert!(call::<TxnResponse>(wire, "/etcdserverpb.KV/Txn", txn).await.succeeded);
+    let events = watch.message().await.unwrap().unwrap().events;
+    wire.write("the first events", format!("{events:?}"));
+    assert_eq!(wire.range(all()).await.unwrap().count, 3);
+}
+
+comparison!(sending_an_empty_range_end_as_json);
+/// Keys are base64: `YQ==` is a, `Yg==` is b, `Yw==` is c, `ZA==` is d.
+async fn sending_an_empty_range_end_as_json(wire: &mut Wire) {
+    some_keys(wire).await;
+    let create = r#"{"create_request":{"key":"Yw==","range_end":""}}"#;
+    let mut watch = begin(wire, "POST /v3/watch", "", create);
+    wire.write("created", watch.line());
+    let txn = r#"{"compare":[{"key":"YQ==","range_end":"","version":2}],"success":[
+        {"request_range":{"key":"YQ==","range_end":""}},
+        {"request_delete_range":{"key":"Yw==","range_end":""}}]}"#;
+    ask(wire, "kv/range", r#"{"key":"Yg==","range_end":""}"#);
+    ask(wire, "kv/deleterange", r#"{"key":"ZA==","range_end":""}"#);
+    ask(wire, "kv/txn", txn);
+    wire.write("the first events", watch.line());
+    assert_eq!(wire.range(all()).await.unwrap().count, 3);
+
+    let grant = r#"{"name":"a","perm":{"permType":"READWRITE","key":"YQ==","range_end":""}}"#;
+    ask_all(
+        wire,
+        &[
+            ("auth/user/add", r#"{"name":"root","password":"r00t"}"#),
+            ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+            ("auth/role/add", r#"{"name":"a"}"#),
+            ("auth/role/grant", grant),
+            ("auth/user/add", r#"{"name":"a","password":"a"}"#),
+            ("auth/user/grant", r#"{"user":"a","role":"a"}"#),
+            ("auth/enable", "{}"),
+        ],
+    );
+    wire.log_in("a", "a").await;
+    let token = wire.token.clone().expect("the password is right");
+    wire.hide(token.clone(), "TOKEN");
+    for path in ["POST /v3/kv/range", "POST /v3/kv/deleterange"] {
+        for key in ["YQ==", "Yg=="] {
+            let body = format!(r#"{{"key":"{key}","range_end":""}}"#);
+            ask_with(wire, path, &format!("Authorization: {token}\r\n"), &body);
+        }
+    }
 }
 
 comparison!(reading_the_past);
