@@ -257,6 +257,42 @@ fn the_same_history_makes_the_same_numbers() {
     }
 }
 
+/// The bytes that a server has received and sent as gRPC messages.
+fn traffic(server: &Server) -> [f64; 2] {
+    let metrics = metrics(server);
+    ["received", "sent"].map(|way| {
+        let name = format!("etcd_network_client_grpc_{way}_bytes_total");
+        metrics[&name].values[&name]
+    })
+}
+
+#[test]
+fn only_the_messages_of_grpc_count_as_its_bytes() {
+    let [theirs, ours] = [Server::etcd(), Server::kat()].map(|server| {
+        for path in ["/metrics", "/health", "/readyz", "/version", "/unknown"] {
+            server.http_get(path).unwrap();
+        }
+        assert_eq!(traffic(&server), [0.0; 2]);
+        block_on(async {
+            let mut store = connect(&server.endpoint()).await;
+            store.put("large", vec![7; 300_000], None).await.unwrap();
+            store.get("large", None).await.unwrap();
+            store.get("", None).await.expect_err("a key is wanted");
+            store.lease_grant(60, Some(LeaseGrantOptions::new().with_id(7))).await.unwrap();
+            let (mut keeper, mut renewals) = store.lease_keep_alive(7).await.unwrap();
+            keeper.keep_alive().await.unwrap();
+            renewals.message().await.unwrap();
+        });
+        let of_clients = traffic(&server);
+        // The JSON gateway makes a gRPC call, which counts once.
+        let mut response = server.http_begin("POST /v3/kv/put", "", r#"{"key":"YQ=="}"#).unwrap();
+        response.read_to_end(&mut Vec::new()).unwrap();
+        [of_clients, traffic(&server)]
+    });
+    assert!(theirs[0][1] > 300_000.0 && theirs[1][0] > theirs[0][0], "{theirs:?}");
+    assert_eq!(ours, theirs);
+}
+
 #[test]
 fn extensive_metrics_have_the_duration_of_calls() {
     let extensive = ["--metrics=extensive"];

@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::Status;
 
+use crate::api::grpc::meter::Meter;
 use crate::api::grpc::response::Body;
 use crate::api::memory::chunks::PIECE_BYTES;
 use crate::api::memory::unsent::{Claim, CountsAhead, Queued, Unsent};
@@ -36,7 +37,15 @@ pub(crate) fn count(
         let is_stream = matches!(body, Body::Other(_)) && made == 0;
         let response = unsent.claim(if is_stream { 0 } else { RESPONSE_BYTES });
         let (made, unsent) = (unsent.claim(made), Arc::clone(unsent));
-        CountedBody { body, unsent, made, _response: response, counts_ahead, queued: None }
+        CountedBody {
+            body,
+            unsent,
+            made,
+            _response: response,
+            counts_ahead,
+            queued: None,
+            meter: None,
+        }
     })
 }
 
@@ -50,6 +59,15 @@ pub(crate) struct CountedBody {
     /// Whether it waits for room itself. The bytes that it has counted would block it here.
     counts_ahead: bool,
     queued: Option<Queued>,
+    /// Counts the messages of a gRPC call for the metrics.
+    meter: Option<Meter>,
+}
+
+impl CountedBody {
+    /// Marks the body as that of a gRPC call.
+    pub(crate) fn set_meter(&mut self, meter: Meter) {
+        self.meter = Some(meter);
+    }
 }
 
 /// Bytes that are counted until they are written to the socket.
@@ -81,7 +99,12 @@ impl HttpBody for CountedBody {
         }
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|frame| {
-            frame.map_data(|bytes| CountedBytes { _claim: this.made.take(bytes.len()), bytes })
+            frame.map_data(|bytes| {
+                if let Some(meter) = &mut this.meter {
+                    meter.count(&bytes);
+                }
+                CountedBytes { _claim: this.made.take(bytes.len()), bytes }
+            })
         })
     }
 

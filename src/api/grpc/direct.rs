@@ -45,6 +45,7 @@ impl Services {
         let outcome = async {
             let bytes_max = self.member.message_bytes_max();
             let message = request::receive(request.into_body(), bytes_max).await?;
+            self.member.metrics.received_bytes.inc_by(message.len() as u64);
             let log = RequestLog::new(&self.member, start, &message);
             let budget = has_budget.then_some(&self.member.budget);
             let call = DirectCall { keys: &self.keys, caller: &caller, budget, unsent, log };

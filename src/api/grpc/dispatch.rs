@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 
 use crate::api::client::{ClientInfo, ConnectionNumber, Source};
 use crate::api::grpc::metadata::{self, Metadata};
+use crate::api::grpc::meter::Meter;
 use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
@@ -141,7 +142,9 @@ impl Dispatcher {
         request.extensions_mut().insert(self.number);
         request.extensions_mut().insert(Arc::clone(&self.unsent));
         let bytes_max = self.services.member.message_bytes_max();
-        metadata::compress_like_request(request).map(|body| RequestBody::new(body, kind, bytes_max))
+        let meter = Meter::new(&self.services.member.metrics.received_bytes);
+        let request = metadata::compress_like_request(request);
+        request.map(|body| RequestBody::new(body, kind, bytes_max, meter))
     }
 
     /// Refuses calls that a learner does not serve. Ranges are checked once they are decoded.

@@ -7,7 +7,7 @@
 //! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses, and
 //!   `listing.rs` those of long lists.
 //! - `stream.rs` counts open calls, and ends streams at their deadline.
-//! - `counted_body.rs` counts what the client has not read.
+//! - `counted_body.rs` counts what the client has not read, and `meter.rs` the bytes of messages.
 //! - `request_log.rs` logs slow calls.
 
 pub(super) mod counted_body;
@@ -15,6 +15,7 @@ pub(super) mod direct;
 pub(super) mod dispatch;
 pub(super) mod listing;
 pub(super) mod metadata;
+pub(super) mod meter;
 pub(super) mod request;
 pub(super) mod request_log;
 pub(super) mod response;

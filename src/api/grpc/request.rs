@@ -12,6 +12,7 @@ use hyper::body::{Body, Frame, Incoming};
 use prost::Message;
 use tonic::Status;
 
+use crate::api::grpc::meter::Meter;
 use crate::api::memory::chunks::PREFIX_BYTES;
 use crate::api::methods::Kind;
 use crate::api::services::txn_size;
@@ -107,33 +108,40 @@ impl MessageReader {
 }
 
 /// The body of a request as a tonic service reads it.
-pub(crate) enum RequestBody {
-    /// The body of a call with one message; `None` once tonic has read it.
-    One(Incoming, Option<MessageReader>),
-    /// The body of a txn, with the most operations that its lists may have. They are
-    /// counted before the txn is decoded, which would take a hundred times its memory.
-    Txn(Incoming, Option<MessageReader>, usize),
-    /// The body of a call with any number of messages.
-    Stream(Incoming),
+pub(crate) struct RequestBody {
+    body: Incoming,
+    form: Form,
+    meter: Meter,
+}
+
+/// The messages that a body has.
+enum Form {
+    /// One message; `None` once tonic has read it.
+    One(Option<MessageReader>),
+    /// A txn, with the most operations that its lists may have. They are counted before the txn
+    /// is decoded, which would take a hundred times its memory.
+    Txn(Option<MessageReader>, usize),
+    /// Any number of messages.
+    Stream,
 }
 
 impl RequestBody {
     /// The body of a call of this kind, with messages up to this size.
-    pub(crate) fn new(body: Incoming, kind: Kind, bytes_max: usize) -> RequestBody {
-        match kind {
-            Kind::Unary | Kind::ServerStream => {
-                RequestBody::One(body, Some(MessageReader::new(bytes_max)))
-            }
-            Kind::BidiStream => RequestBody::Stream(body),
-        }
+    pub(crate) fn new(body: Incoming, kind: Kind, bytes_max: usize, meter: Meter) -> RequestBody {
+        let form = match kind {
+            Kind::Unary | Kind::ServerStream => Form::One(Some(MessageReader::new(bytes_max))),
+            Kind::BidiStream => Form::Stream,
+        };
+        RequestBody { body, form, meter }
     }
 
     /// Counts the operations, if this is a txn.
     pub(crate) fn of_txn(self, ops_max: usize) -> RequestBody {
-        match self {
-            RequestBody::One(body, reader) => RequestBody::Txn(body, reader, ops_max),
+        let form = match self.form {
+            Form::One(reader) => Form::Txn(reader, ops_max),
             other => other,
-        }
+        };
+        RequestBody { form, ..self }
     }
 }
 
@@ -193,11 +201,15 @@ impl Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let polled = match self.get_mut() {
-            RequestBody::One(body, reader) => poll_message(body, reader, None, cx),
-            RequestBody::Txn(body, reader, max) => poll_message(body, reader, Some(*max), cx),
-            RequestBody::Stream(body) => poll_data(body, cx),
+        let RequestBody { body, form, meter } = self.get_mut();
+        let polled = match form {
+            Form::One(reader) => poll_message(body, reader, None, cx),
+            Form::Txn(reader, max) => poll_message(body, reader, Some(*max), cx),
+            Form::Stream => poll_data(body, cx),
         };
+        if let Poll::Ready(Some(Ok(chunk))) = &polled {
+            meter.count(chunk);
+        }
         polled.map_ok(Frame::data)
     }
 }

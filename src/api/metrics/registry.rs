@@ -33,9 +33,9 @@ pub(crate) struct Metrics {
     pub(crate) calls: Calls,
     clients: IntCounterVec,
     versions: Mutex<BTreeSet<String>>,
-    /// Bytes received on client connections.
+    /// Bytes of the gRPC messages that were received.
     pub(crate) received_bytes: IntCounter,
-    /// Bytes sent on client connections.
+    /// Bytes of the gRPC messages that were sent.
     pub(crate) sent_bytes: IntCounter,
     /// How often `/health` reported success.
     pub(crate) health_successes: IntCounter,
@@ -113,11 +113,11 @@ impl Metrics {
             versions: Mutex::default(),
             received_bytes: count(
                 "etcd_network_client_grpc_received_bytes_total",
-                "Bytes received from clients.",
+                "Bytes of gRPC messages received from clients.",
             ),
             sent_bytes: count(
                 "etcd_network_client_grpc_sent_bytes_total",
-                "Bytes sent to clients.",
+                "Bytes of gRPC messages sent to clients.",
             ),
             health_successes: count("etcd_server_health_success", "Successful checks of /health."),
             health_failures: count("etcd_server_health_failures", "Failed checks of /health."),

@@ -16,7 +16,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::{self, Builder};
-use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -26,6 +25,7 @@ use crate::api::gateway::Gateway;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::metadata::drop_unread;
+use crate::api::grpc::meter::Meter;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::Routes;
 use crate::api::memory::unsent::Unsent;
@@ -181,7 +181,12 @@ impl Connection {
             let page = self.shared.routes.respond(request, &self.gateway, &self.client);
             Box::pin(page).await
         });
-        count(&self.unsent, response.await)
+        let mut response = count(&self.unsent, response.await);
+        if is_call {
+            let sent = &self.shared.services.member.metrics.sent_bytes;
+            response.body_mut().set_meter(Meter::new(sent));
+        }
+        response
     }
 
     /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
@@ -216,16 +221,9 @@ pub(crate) async fn serve<I>(
     let is_secured = client.is_secured;
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);
-    let metrics = &shared.services.member.metrics;
     let received_bytes = Arc::new(AtomicU64::new(0));
-    let io = Metered {
-        io,
-        received: metrics.received_bytes.clone(),
-        sent: metrics.sent_bytes.clone(),
-        received_bytes: Arc::clone(&received_bytes),
-        has_sent: false,
-        _slot: slot,
-    };
+    let io =
+        Metered { io, received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
     let service = service_fn(move |request| {
         let connection = Arc::clone(&connection);
         async move { Ok::<_, Infallible>(connection.respond(request).await) }
@@ -312,11 +310,9 @@ pub(crate) fn channel_to(
     Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)
 }
 
-/// Counts the bytes that a connection receives and sends.
+/// Counts the bytes that a connection receives, and notes whether it has sent any.
 struct Metered<I> {
     io: I,
-    received: IntCounter,
-    sent: IntCounter,
     /// Bytes received on this connection.
     received_bytes: Arc<AtomicU64>,
     /// Whether anything was sent yet.
@@ -334,18 +330,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for Metered<I> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
         let bytes = (buffer.filled().len() - before) as u64;
-        self.received.inc_by(bytes);
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
-        polled
-    }
-}
-
-impl<I: AsyncWrite + Unpin> Metered<I> {
-    fn count(&mut self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.has_sent = true;
-        if let Poll::Ready(Ok(bytes)) = &polled {
-            self.sent.inc_by(*bytes as u64);
-        }
         polled
     }
 }
@@ -356,8 +341,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Metered<I> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.count(polled)
+        self.has_sent = true;
+        Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -365,8 +350,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Metered<I> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
-        self.count(polled)
+        self.has_sent = true;
+        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
     }
 
     /// Returns false when h2 asks for the first time, before anything was sent. h2 copies

@@ -1,0 +1,62 @@
+//! [`Meter`]: counts the bytes of the gRPC messages in a body.
+//!
+//! As in etcd, the prefixes of messages and the frames of HTTP/2 do not count. A compressed
+//! message counts with its compressed size.
+
+use prometheus::IntCounter;
+
+use crate::api::memory::chunks::PREFIX_BYTES;
+
+/// Follows the messages of one body, whose chunks may end anywhere.
+pub(crate) struct Meter {
+    counter: IntCounter,
+    /// Bytes of the next prefix that have passed.
+    prefix_len: usize,
+    /// The bytes left of the current message, or its length so far while its prefix passes.
+    left: u32,
+}
+
+impl Meter {
+    /// Starts at the beginning of a body.
+    pub(crate) fn new(counter: &IntCounter) -> Meter {
+        Meter { counter: counter.clone(), prefix_len: 0, left: 0 }
+    }
+
+    /// Counts the next chunk.
+    pub(crate) fn count(&mut self, mut chunk: &[u8]) {
+        let mut bytes = 0;
+        while let Some((first, rest)) = chunk.split_first() {
+            if self.prefix_len < PREFIX_BYTES {
+                // The four bytes of the length shift out the flag for compression.
+                self.left = self.left << 8 | u32::from(*first);
+                self.prefix_len += 1;
+                chunk = rest;
+            } else {
+                let taken = u32::try_from(chunk.len()).unwrap_or(u32::MAX).min(self.left);
+                self.left -= taken;
+                bytes += u64::from(taken);
+                chunk = &chunk[taken as usize..];
+            }
+            if self.prefix_len == PREFIX_BYTES && self.left == 0 {
+                self.prefix_len = 0;
+            }
+        }
+        self.counter.inc_by(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_count_without_their_prefixes_in_chunks_of_any_size() {
+        let body = [&b"\0\0\0\0\x02ab\0\0\0\0\0\x01\0\0\x01\x01"[..], &[0; 257]].concat();
+        for size in 1..=body.len() {
+            let counter = IntCounter::new("bytes", "Bytes.").unwrap();
+            let mut meter = Meter::new(&counter);
+            body.chunks(size).for_each(|chunk| meter.count(chunk));
+            assert_eq!(counter.get(), 259, "{size}");
+        }
+    }
+}
