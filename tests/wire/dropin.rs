@@ -7,10 +7,12 @@ mod directories;
 mod exit_codes;
 mod logs;
 mod names;
+mod older;
 mod refusals;
 mod restored;
 mod sandbox;
 mod secrets;
+mod srv;
 mod startup;
 
 use std::fs;

@@ -22,6 +22,7 @@ pub(super) fn advertised(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<St
     // A member that the initial cluster has on `localhost` must advertise that.
     let is_pinned = flag == "initial-advertise-peer-urls"
         && flags.text("discovery-endpoints").is_empty()
+        && flags.text("discovery-srv").is_empty()
         && own_urls(flags).iter().any(|url| url == default);
     let listening = sorted(urls(flags.text(listen_flag)));
     let first = listening.first().and_then(|url| Endpoint::parse(url).ok());
@@ -80,8 +81,9 @@ pub(super) fn check_hosts(flag: &str, advertised: &[String]) -> Result<(), FlagE
 /// name of a pod is published only after the pod has started.
 pub(super) fn await_names(flags: &Flags, advertised: &[String]) -> Result<(), FlagError> {
     let own = own_urls(flags);
-    let is_compared =
-        flags.is_given("initial-cluster") && flags.text("initial-cluster-state") == "new";
+    let is_compared = flags.is_given("initial-cluster")
+        && flags.text("initial-cluster-state") == "new"
+        && flags.text("discovery-srv").is_empty();
     if !is_compared || own == advertised || own.len() != advertised.len() {
         return Ok(());
     }

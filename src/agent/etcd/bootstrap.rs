@@ -12,6 +12,7 @@ use futures::future::join_all;
 use super::discovery::Discovery;
 use super::flag_error::FlagError;
 use super::parse::Flags;
+use super::srv::Srv;
 use super::url::{are_same, check_url, urls};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::{NamedMembers, Origin};
@@ -29,6 +30,7 @@ pub(super) struct Bootstrap {
     token: String,
     is_joining: bool,
     discovery: Option<Discovery>,
+    srv: Option<Srv>,
 }
 
 impl Bootstrap {
@@ -40,8 +42,10 @@ impl Bootstrap {
     ) -> Result<Bootstrap, FlagError> {
         let own = || NamedMembers::from([(name.to_owned(), advertised.to_vec())]);
         let is_joining = flags.text("initial-cluster-state") == "existing";
+        let srv = Srv::from_flags(flags, advertised)?;
         let discovery = Discovery::from_flags(flags)?;
-        let members = match flags.is_given("initial-cluster") && discovery.is_none() {
+        let is_static = discovery.is_none() && srv.is_none();
+        let members = match flags.is_given("initial-cluster") && is_static {
             true => named(flags.text("initial-cluster"))?,
             false => own(),
         };
@@ -74,12 +78,15 @@ impl Bootstrap {
             Some(discovery) => discovery.token.clone(),
             None => flags.text("initial-cluster-token").to_owned(),
         };
-        Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery })
+        Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery, srv })
     }
 
     /// Decides with which ids and members this member begins. The other members are asked,
     /// and those that do not answer count as not started.
     pub(super) async fn origin(mut self, transport: &Transport) -> Result<Origin, Report> {
+        if let Some(srv) = &self.srv {
+            self.members = srv.members().await?;
+        }
         if self.is_joining {
             return self.join(transport).await;
         }
@@ -325,7 +332,8 @@ mod tests {
             let list =
                 MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
             let (name, members, token) = ("a".to_owned(), named(flag).unwrap(), String::new());
-            let joining = Bootstrap { name, members, token, is_joining: true, discovery: None };
+            let joining =
+                Bootstrap { name, members, token, is_joining: true, discovery: None, srv: None };
             joining.joined(vec![list]).map(|origin| origin.identity.member)
         };
         let flag = format!("a={new},b={healthy}");
@@ -343,8 +351,14 @@ mod tests {
     fn a_replaced_member_is_found_although_another_one_is_behind() {
         let members = named("a=http://a:2380,b=http://b:2380").unwrap();
         let token = String::new();
-        let joining =
-            Bootstrap { name: "b".to_owned(), members, token, is_joining: true, discovery: None };
+        let joining = Bootstrap {
+            name: "b".to_owned(),
+            members,
+            token,
+            is_joining: true,
+            discovery: None,
+            srv: None,
+        };
         for had_served in [false, true] {
             let (behind, newest) = (listed(10, 2, had_served), listed(12, 3, false));
             for lists in [vec![behind.clone(), newest.clone()], vec![newest, behind.clone()]] {

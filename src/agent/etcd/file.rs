@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::flag_error::FlagError;
-use super::flags::{Flag, Kind, NOW_GATES, find};
+use super::flags::{Flag, Kind, NOW_GATES, find, is_older};
 use super::number::whole_number;
 use super::value::{boolean, check, normalized};
 use crate::agent::config::{Document, Entry, Meaning, Value, parse_lenient};
@@ -63,6 +63,7 @@ const WERE_EXPERIMENTAL: &[&str] = &[
     "bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
     "compaction-sleep-interval", "corrupt-check-time", "max-learners", "snapshot-catchup-entries",
     "warning-apply-duration", "warning-unary-request-duration", "watch-progress-notify-interval",
+    "peer-skip-client-san-verification",
 ];
 
 /// Flags that are no keys. etcd's own sample file has `discovery-fallback: 'proxy'`, which
@@ -155,6 +156,9 @@ impl Contents {
         }
         let name = in_groups().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
         match find(name.unwrap_or(&key)).filter(|flag| !NOT_KEYS.contains(&flag.name)) {
+            Some(flag) if is_older(flag) && checked(flag, &key, value).is_err() => {
+                self.unknown.push(key);
+            }
             Some(flag) => self.given.extend(checked(flag, &key, value)?.map(|it| (flag.name, it))),
             None => self.unknown.push(key),
         }
@@ -165,7 +169,9 @@ impl Contents {
     /// keys, so an invalid value is no reason to refuse the file.
     fn read_experimental(&mut self, key: String, value: &Value) {
         let gate = NOW_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
-        let name = WERE_EXPERIMENTAL.iter().find(|name| key == format!("experimental-{name}"));
+        // The key for `--snapshot-catchup-entries` was spelt unlike its flag.
+        let spelt = key.replace("catch-up", "catchup");
+        let name = WERE_EXPERIMENTAL.iter().find(|name| spelt == format!("experimental-{name}"));
         let warning = if let Some(gate) = gate
             && let Some(is_on) = boolean(&as_boolean(value.plain_text()))
         {
@@ -294,6 +300,20 @@ mod tests {
         assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
         let Contents { warnings, unknown, .. } = read_text(text).unwrap();
         assert_eq!((warnings.len(), unknown.len()), (2, 3), "{warnings:?} {unknown:?}");
+    }
+
+    #[test]
+    fn keys_of_older_releases_are_read_unless_they_are_invalid() {
+        let text = "experimental-snapshot-catch-up-entries: 7\nproxy: off\ndebug: often\n\
+                    experimental-peer-skip-client-san-verification: true\nlog-output: [stdout]\n";
+        let expected = [
+            ("log-output", "stdout"),
+            ("peer-skip-client-san-verification", "true"),
+            ("proxy", "off"),
+            ("snapshot-catchup-entries", "7"),
+        ];
+        assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
+        assert_eq!(read_text(text).unwrap().unknown, ["debug"]);
     }
 
     #[test]

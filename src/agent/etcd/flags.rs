@@ -1,4 +1,4 @@
-//! Every flag of an etcd 3.7 server: its type, its default, and whether it has an effect.
+//! Every flag of an etcd 3.4 to 3.7 server: its type, its default, and whether it has an effect.
 //!
 //! `--help` lists each flag on a line that begins with its name: scripts that start an etcd
 //! read there which flags they may pass.
@@ -32,7 +32,8 @@ pub(super) enum Effect {
     Works,
     /// It is accepted and has no effect.
     HasNone,
-    /// The server does not start with it, because the operator needs what it asks for.
+    /// A member without data does not start with it, because the operator needs what it asks for.
+    /// One with data ignores it, as in etcd.
     Refused,
 }
 
@@ -56,15 +57,17 @@ const fn flag(
     Flag { name, kind, default, effect, help }
 }
 
-const V2_STAGES: &[&str] = &["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+/// The first stage is that of etcd 3.5, and only for a member with data.
+const V2_STAGES: &[&str] =
+    &["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
-/// All flags.
+/// The flags of etcd 3.7.
 #[rustfmt::skip]
 pub(super) const FLAGS: &[Flag] = &[
     // The member.
     flag("name", Text, "default", Works, "Name of this member."),
     flag("data-dir", Text, "", Works, "Data directory; ${name}.etcd if empty."),
-    flag("wal-dir", Text, "", HasNone, "Where etcdutl has restored the write-ahead log."),
+    flag("wal-dir", Text, "", Works, "Where etcd or etcdutl has put its write-ahead log."),
     flag("snapshot-count", Uint, "10000", Works, "Entries between two snapshots to disk."),
     flag("snapshot-catchup-entries", Uint, "5000", Works, "Entries kept for a slow follower."),
     flag("heartbeat-interval", Uint, "100", Works, "Heartbeat interval in milliseconds."),
@@ -130,8 +133,8 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("discovery-cacert", Text, "", Works, "V3 discovery: cacert."),
     flag("discovery-user", Text, "", Works, "V3 discovery: user."),
     flag("discovery-password", Text, "", Works, "V3 discovery: password."),
-    flag("discovery-srv", Text, "", Refused, "DNS domain for SRV discovery."),
-    flag("discovery-srv-name", Text, "", Refused, "Suffix of the DNS service name."),
+    flag("discovery-srv", Text, "", Works, "DNS domain for SRV discovery."),
+    flag("discovery-srv-name", Text, "", Works, "Suffix of the DNS service name."),
     flag("discovery-fallback", Choice(&["exit", "proxy"]), "exit", HasNone,
         "What to do when discovery fails."),
     flag("strict-reconfig-check", Bool, "true", Works,
@@ -191,7 +194,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("enable-grpc-gateway", Bool, "true", Works, "Serve JSON over HTTP."),
     flag("enable-pprof", Bool, "false", HasNone, "Serve profiles of Go's runtime."),
     flag("metrics", Text, "basic", Works, "basic or extensive."),
-    flag("logger", Text, "zap", Works, "The logger; only zap."),
+    flag("logger", Text, "zap", Works, "zap; capnslog is read as zap."),
     flag("log-outputs", Text, "default", Works,
         "default, stdout, stderr or files, separated by commas."),
     flag("log-level", Text, "info", Works, "debug, info, warn, error, panic or fatal."),
@@ -221,13 +224,33 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("version", Bool, "false", Works, "Print the version and exit."),
 ];
 
-/// Flags of older releases that units still pass: accepted with a warning.
+/// Flags of etcd 3.4 to 3.6 that 3.7 has dropped. A takeover starts with the old command line.
+#[rustfmt::skip]
+const OLDER: &[Flag] = &[
+    flag("debug", Bool, "false", HasNone, "Of etcd 3.4; use --log-level=debug."),
+    flag("log-output", Text, "default", HasNone, "Of etcd 3.4; use --log-outputs."),
+    flag("log-package-levels", Text, "", HasNone, "Of etcd 3.4; use --log-level."),
+    flag("discovery", Text, "", Refused, "V2 discovery: URL."),
+    flag("discovery-proxy", Text, "", HasNone, "V2 discovery: HTTP proxy."),
+    flag("proxy", Choice(&["off", "readonly", "on"]), "off", Refused,
+        "Run a v2 proxy instead of a member."),
+    flag("proxy-failure-wait", Uint, "5000", HasNone, "V2 proxy: pause after a failure."),
+    flag("proxy-refresh-interval", Uint, "30000", HasNone, "V2 proxy: refresh interval."),
+    flag("proxy-dial-timeout", Uint, "1000", HasNone, "V2 proxy: dial timeout."),
+    flag("proxy-write-timeout", Uint, "5000", HasNone, "V2 proxy: write timeout."),
+    flag("proxy-read-timeout", Uint, "0", HasNone, "V2 proxy: read timeout."),
+    flag("experimental-enable-v2v3", Text, "", HasNone, "Prefix of the emulated v2 API."),
+    flag("experimental-wait-cluster-ready-timeout", Duration, "5s", HasNone,
+        "Wait for a quorum before serving."),
+];
+
+/// Flags of older releases that take no separate value: accepted with a warning.
 #[rustfmt::skip]
 pub(super) const REMOVED: &[&str] = &[
-    "enable-v2", "experimental-enable-v2v3", "experimental-wait-cluster-ready-timeout",
+    "enable-v2",
     "cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",
     "max-result-buffer", "max-retry-attempts", "peer-heartbeat-interval", "peer-election-timeout",
-    "retry-interval", "snapshot", "v", "vv",
+    "retry-interval", "snapshot", "v", "vv", "test.coverprofile", "test.outputdir",
 ];
 
 /// The maturity of a feature, which sets its default.
@@ -289,9 +312,20 @@ pub(super) const NOW_GATES: &[(&str, &str)] = &[
     ("experimental-set-member-localaddr", "SetMemberLocalAddr"),
 ];
 
+/// Returns the flags of all supported versions.
+pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
+    FLAGS.iter().chain(OLDER)
+}
+
+/// Tells whether etcd 3.7 has dropped a flag. It ignores the variable and the key of such a flag,
+/// so an invalid value there is no reason to refuse the start.
+pub(super) fn is_older(flag: &Flag) -> bool {
+    OLDER.iter().any(|older| older.name == flag.name)
+}
+
 /// Finds a flag by its name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
-    FLAGS.iter().find(|flag| flag.name == name)
+    all().find(|flag| flag.name == name)
 }
 
 /// Returns the page that `--help` prints.
@@ -303,7 +337,7 @@ pub fn help() -> String {
          the members.\n\n  etcd grpc-proxy start [flags]\n    Forward gRPC calls to the \
          members.\n\nFlags:\n\n",
     );
-    for Flag { name, kind, default, effect, help } in FLAGS {
+    for Flag { name, kind, default, effect, help } in all() {
         let value = match kind {
             Bool if *default == "true" => "=true",
             Bool => "",
@@ -318,7 +352,7 @@ pub fn help() -> String {
         let effect = match effect {
             Works => "",
             HasNone => " (accepted, without effect)",
-            Refused => " (not supported yet)",
+            Refused => " (refused, unless the member has data)",
         };
         writeln!(page, "  --{name}{value}\n    {help}{effect}").expect("memory takes any text");
     }
@@ -333,7 +367,7 @@ pub(crate) fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
         let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         [format!("`--{name}`"), default, (*help).to_owned()]
     };
-    FLAGS.iter().filter(|flag| flag.effect == effect).map(row).collect()
+    all().filter(|flag| flag.effect == effect).map(row).collect()
 }
 
 /// Returns the rows of the manual for the feature gates.
@@ -353,11 +387,11 @@ mod tests {
 
     #[test]
     fn every_flag_of_etcd_is_there_once() {
-        let mut names: Vec<_> = FLAGS.iter().map(|flag| flag.name).collect();
-        assert_eq!(names.len(), 113);
+        let mut names: Vec<_> = all().map(|flag| flag.name).collect();
+        assert_eq!(FLAGS.len(), 113);
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), 113);
+        assert_eq!(names.len(), 113 + OLDER.len());
         let page = help();
         for name in names {
             let is_head = |line: &str| {

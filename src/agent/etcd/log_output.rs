@@ -40,7 +40,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
         }
     };
     let logger = flags.text("logger");
-    if logger != "zap" {
+    if !["zap", "capnslog"].contains(&logger) {
         return Err(FlagError::new(format!("unknown logger option {logger:?}")));
     }
     let mut names = flags.list("log-outputs");

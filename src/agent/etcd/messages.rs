@@ -66,7 +66,10 @@ pub(super) fn log_flags(settings: &Settings) {
     for (_, text) in DEPRECATED.iter().filter(|(flag, _)| flags.is_given(flag)) {
         tracing::warn!("{text}");
     }
-    let without_effect = flags.changed(Effect::HasNone);
+    if flags.text("logger") == "capnslog" {
+        tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
+    }
+    let without_effect = [Effect::HasNone, Effect::Refused].map(|it| flags.changed(it)).concat();
     if !without_effect.is_empty() {
         let flags = without_effect.join(",");
         tracing::warn!(flags, "accepted flags that have no effect here");

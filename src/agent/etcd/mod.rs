@@ -9,7 +9,8 @@
 //!        parse.rs       file.rs           settings.rs  serve.rs
 //! ```
 //!
-//! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members.
+//! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members
+//!   through another etcd, and `srv.rs` in the records that `dns.rs` looks up.
 //! - `flags.rs` is the table of flags; `value.rs`, `number.rs` and `url.rs` check their values.
 //! - `settings.rs` interprets them, with `advertise.rs`, `tls.rs`, `tokens.rs` and
 //!   `log_output.rs`.
@@ -25,6 +26,7 @@
 mod advertise;
 mod bootstrap;
 mod discovery;
+mod dns;
 mod file;
 mod flag_error;
 mod flags;
@@ -39,6 +41,7 @@ mod self_signed;
 mod serve;
 mod settings;
 mod sockets;
+mod srv;
 mod tls;
 mod tokens;
 mod url;

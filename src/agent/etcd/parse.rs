@@ -14,7 +14,8 @@ use std::time::Duration;
 use super::file;
 use super::flag_error::FlagError;
 use super::flags::{
-    ALL_ALPHA, ALL_BETA, Effect, FLAGS, Flag, GATES, Gate, Kind, NOW_GATES, REMOVED, Stage, find,
+    ALL_ALPHA, ALL_BETA, Effect, Flag, GATES, Gate, Kind, NOW_GATES, REMOVED, Stage, all, find,
+    is_older,
 };
 use super::secrets::{REDACTED, loggable};
 use super::value::{boolean, check, duration, normalized};
@@ -154,7 +155,8 @@ impl Flags {
             if variable == IMAGE_VERSION || self.take_removed(&name, Some(value)) {
                 continue;
             }
-            let Some(flag) = self.find_current(&name) else {
+            let counts = |flag: &&Flag| !is_older(flag) || check(flag, value).is_ok();
+            let Some(flag) = self.find_current(&name).filter(counts) else {
                 // Images keep passwords for their own scripts in such variables.
                 let is_harmless = ["", "true", "false"].contains(&value.as_str());
                 let shown = if is_harmless { value.as_str() } else { REDACTED };
@@ -222,6 +224,11 @@ impl Flags {
         self.given.contains_key(name)
     }
 
+    /// Tells whether a variable was used.
+    pub(super) fn has_used(&self, variable: &str) -> bool {
+        self.notes.iter().any(|note| matches!(note, Note::Used(name, _) if name == variable))
+    }
+
     /// Returns the value of a flag, or its default.
     pub(super) fn text(&self, name: &str) -> &str {
         let flag = find(name).expect("the flag is in the table");
@@ -284,7 +291,7 @@ impl Flags {
     pub(super) fn changed(&self, effect: Effect) -> Vec<&'static str> {
         let is_changed =
             |flag: &&Flag| self.given.get(flag.name).is_some_and(|value| value != flag.default);
-        let flags = FLAGS.iter().filter(|flag| flag.effect == effect).filter(is_changed);
+        let flags = all().filter(|flag| flag.effect == effect).filter(is_changed);
         flags.map(|flag| flag.name).collect()
     }
 
@@ -328,8 +335,8 @@ mod tests {
             (&["--name"], "flag needs an argument: -name", 2),
             (&["---name"], "bad flag syntax: ---name", 2),
             (
-                &["--v2-deprecation", "not-yet"],
-                r#"invalid value "not-yet" for flag -v2-deprecation: invalid value "not-yet""#,
+                &["--v2-deprecation", "soon"],
+                r#"invalid value "soon" for flag -v2-deprecation: invalid value "soon""#,
                 2,
             ),
             (&["--max-txn-ops=x"], r#"invalid value "x" for flag -max-txn-ops: parse error"#, 2),
@@ -367,6 +374,18 @@ mod tests {
         assert_eq!(flags.notes.len(), 2);
         let flags = with(&["--feature-gates=AllBeta=true"], "ETCD_EXPERIMENTAL_MAX_LEARNERS", "2");
         assert_eq!(flags.unwrap().number("max-learners"), 2);
+    }
+
+    #[test]
+    fn dropped_flags_take_their_values() {
+        let flags =
+            parse(&["--experimental-enable-v2v3", "/a", "--debug", "--proxy", "on"]).unwrap();
+        assert_eq!(flags.changed(Effect::HasNone), ["debug", "experimental-enable-v2v3"]);
+        assert_eq!(flags.changed(Effect::Refused), ["proxy"]);
+        let notes = |variable, value| with(&[], variable, value).unwrap().notes;
+        let (invalid, secret) = (notes("ETCD_DEBUG", "yes"), notes("ETCD_DISCOVERY", "http://a/b"));
+        assert_eq!(invalid, [Note::Unrecognized("ETCD_DEBUG=<redacted>".into())]);
+        assert_eq!(secret, [Note::Used("ETCD_DISCOVERY".into(), REDACTED.into())]);
     }
 
     #[test]

@@ -4,8 +4,9 @@
 pub(super) const REDACTED: &str = "<redacted>";
 
 /// Flags whose values are secrets. `--discovery-user` may be `user:password`, and the token lets
-/// any client of the discovery service join the new cluster.
-const SECRET_FLAGS: &[&str] = &["discovery-password", "discovery-user", "discovery-token"];
+/// any client of the discovery service join the new cluster. The URL of v2 discovery has a token.
+const SECRET_FLAGS: &[&str] =
+    &["discovery", "discovery-password", "discovery-user", "discovery-token"];
 
 /// Returns the value of a flag as the log may show it.
 pub(super) fn loggable(flag: &str, value: &str) -> String {

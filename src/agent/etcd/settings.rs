@@ -67,17 +67,18 @@ impl Settings {
     /// # Errors
     /// A flag is not supported, or flags contradict each other.
     pub fn from_flags(flags: &Flags) -> Result<Settings, FlagError> {
-        if let Some(name) = flags.changed(Effect::Refused).first() {
-            return Err(FlagError::new(format!("--{name} is not supported yet")));
-        }
-        let replica = replica_options(flags)?;
-        let urls = Urls::from_flags(flags)?;
         let name = flags.text("name").to_owned();
         let data_dir = match flags.text("data-dir") {
             "" => format!("{name}.etcd").into(),
             given => PathBuf::from(given),
         };
-        let bootstrap = match member_exists(&data_dir).unwrap_or(false) {
+        let has_data = member_exists(&data_dir).unwrap_or(false);
+        if !has_data {
+            refuse_older(flags)?;
+        }
+        let replica = replica_options(flags)?;
+        let urls = Urls::from_flags(flags)?;
+        let bootstrap = match has_data {
             true => None,
             false => {
                 check_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
@@ -87,11 +88,15 @@ impl Settings {
             }
         };
         let (tokens, token_warning) = tokens::kind(flags)?;
+        let mut tls = TlsSettings::from_flags(flags)?;
+        if !has_data {
+            tls.peer.require_domain(flags.text("discovery-srv"));
+        }
         Ok(Settings {
-            tls: TlsSettings::from_flags(flags)?,
+            tls,
             local_address: local_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
-            upkeep: Upkeep { history: history(flags)?, checks: checks(flags) },
+            upkeep: Upkeep { history: history(flags, has_data)?, checks: checks(flags) },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
             name,
@@ -126,6 +131,27 @@ impl Urls {
     }
 }
 
+/// Refuses settings of older releases for a member without data. A takeover accepts them.
+fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
+    if flags.text("v2-deprecation") == "not-yet" {
+        // etcd's text and exit codes: its end-to-end tests look for them.
+        let invalid = r#"invalid value "not-yet""#;
+        return Err(match flags.has_used("ETCD_V2_DEPRECATION") {
+            true => FlagError::new(format!("{invalid} for ETCD_V2_DEPRECATION: {invalid}")),
+            false => FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}")),
+        });
+    }
+    let Some(name) = flags.changed(Effect::Refused).into_iter().next() else { return Ok(()) };
+    let instead = match name {
+        "proxy" => "`etcd gateway` or `etcd grpc-proxy`",
+        _ => "--initial-cluster, --discovery-srv or --discovery-endpoints",
+    };
+    Err(FlagError::new(format!(
+        "--{name} needs the v2 API, and is accepted only for a member that has data: check \
+         --data-dir, or use {instead}"
+    )))
+}
+
 /// The address from which this member connects to others, if the operator wants that to be
 /// the advertised one: the first that other machines can reach.
 fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
@@ -139,15 +165,18 @@ fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
 
 /// How much history automatic compaction keeps. A number without a unit is one of hours, or of
 /// revisions.
-fn history(flags: &Flags) -> Result<History, FlagError> {
-    let (mode, value) =
-        (flags.text("auto-compaction-mode"), flags.text("auto-compaction-retention"));
+fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
+    let mode = flags.text("auto-compaction-mode");
+    let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
+    let value = value.unwrap_or("0");
     let number = value.parse::<u32>().ok();
     let period = number.map(|hours| HOUR * hours).or_else(|| duration(value));
     match (mode, number, period) {
         ("periodic" | "revision", Some(0), _) | ("periodic", _, Some(Duration::ZERO)) => {
             Ok(History::All)
         }
+        // etcd 3.4 and 3.5 accept an empty mode, and never compact with it.
+        ("", Some(_), _) if has_data => Ok(History::All),
         ("periodic", _, Some(period)) => Ok(History::Period(period)),
         ("revision", Some(count), _) => Ok(History::Revisions(count.into())),
         ("periodic" | "revision", ..) => {
@@ -199,7 +228,10 @@ fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
         request_bytes_max: size(flags, "max-request-bytes"),
         store: store::Options {
             quota_bytes: flags.number("quota-backend-bytes"),
-            compaction_rows: size(flags, "compaction-batch-limit"),
+            compaction_rows: match size(flags, "compaction-batch-limit") {
+                0 => store::Options::default().compaction_rows,
+                rows => rows,
+            },
             ..store::Options::default()
         },
         slow_apply: flags.duration("warning-apply-duration"),
@@ -220,6 +252,7 @@ fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
 fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     let defaults = api::Options::default();
     let slow_after = flags.duration("warning-unary-request-duration");
+    let progress_every = flags.duration("watch-progress-notify-interval");
     // etcd also uses its default for a cost that bcrypt does not have.
     let bcrypt_cost = u32::try_from(flags.number("bcrypt-cost")).unwrap_or_default();
     let election = election_timeout(flags);
@@ -227,7 +260,11 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
         answers_bytes_max: defaults.answers_bytes_max,
         request_bytes_max: size(flags, "max-request-bytes"),
         txn_ops_max: size(flags, "max-txn-ops"),
-        progress_every: flags.duration("watch-progress-notify-interval"),
+        progress_every: if progress_every.is_zero() {
+            defaults.progress_every
+        } else {
+            progress_every
+        },
         streams_max: u32::try_from(flags.number("max-concurrent-streams")).unwrap_or(u32::MAX),
         lease_ttl_min: lease_ttl_min(election),
         tokens,
@@ -349,8 +386,34 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_cannot_be_obeyed_is_refused() {
-        assert_eq!(refused(&["--discovery-srv=x"]), "--discovery-srv is not supported yet");
+    fn settings_of_older_releases_need_a_member_with_data() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
+        std::fs::write(folder.path().join("member/snap/db"), "").unwrap();
+        let data_dir = format!("--data-dir={}", folder.path().display());
+        for (flag, why) in [
+            ("--discovery=http://127.0.0.1:1/token", "--discovery needs the v2 API"),
+            ("--proxy=on", "--proxy needs the v2 API"),
+            ("--v2-deprecation=not-yet", "invalid value \"not-yet\" for flag -v2-deprecation"),
+            ("--auto-compaction-mode=", "unknown auto-compaction-mode"),
+        ] {
+            assert!(refused(&[flag]).starts_with(why), "{flag}");
+            assert!(settings(&[flag, &data_dir]).unwrap().bootstrap.is_none(), "{flag}");
+        }
+        assert!(settings(&["--proxy=off", "--discovery="]).unwrap().bootstrap.is_some());
+    }
+
+    #[test]
+    fn the_zero_defaults_of_older_releases_mean_the_default() {
+        let zeros = settings(&[
+            "--experimental-compaction-batch-limit=0",
+            "--experimental-watch-progress-notify-interval=0s",
+            "--auto-compaction-retention=",
+        ]);
+        let zeros = zeros.unwrap();
+        assert_eq!(zeros.replica.store.compaction_rows, 1000);
+        assert_eq!(zeros.api.progress_every, Duration::from_secs(600));
+        assert_eq!(zeros.upkeep.history, History::All);
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub(super) struct TlsSide {
     is_auto: bool,
     /// For how many years such a certificate is valid.
     years: i64,
+    /// A name that the certificates of other members must have, instead of that of their host.
+    server_name: Option<String>,
 }
 
 impl TlsSettings {
@@ -70,7 +72,8 @@ impl TlsSettings {
                 rejection,
             };
             let years = flags.number("self-signed-cert-validity");
-            TlsSide { name, prefix, options, is_auto: flags.is_on(&flag("auto-tls")), years }
+            let is_auto = flags.is_on(&flag("auto-tls"));
+            TlsSide { name, prefix, options, is_auto, years, server_name: None }
         };
         let client = side("client", "", "rejected connection on client endpoint");
         let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
@@ -114,6 +117,14 @@ impl TlsSide {
         self.is_auto || !self.options.cert_file.as_os_str().is_empty()
     }
 
+    /// Requires the domain of SRV discovery in the certificates of other members, unless there
+    /// is a CA file. The system's CAs vouch for any host that a forged record could name.
+    pub(super) fn require_domain(&mut self, domain: &str) {
+        if self.options.ca_file.is_none() && !domain.is_empty() {
+            self.server_name = Some(domain.trim_end_matches('.').to_owned());
+        }
+    }
+
     /// Loads the certificate if one of the URLs to listen on needs it.
     pub(super) fn load(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<Tls>, Report> {
         let options = self.prepare(data_dir, urls)?;
@@ -131,7 +142,12 @@ impl TlsSide {
         if options.is_none() && has_settings {
             self.check_files(own)?;
         }
-        let client = for_client.map(|options| ClientTls::new(&options)).transpose();
+        let with_name = |tls: ClientTls| match &self.server_name {
+            // Leaked once, at the first start of a member.
+            Some(name) => tls.for_name(name.clone().leak()),
+            None => tls,
+        };
+        let client = for_client.map(|options| ClientTls::new(&options).map(with_name)).transpose();
         let server = options.map(Tls::new).transpose();
         let refused = |why: BadTls| FlagError::new(why.to_string());
         Ok(PeerTls { server: server.map_err(refused)?, client: client.map_err(refused)? })
@@ -249,6 +265,18 @@ mod tests {
         assert_eq!((peer.allowed_names, peer.allowed_hosts), (vec![String::new()], Vec::new()));
         let both = ["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
         assert!(refused(&both).ends_with("mutually exclusive"));
+    }
+
+    #[test]
+    fn peers_from_dns_need_the_domain_unless_there_is_a_ca_file() {
+        let name = |arguments: &[&str], domain: &str| {
+            let mut peer = tls(arguments).unwrap().peer;
+            peer.require_domain(domain);
+            peer.server_name
+        };
+        assert_eq!(name(&[], "a.test.").as_deref(), Some("a.test"));
+        assert_eq!(name(&["--peer-trusted-ca-file=ca"], "a.test"), None);
+        assert_eq!(name(&[], ""), None);
     }
 
     #[test]

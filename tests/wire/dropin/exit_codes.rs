@@ -45,7 +45,7 @@ fn flags_that_cannot_be_obeyed_end_with_1() {
     for arguments in [
         &["--auto-compaction-mode="] as &[&str],
         &["--auto-compaction-retention=x"],
-        &["--logger=capnslog"],
+        &["--logger=x"],
         &["--log-outputs=nowhere/at.all"],
         &[
             "--enable-log-rotation",
@@ -77,6 +77,7 @@ fn flags_that_cannot_be_obeyed_end_with_1() {
 fn invalid_variables_end_with_1() {
     check(&["--name=a"], &[("ETCD_NAME", "b")], "", 1);
     check(&[], &[("ETCD_INITIAL_CLUSTER_STATE", "foo")], "", 1);
+    check(&[], &[("ETCD_V2_DEPRECATION", "not-yet")], "", 1);
     check(&[], &[("ETCD_CONFIG_FILE", "nowhere.yml")], "", 1);
 }
 

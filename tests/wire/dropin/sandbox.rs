@@ -57,7 +57,8 @@ impl Sandbox {
         Some(Sandbox { holder, folder, started: Cell::new(0) })
     }
 
-    /// Replaces the content of `hosts`, `nsswitch.conf` or `resolv.conf` in its `/etc`.
+    /// Replaces the content of `hosts`, `nsswitch.conf` or `resolv.conf` in its `/etc`, or the
+    /// `zone` of its name server.
     pub(super) fn write(&self, file: &str, text: &str) {
         fs::write(self.folder.path(file), text).unwrap();
     }
@@ -78,6 +79,18 @@ impl Sandbox {
         let mut command = self.command(plain.get_program(), &directory);
         command.args(plain.get_args()).args(arguments.split_whitespace());
         Process::start(&mut command, directory.join("log"))
+    }
+
+    /// Starts a name server on the sandbox's loopback, and makes it the only one. Each line of the
+    /// zone is an SRV record: name, priority, weight, port and target.
+    pub(super) fn name_server(&self, zone: &str) -> Process {
+        self.write("zone", zone);
+        self.write("resolv.conf", "nameserver 127.0.0.53\nsearch corp.test\n");
+        let mut command = self.command("perl", &self.folder.path(""));
+        command.args(["-e", include_str!("name_server.pl")]);
+        let mut server = Process::start(&mut command, self.folder.path("queries"));
+        server.wait_for("listening");
+        server
     }
 
     /// Tells whether a TCP port accepts connections.

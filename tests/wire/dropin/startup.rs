@@ -54,6 +54,7 @@ fn a_unit_with_an_environment_file_starts_unchanged() {
             ("ETCD_LOG_OUTPUTS", "stderr"),
             ("ETCD_DEBUG", "false"),
             ("ETCD_PROXY", ""),
+            ("ETCD_UNHEARD_OF", "false"),
         ]);
         let socket = builder.path("notify");
         let notify = UnixDatagram::bind(&socket).unwrap();
@@ -61,7 +62,7 @@ fn a_unit_with_an_environment_file_starts_unchanged() {
         let server = builder.variables(&[("NOTIFY_SOCKET", socket.to_str().unwrap())]).start();
         let used = server.line("recognized and used environment variable");
         assert!(used["variable-name"].as_str().unwrap().starts_with("ETCD_"), "{used}");
-        for name in ["ETCD_DEBUG=false", "ETCD_PROXY="] {
+        for name in ["ETCD_UNHEARD_OF=false", "ETCD_PROXY="] {
             let log = server.log();
             let logged = format!("\"environment-variable\":\"{name}\"");
             assert!(log.contains(&logged), "{program:?}: {name}: {log}");

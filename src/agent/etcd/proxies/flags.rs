@@ -6,11 +6,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::agent::etcd::flag_error::FlagError;
-use crate::agent::etcd::value::duration;
+use crate::agent::etcd::value::{boolean, duration};
 
 /// The flags of both proxies, with their defaults.
-const BOTH: &[(&str, &str)] =
-    &[("endpoints", "127.0.0.1:2379"), ("listen-addr", "127.0.0.1:23790"), ("trusted-ca-file", "")];
+const BOTH: &[(&str, &str)] = &[
+    ("endpoints", "127.0.0.1:2379"),
+    ("listen-addr", "127.0.0.1:23790"),
+    ("trusted-ca-file", ""),
+    ("discovery-srv", ""),
+    ("discovery-srv-name", ""),
+];
 
 /// The flags of the gateway.
 const GATEWAY: &[(&str, &str)] = &[("retry-delay", "1m0s")];
@@ -34,6 +39,14 @@ const GRPC: &[(&str, &str)] = &[
 /// A flag of the gRPC proxy that needs no value.
 const SKIP_VERIFY: &str = "insecure-skip-tls-verify";
 
+/// A flag of both proxies that needs no value.
+const INSECURE_DISCOVERY: &str = "insecure-discovery";
+
+/// The flags of a proxy that need no value.
+fn switches(proxy: &str) -> &'static [&'static str] {
+    if proxy == "gateway" { &[INSECURE_DISCOVERY] } else { &[INSECURE_DISCOVERY, SKIP_VERIFY] }
+}
+
 /// The flags of a proxy that take a value.
 fn known(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     BOTH.iter().chain(if proxy == "gateway" { GATEWAY } else { GRPC })
@@ -44,9 +57,7 @@ pub(super) fn help(proxy: &str) -> String {
     let flags = known(proxy).map(|(name, value)| format!("  --{name} '{value}'\n"));
     let mut page = format!("Usage:\n  etcd {proxy} start [flags]\n\nFlags:\n");
     page.extend(flags);
-    if proxy != "gateway" {
-        page += &format!("  --{SKIP_VERIFY}\n");
-    }
+    page.extend(switches(proxy).iter().map(|name| format!("  --{name}\n")));
     page
 }
 
@@ -59,9 +70,7 @@ impl ProxyFlags {
     pub(super) fn parse(proxy: &str, arguments: &[String]) -> Result<ProxyFlags, FlagError> {
         let defaults = known(proxy).map(|(name, value)| (*name, (*value).to_owned()));
         let mut flags = ProxyFlags(defaults.collect());
-        if proxy != "gateway" {
-            flags.0.insert(SKIP_VERIFY, "false".to_owned());
-        }
+        flags.0.extend(switches(proxy).iter().map(|name| (*name, "false".to_owned())));
         let mut has_start = false;
         let mut rest = arguments.iter();
         while let Some(argument) = rest.next() {
@@ -75,7 +84,7 @@ impl ProxyFlags {
             };
             let (name, value) = match flag.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
-                None if flag == SKIP_VERIFY => (flag, Some("true")),
+                None if switches(proxy).contains(&flag) => (flag, Some("true")),
                 None => (flag, rest.next().map(String::as_str)),
             };
             let known = flags.0.get_mut(name);
@@ -122,6 +131,11 @@ impl ProxyFlags {
         };
         let set = known(proxy).filter(|(name, default)| self.text(name) != *default);
         set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()
+    }
+
+    /// Whether SRV records for endpoints without TLS count.
+    pub(super) fn accepts_insecure_records(&self) -> bool {
+        boolean(self.text(INSECURE_DISCOVERY)) == Some(true)
     }
 
     /// Whether the certificates of members are not checked.

@@ -1,4 +1,6 @@
 //! `etcd gateway`: forwards TCP connections to the endpoints in turn, whatever they carry.
+//!
+//! Endpoints from SRV records are used by priority, and share connections by weight.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,6 +14,8 @@ use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 
 use super::flags::ProxyFlags;
+use super::srv::discover;
+use crate::agent::etcd::dns::Record;
 use crate::agent::etcd::flag_error::FlagError;
 use crate::agent::etcd::sockets::{host_and_port, listen_on_host};
 use crate::agent::etcd::url::authority;
@@ -32,14 +36,19 @@ struct Endpoint {
     address: String,
     host: String,
     port: u16,
+    priority: u16,
+    weight: u16,
     failed: Mutex<Option<Instant>>,
 }
 
 /// Forwards connections. Returns only with an error.
 pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
-    let all = flags.list("endpoints");
+    let all: Result<_, _> = match &discover(flags).await?[..] {
+        [] => flags.list("endpoints").iter().map(|url| Endpoint::parse(url)).collect(),
+        records => records.iter().map(Endpoint::of_record).collect(),
+    };
     let endpoints = Arc::new(Endpoints {
-        all: all.iter().map(|url| Endpoint::parse(url)).collect::<Result<_, _>>()?,
+        all: all?,
         next: AtomicUsize::new(0),
         retry_delay: flags.duration("retry-delay")?,
     });
@@ -97,14 +106,27 @@ impl Endpoints {
         copy_bidirectional(&mut client, &mut member).await.map(drop)
     }
 
-    /// Connects to the next endpoint that accepts it. Those that failed lately come last.
+    /// Orders the endpoints for the next connection. Those that failed lately come last, and
+    /// within a priority those without a weight.
+    fn next_order(&self) -> Vec<&Endpoint> {
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let rank = |it: &Endpoint| (it.has_failed(self.retry_delay), it.priority, it.weight == 0);
+        let mut ranked: Vec<_> = self.all.iter().map(|it| (rank(it), it)).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut order = Vec::new();
+        for class in ranked.chunk_by(|one, other| one.0 == other.0) {
+            let mut class: Vec<_> = class.iter().map(|(_, endpoint)| *endpoint).collect();
+            let first = by_weight(&class, turn).unwrap_or(turn % class.len());
+            class.rotate_left(first);
+            order.extend(class);
+        }
+        order
+    }
+
+    /// Connects to the next endpoint that accepts it.
     async fn connect(&self) -> io::Result<TcpStream> {
-        let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let in_turn = (0..self.all.len()).map(|at| &self.all[(first + at) % self.all.len()]);
-        let (failed, good): (Vec<_>, Vec<_>) =
-            in_turn.partition(|endpoint| endpoint.has_failed(self.retry_delay));
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);
-        for endpoint in good.into_iter().chain(failed) {
+        for endpoint in self.next_order() {
             match dial(&endpoint.host, endpoint.port, None).await {
                 Ok(stream) => {
                     *endpoint.failed.lock() = None;
@@ -121,17 +143,72 @@ impl Endpoints {
     }
 }
 
+/// Picks one of the endpoints in proportion to its weight; `None` if they have no weights. Steps
+/// of the golden ratio spread consecutive turns evenly over the total.
+fn by_weight(endpoints: &[&Endpoint], turn: usize) -> Option<usize> {
+    let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
+    let fraction = (turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let point = (fraction * total) >> 32;
+    let mut end = 0;
+    endpoints.iter().position(|endpoint| {
+        end += u64::from(endpoint.weight);
+        point < end
+    })
+}
+
 impl Endpoint {
+    fn of_record(record: &Record) -> Result<Endpoint, FlagError> {
+        let endpoint = Endpoint::parse(&record.endpoint.to_string())?;
+        Ok(Endpoint { priority: record.priority, weight: record.weight, ..endpoint })
+    }
+
     /// Parses `host:port`, or a URL of which nothing else counts.
     fn parse(url: &str) -> Result<Endpoint, FlagError> {
         let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
         let (host, port) = host_and_port(address)
             .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
         let host = host.replacen("%25", "%", 1);
-        Ok(Endpoint { address: address.to_owned(), host, port, failed: Mutex::new(None) })
+        let (address, failed) = (address.to_owned(), Mutex::new(None));
+        Ok(Endpoint { address, host, port, priority: 0, weight: 0, failed })
     }
 
     fn has_failed(&self, within: Duration) -> bool {
         self.failed.lock().is_some_and(|failed| failed.elapsed() < within)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Endpoints with these priorities and weights. Their ports count from 0.
+    fn endpoints(records: &[(u16, u16)]) -> Endpoints {
+        let endpoint = |(port, &(priority, weight)): (usize, &(u16, u16))| Endpoint {
+            priority,
+            weight,
+            ..Endpoint::parse(&format!("a:{port}")).unwrap()
+        };
+        let all = records.iter().enumerate().map(endpoint).collect();
+        Endpoints { all, next: AtomicUsize::new(0), retry_delay: Duration::from_secs(600) }
+    }
+
+    fn ports(endpoints: &Endpoints) -> Vec<u16> {
+        endpoints.next_order().iter().map(|endpoint| endpoint.port).collect()
+    }
+
+    #[test]
+    fn the_best_priority_takes_turns_until_it_fails() {
+        let endpoints = endpoints(&[(2, 0), (1, 0), (1, 0)]);
+        assert_eq!([ports(&endpoints), ports(&endpoints)], [[1, 2, 0], [2, 1, 0]]);
+        *endpoints.all[1].failed.lock() = Some(Instant::now());
+        assert_eq!(ports(&endpoints), [2, 0, 1]);
+    }
+
+    #[test]
+    fn weights_share_the_connections() {
+        let endpoints = endpoints(&[(0, 0), (0, 300), (0, 100)]);
+        let mut counts = [0; 3];
+        (0..40).for_each(|_| counts[usize::from(ports(&endpoints)[0])] += 1);
+        assert!(counts[0] == 0 && (29..=31).contains(&counts[1]), "{counts:?}");
     }
 }

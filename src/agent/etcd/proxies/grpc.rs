@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
+use super::srv::discover;
 use crate::agent::etcd::flag_error::FlagError;
 use crate::agent::etcd::sockets::listen_on_host;
 use crate::agent::etcd::tls::for_client;
@@ -29,8 +30,12 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     let every = flags.duration("endpoints-auto-sync-interval")?;
     let has_tls =
         flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
+    let endpoints = match &discover(flags).await?[..] {
+        [] => flags.list("endpoints").iter().map(|it| client_url(it, has_tls)).collect(),
+        records => records.iter().map(|record| record.endpoint.to_string()).collect(),
+    };
     let upstream = Upstream {
-        endpoints: flags.list("endpoints").iter().map(|it| client_url(it, has_tls)).collect(),
+        endpoints,
         tls: Some(ClientTls::new(&members(flags)).map_err(refused)?),
         update_every: Some(every).filter(|every| !every.is_zero()),
     };

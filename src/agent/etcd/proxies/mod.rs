@@ -4,13 +4,14 @@
 //! immediately on a signal.
 //!
 //! - `start.rs` starts the requested proxy.
-//! - `flags.rs` parses its arguments.
+//! - `flags.rs` parses its arguments, and `srv.rs` finds its endpoints in DNS.
 //! - `gateway.rs` forwards TCP connections.
 //! - `grpc.rs` forwards gRPC calls, and terminates client TLS.
 
 mod flags;
 mod gateway;
 mod grpc;
+mod srv;
 mod start;
 
 pub use self::start::{is_proxy, proxy_help, run_proxy};

@@ -1,0 +1,108 @@
+//! Looks up SRV records. This is the only module that names the resolver crate.
+//!
+//! It asks the name servers of `/etc/resolv.conf`, with the search list and the timeouts there.
+//! The addresses of hosts are not looked up here, but by the system's resolver.
+
+use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::{ResolverBuilder, TokioResolver};
+
+use crate::endpoint::{Endpoint, Socket};
+
+/// The services of a cluster in a DNS domain.
+#[derive(Clone, Debug)]
+pub(super) struct Domain {
+    /// The value of `--discovery-srv`.
+    pub(super) name: String,
+    /// The value of `--discovery-srv-name`, which tells the clusters of a domain apart.
+    pub(super) suffix: String,
+}
+
+/// An SRV record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    /// The target without its final dot, and the port.
+    pub(super) endpoint: Endpoint,
+    /// Clients prefer the lowest.
+    pub(super) priority: u16,
+    /// The share of connections among the records of one priority.
+    pub(super) weight: u16,
+}
+
+impl Domain {
+    /// Returns the DNS name of a service such as `etcd-server`.
+    pub(super) fn query(&self, service: &str, is_secure: bool) -> String {
+        let ssl = if is_secure { "-ssl" } else { "" };
+        let dash = if self.suffix.is_empty() { "" } else { "-" };
+        format!("_{service}{ssl}{dash}{}._tcp.{}", self.suffix, self.name)
+    }
+
+    /// Returns the records of a service with TLS, then those without. Each kind is sorted, so all
+    /// members see the same order. It is an error only if neither kind has a record.
+    pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
+        let resolver = TokioResolver::builder_tokio().and_then(ResolverBuilder::build);
+        let resolver = resolver.map_err(|why| format!("cannot use /etc/resolv.conf: {why}"))?;
+        let (mut records, mut errors) = (Vec::new(), Vec::new());
+        for is_secure in [true, false] {
+            let query = self.query(service, is_secure);
+            match Box::pin(look_up(&resolver, &query, is_secure)).await {
+                Ok(found) => records.extend(found),
+                Err(why) => {
+                    tracing::info!(query, error = why, "found no SRV records");
+                    errors.push(format!("lookup {query}: {why}"));
+                }
+            }
+        }
+        if records.is_empty() {
+            return Err(format!("error querying DNS SRV records: {}", errors.join("; ")));
+        }
+        Ok(records)
+    }
+}
+
+async fn look_up(
+    resolver: &TokioResolver,
+    query: &str,
+    is_secure: bool,
+) -> Result<Vec<Record>, String> {
+    let name = Name::from_str_relaxed(query).map_err(|why| why.to_string())?;
+    let found = resolver.srv_lookup(name).await.map_err(|why| match why.is_no_records_found() {
+        true => "no such host".to_owned(),
+        false => why.to_string(),
+    })?;
+    let mut records = Vec::new();
+    for answer in found.answers() {
+        let RData::SRV(srv) = &answer.data else { continue };
+        let Some(host) = host(&srv.target.to_ascii()) else { continue };
+        let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, srv.port) };
+        records.push(Record { endpoint, priority: srv.priority, weight: srv.weight });
+    }
+    records.sort_by_cached_key(|record| (record.priority, record.endpoint.to_string()));
+    if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }
+}
+
+/// Returns a target as the host of a URL. The target `.` means that there is no such service.
+fn host(target: &str) -> Option<String> {
+    let host = target.strip_suffix('.').unwrap_or(target);
+    let is_valid = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    (is_valid && !host.is_empty()).then(|| host.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_suffix_follows_the_mark_of_tls() {
+        let domain = |suffix: &str| Domain { name: "a.test".to_owned(), suffix: suffix.to_owned() };
+        assert_eq!(domain("").query("etcd-server", false), "_etcd-server._tcp.a.test");
+        assert_eq!(domain("b").query("etcd-client", true), "_etcd-client-ssl-b._tcp.a.test");
+    }
+
+    #[test]
+    fn a_target_must_be_a_host_name() {
+        assert_eq!(host("m_1.a-b.test.").as_deref(), Some("m_1.a-b.test"));
+        for target in [".", "", "a\\,b.test.", "a/b.test.", "a@b.test."] {
+            assert_eq!(host(target), None, "{target}");
+        }
+    }
+}
