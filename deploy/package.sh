@@ -84,7 +84,7 @@ mkdir "$archive/completions"
 "$program" completion zsh >"$archive/completions/_kat-agent"
 "$program" completion fish >"$archive/completions/kat-agent.fish"
 libraries | gzip -9n >"$archive/libraries.gz"
-# etcd comes last, so that it is the link, and kat-agent can be extracted alone.
+# etcd comes last, so that it is the link, and the program can be extracted alone.
 (cd "$folder" && find "$name" ! -path "$name/etcd" | sort && echo "$name/etcd") |
 	tar --create --directory "$folder" --format=gnu --mtime="@$SOURCE_DATE_EPOCH" \
 		--owner=0 --group=0 --numeric-owner --no-recursion --files-from - |

@@ -54,6 +54,7 @@ mod in_memory;
 mod inbox;
 mod lag;
 mod lessor;
+mod migration;
 mod open;
 mod options;
 mod peers;

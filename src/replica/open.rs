@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::applier::Applier;
 use super::clock::Clock;
-use super::compatible::Migration;
 use super::counters::Counters;
 use super::crash::Crash;
 use super::driver::Driver;
@@ -17,6 +16,7 @@ use super::force::{force_new_cluster, replay};
 use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::lessor::Lessor;
+use super::migration::Migration;
 use super::options::Options;
 use super::pending::Pending;
 use super::progress::Progress;

@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::clock::{Clock, Timings};
-use super::compatible::Migration;
 use super::counters::Counters;
 use super::crash::Crash;
 use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::lessor::Lessor;
+use super::migration::Migration;
 use super::pending::Pending;
 use super::progress::Progress;
 use super::proposal_memory::ProposalMemory;

@@ -143,8 +143,7 @@ impl TlsSide {
             self.check_files(own)?;
         }
         let with_name = |tls: ClientTls| match &self.server_name {
-            // Leaked once, at the first start of a member.
-            Some(name) => tls.for_name(name.clone().leak()),
+            Some(name) => tls.for_name(name),
             None => tls,
         };
         let client = for_client.map(|options| ClientTls::new(&options).map(with_name)).transpose();

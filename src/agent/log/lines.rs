@@ -245,16 +245,15 @@ impl Form {
                 let file = metadata.file().unwrap_or("kat").trim_start_matches("src/");
                 let caller = format!("{file}:{}", metadata.line().unwrap_or(0));
                 let ts = now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-                let mut fields = message.fields.clone();
-                fields.retain(|(name, _)| name != "event");
+                let fields = &message.fields;
                 let text = message.text.as_str();
                 if self == Form::EtcdConsole {
                     let line = format!("{ts}\t{level}\t{caller}\t{}", printable(text));
-                    let fields = object(&[], &fields);
+                    let fields = object(&[], fields);
                     return if fields == "{}" { line } else { format!("{line}\t{fields}") };
                 }
                 let head = [("level", level), ("ts", &ts), ("caller", &caller), ("msg", text)];
-                object(&head, &fields)
+                object(&head, fields)
             }
         }
     }

@@ -17,7 +17,7 @@ pub(crate) const WAL: &str = "wal";
 
 const TEXT: &str = "This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
                     serve an empty store; this file makes it refuse to start. Do not delete it.\n\
-                    Until a migration from etcd is finished: kat-agent migrate back --data-dir DIR\n\
+                    During a migration from etcd: kat-agent migrate back --data-dir DIR\n\
                     To move the keys to stock etcd: kat-agent snapshot save FILE --data-dir DIR, \
                     then etcdutl snapshot restore FILE.\n";
 

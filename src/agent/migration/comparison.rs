@@ -26,7 +26,7 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How often the whole store is compared, and how soon again if no member could be compared.
 const COMPARE_EVERY: Duration = Duration::from_secs(600);
 const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// How often a member is asked for one hash, and the pause in between: it may lag, or still compact.
+/// How often a member is asked for one hash, and the pause between: it may lag, or still compact.
 const ATTEMPTS_MAX: usize = 4;
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How often the operator is reminded that the migration can be finished.

@@ -171,8 +171,8 @@ fn report(endpoint: &str, why: &Status) -> Report {
             (Kind::DENIED, "name a user with the root role: --user and --password-file, or --cert")
         }
         Code::FailedPrecondition if !is(refusals::NOT_FOR_LEARNER) => {
-            let fix = "every member must run kat, answer, and have the same keys. Start kat on that \
-                       member, or remove it, and repeat the command";
+            let fix = "every member must run kat, answer, and have the same keys. Start kat on \
+                       that member, or remove it, and repeat the command";
             return Kind::NOT_FINISHED.report(what, fix).because(text);
         }
         _ => {

@@ -66,7 +66,7 @@ impl Plan {
             facts.term = term;
         }
         let base = needs_roster.then(|| read_roster(&files, &log)).transpose()?;
-        let takeover = Takeover::new(log, &facts, base, limits).map_err(unfit)?;
+        let takeover = Takeover::new(log, &mut facts, base, limits).map_err(unfit)?;
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
         let plan = Plan {
             files,
@@ -93,7 +93,7 @@ impl Plan {
         let (what, fix) = if let Some(version) = unknown {
             let fix = "kat takes over etcd 3.4 to 3.7: upgrade etcd, or install a newer kat";
             (format!("the data of etcd {version} is not supported"), fix)
-        } else if self.facts.has_alarm {
+        } else if !self.facts.alarms.is_empty() {
             let fix = "start etcd, resolve what `etcdctl alarm list` shows, and disarm it";
             ("the cluster has an active alarm".to_owned(), fix)
         } else if self.facts.is_downgrading {

@@ -29,7 +29,7 @@ pub struct ClientTls {
     trust: Option<Arc<Trust>>,
     allowed: Allowed,
     /// A name that the certificate of every server must have, instead of that of its host.
-    name: Option<&'static str>,
+    name: Option<Arc<str>>,
 }
 
 impl ClientTls {
@@ -80,8 +80,8 @@ impl ClientTls {
     /// The same for servers whose certificates all have this name, whatever their hosts are
     /// called.
     #[must_use]
-    pub fn for_name(self, name: &'static str) -> ClientTls {
-        ClientTls { name: Some(name), ..self }
+    pub fn for_name(self, name: &str) -> ClientTls {
+        ClientTls { name: Some(name.into()), ..self }
     }
 
     /// The same for gRPC: its servers may refuse a handshake that does not name HTTP/2.
@@ -96,7 +96,7 @@ impl ClientTls {
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = ServerName::try_from(self.name.unwrap_or(host).to_owned());
+        let name = ServerName::try_from(self.name.as_deref().unwrap_or(host).to_owned());
         let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
         let authorities = self.trust.as_deref().map(Trust::current);
         let verifier = Arc::new(Verifier::new(authorities, self.allowed.clone()));

@@ -175,7 +175,7 @@ fn a_read_waits_for_the_applier_if_there_is_a_learner() {
     assert!(is_readable(), "only this member can have answered");
     let learner = pb::Member { id: 2, is_learner: true, ..pb::Member::default() };
     let add = MemberAdd { member: Some(learner), learners_max: 1, replaces: 0 };
-    let added = replica.submit_change(&Caller::default(), Request::MemberAdd(add)).unwrap();
+    let added = replica.submit_change(&store::Caller::default(), Request::MemberAdd(add)).unwrap();
     member.work(Vec::new());
     assert!(added.now_or_never().is_some_and(|added| added.unwrap().is_ok()));
     drop(submit(&replica, put("b", 1)));

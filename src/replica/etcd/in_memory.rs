@@ -46,13 +46,13 @@ impl EtcdFiles {
         boot: u64,
     ) -> Result<(), Box<dyn std::error::Error>> {
         let log = EtcdLog::read(vec![(String::new(), Cursor::new(&self.wal))])?;
-        let facts = etcd::inspect(Cursor::new(&self.database))?;
+        let mut facts = etcd::inspect(Cursor::new(&self.database))?;
         let base = match log.snapshots().next().zip(self.snap.clone()) {
             Some(((index, _), file)) => (index, read_snap(Bytes::from(file))?),
             None => Default::default(),
         };
         let base = facts.needs_roster().then_some(base);
-        let mut takeover = Takeover::new(log, &facts, base, Limits::default())?;
+        let mut takeover = Takeover::new(log, &mut facts, base, Limits::default())?;
         let state = engines.states.open(0)?;
         etcd::import(&*state, Cursor::new(&self.database), takeover.source())?;
         etcd::begin_compatible(&*state);

@@ -25,10 +25,11 @@ pub(crate) struct Takeover<F> {
 
 impl<F: Read + Seek> Takeover<F> {
     /// Checks that kat can continue a log. `base` is the v2 store of a snapshot, with the index of
-    /// that, if the members of the database may be outdated.
+    /// that, if the members of the database may be outdated. The conditions in `database` are
+    /// brought up to the last entry.
     pub(crate) fn new(
         mut log: EtcdLog<F>,
-        database: &Facts,
+        database: &mut Facts,
         base: Option<(LogIndex, Roster)>,
         limits: Limits,
     ) -> Result<Takeover<F>, Unfit> {
@@ -46,7 +47,12 @@ impl<F: Read + Seek> Takeover<F> {
         let members = roster.as_ref().map_or_else(|| database.members.clone(), Roster::members);
         let version = roster.as_ref().and_then(Roster::version);
         let newest = Roster::new(members, version.or(database.cluster_version.as_ref()));
-        after.iter().try_for_each(|entry| log.check(entry))?;
+        for entry in after {
+            log.check(entry)?;
+            if entry.subject == Some(Subject::Condition) {
+                database.follow(&log.entry(entry)?.data);
+            }
+        }
         let newest = replay(&mut log, after, newest, limits)?;
         let source = Source { cluster: log.identity().cluster, position: aligned.position, roster };
         Ok(Takeover { log, aligned, source, newest })

@@ -2,11 +2,17 @@
 
 use std::io::{self, Read, Seek, Write};
 
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::decode::{Command, decode};
 use super::roster::Roster;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Frozen};
 use crate::ids::{ClusterId, LogIndex, Term};
-use crate::proto::etcdserverpb::Member;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::{AlarmMember, Member};
+use crate::store::command::{AccountChange, Request};
 use crate::store::outcome::{ImportError, Membership};
 use crate::store::reader::Reader;
 use crate::store::schema::{META, MIGRATED_FORMAT, meta, number, pair};
@@ -24,7 +30,7 @@ pub(crate) struct Facts {
     pub(crate) cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
     pub(crate) is_auth_on: bool,
-    pub(crate) has_alarm: bool,
+    pub(crate) alarms: Vec<AlarmMember>,
     pub(crate) is_downgrading: bool,
 }
 
@@ -34,11 +40,36 @@ impl Facts {
         self.storage < Some((3, 6))
     }
 
+    /// Follows an entry that the database lacks, if it changes alarms, a downgrade or whether
+    /// authentication is on.
+    pub(crate) fn follow(&mut self, data: &Bytes) {
+        let Ok(Some(Command { request, .. })) = decode(data) else { return };
+        match request {
+            Request::Alarm(request) if request.alarm != 0 => {
+                let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
+                match request.action() {
+                    AlarmAction::Activate => self.alarms.push(alarm),
+                    AlarmAction::Deactivate => self.alarms.retain(|it| *it != alarm),
+                    AlarmAction::Get => {}
+                }
+            }
+            Request::Downgrade(downgrade) => self.is_downgrading = !downgrade.target.is_empty(),
+            Request::Accounts(accounts) => match accounts.change {
+                Some(AccountChange::Enable(_)) => self.is_auth_on = true,
+                Some(AccountChange::Disable(_)) => self.is_auth_on = false,
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+
     /// Takes a row. The import reports one that makes no sense.
     fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
         let count = || number(row).unwrap_or_default().cast_unsigned();
         match (bucket, key) {
-            (b"alarm", _) => self.has_alarm = true,
+            (b"alarm", _) if self.alarms.len() < MEMBERS_MAX => {
+                self.alarms.extend(AlarmMember::decode(key));
+            }
             (b"auth", b"authEnabled") => self.is_auth_on = *row == [1],
             (b"cluster", b"clusterVersion") => {
                 self.cluster_version = Some(String::from_utf8_lossy(row).into_owned());

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::roster::Attributes;
 use crate::proto::kat::CONF_CHANGE_TAG;
 use crate::proto::kat::etcd_log::{self as etcd, conf_change::Kind, entry::Request as Etcd};
 use crate::proto::kat::log;
@@ -39,9 +38,21 @@ pub(crate) enum Subject {
     Members,
     /// The same, in a form that 3.4 does not read.
     MembersSince35,
+    /// An alarm, a downgrade, or whether authentication is on.
+    Condition,
     /// A hashed password, which 3.4 does not read.
     PasswordHash,
     Other,
+}
+
+/// The name and the client URLs of a member, as the v2 store and its requests have them.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Attributes {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) name: String,
+    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    pub(super) client_urls: Vec<String>,
 }
 
 /// Tells whether an entry is in etcd's form.
@@ -61,7 +72,9 @@ pub(crate) fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
     Ok(match request {
         _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD) => Subject::Members,
         Request::MemberAttributes(_) | Request::ClusterVersion(_) => Subject::MembersSince35,
+        Request::Alarm(_) | Request::Downgrade(_) => Subject::Condition,
         Request::Accounts(log::Accounts { change: Some(change) }) => match change {
+            AccountChange::Enable(_) | AccountChange::Disable(_) => Subject::Condition,
             AccountChange::UserAdd(add) => hash(&add.hashed_password),
             AccountChange::UserChangePassword(change) => hash(&change.hashed_password),
             _ => Subject::Other,

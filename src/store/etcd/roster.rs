@@ -17,7 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Limits;
-use super::decode::{Unreadable, decode, malformed};
+use super::decode::{Attributes, Unreadable, decode, malformed};
 use crate::engine::Batch;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
@@ -45,15 +45,6 @@ struct Node {
     value: String,
     /// `null` in a leaf.
     children: Option<BTreeMap<String, Node>>,
-}
-
-#[derive(Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct Attributes {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(super) name: String,
-    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
-    pub(super) client_urls: Vec<String>,
 }
 
 #[derive(Default, Deserialize, Serialize)]

@@ -375,7 +375,10 @@ fn a_store_that_makes_no_sense_is_not_opened() {
     assert!(opens_after(|_| ()).is_ok());
     let why = |damage: &dyn Fn(&mut Batch)| opens_after(damage).err().unwrap();
     assert!(why(&|batch| batch.delete(meta, b"format")).contains("format"));
-    assert!(why(&|batch| batch.put(meta, b"format", &[0, 0, 0, 2])).contains("format"));
+    assert!(
+        why(&|batch| batch.put(meta, b"format", &(crate::store::FORMAT + 1).to_be_bytes()))
+            .contains("format")
+    );
     assert!(why(&|batch| batch.delete(meta, b"applied")).contains("applied"));
     assert!(why(&|batch| batch.put(meta, b"revision", b"x")).contains("revision"));
     assert!(why(&|batch| batch.put(meta, b"revision", &[0; 8])).contains("behind the last"));
