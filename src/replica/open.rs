@@ -246,6 +246,12 @@ pub(crate) fn read_stopped(
     Ok(Stopped { reader: store.reader(), identity: log.identity(), term: log.current_term() })
 }
 
+/// Applies the committed entries of a member that does not run, and flushes its store.
+pub(super) fn apply_committed(engines: &Engines) -> Result<(), Unusable> {
+    load(engines, &store::Options::default(), Limits::default())?.store.reader().flush();
+    Ok(())
+}
+
 /// Opens a member, with every entry applied that its log knows to be committed.
 ///
 /// # Errors

@@ -15,7 +15,7 @@ use crate::consensus::{self, Identity, transfer};
 use crate::engine::Engine;
 use crate::ids::{LogIndex, Term};
 use crate::proto::kat::etcd_log::{self, SnapshotRecord, record::Kind};
-use crate::replica::open::Engines;
+use crate::replica::open::{Engines, apply_committed};
 use crate::store::etcd::{self, Subject, View};
 
 /// The reason why a member cannot go back to etcd.
@@ -49,8 +49,19 @@ pub(crate) struct Leaving {
 }
 
 impl Leaving {
-    /// Checks that etcd can continue the log of a member.
+    /// Checks that etcd can continue the log of a member. If 3.4 would misread an entry, the
+    /// committed ones are applied first.
     pub(crate) fn new(engines: &Engines) -> Result<Leaving, NoWayBack> {
+        match Leaving::check(engines) {
+            Err(NoWayBack::Misread(_)) => {
+                apply_committed(engines).map_err(|why| NoWayBack::Damaged(why.to_string()))?;
+                Leaving::check(engines)
+            }
+            checked => checked,
+        }
+    }
+
+    fn check(engines: &Engines) -> Result<Leaving, NoWayBack> {
         let (log, generation) = (Arc::clone(&engines.log), consensus::generation(&*engines.log)?);
         let missing = |what: String| NoWayBack::Damaged(format!("{what} is missing"));
         if !engines.states.exists(generation) {

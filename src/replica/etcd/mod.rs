@@ -1,7 +1,7 @@
 //! Converts between the files of a stock etcd member and the engines of a kat member.
 //!
 //! Raft requires a member to keep its term, its vote and the entries that it has acknowledged.
-//! Both directions keep all three and apply nothing, so to the other members a conversion is a
+//! Both directions keep all three and commit nothing, so to the other members a conversion is a
 //! restart. Raft decides about uncommitted entries as it always does.
 //!
 //! - `wal.rs` reads and writes the records of etcd's WAL, and `snap.rs` its `.snap` files.
