@@ -90,6 +90,7 @@
 //! | how a node starts and stops | `agent/node/runtime/lifecycle.rs` |
 //! | backup and restore | `agent/node/backup/`, `agent/node/commands/snapshot_restore.rs` |
 //! | the dashboard | `agent/node/dashboard/` |
+//! | migration from etcd | `agent/migration/`, `replica/etcd/`, `store/etcd/` |
 //! | a flag of etcd | `agent/etcd/flags.rs` |
 //! | a rule about the code | `tests/tidy.rs` |
 //!

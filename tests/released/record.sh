@@ -1,10 +1,11 @@
 #!/bin/bash
 # Records what a release stores, and what it answers on that data, for tests/wire/released/.
 #
-#     tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT
+#     tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT [migrated]
 #
 # KAT_AGENT is the program of the release, PEERS the directory of `make peers`. The script needs
-# root: it runs in namespaces of its own, so that no path or name of this machine is recorded.
+# root: it runs in namespaces of its own, so that no path or name of this machine is recorded. With
+# `migrated` it records only the member that was taken over, for a format that no other one has.
 #
 # Every member is restarted once, which flushes its store, and is killed after further writes,
 # which are then in the raft log only. The keys in agent.tar.gz protect nothing but this test.
@@ -68,6 +69,25 @@ ask_all() {
 	ask member list
 }
 
+# Members of `kat-agent etcd`. The test starts them with the same flags.
+member() {
+	local name=$1 host=127.73.45.$2
+	start "${program[@]}" --name "$name" --data-dir "$name" --bcrypt-cost 4 "${@:3}" \
+		--listen-client-urls "http://$host:7379" --advertise-client-urls "http://$host:7379" \
+		--listen-peer-urls "http://$host:7380" --initial-advertise-peer-urls "http://$host:7380"
+}
+
+# A member that was taken over from etcd 3.5, with etcd's entries in its log.
+endpoint=http://127.73.45.8:7379
+program=("$peers/etcd-3.5")
+member migrated 8 --initial-cluster migrated=http://127.73.45.8:7380
+await && write_before_restart && stop KILL
+program=("$kat" etcd)
+member migrated 8 && await && write_before_kill && ctl auth enable >/dev/null
+ask_all >"$out/migrated.txt"
+stop KILL && pack migrated.tar.gz migrated
+[ "${4:-}" != migrated ] || exit 0
+
 # A node of kat.
 cat >cluster.kat <<-END
 	apiVersion: kat.dws.rip/v1alpha1
@@ -101,13 +121,7 @@ config = json.load(sys.stdin)
 print(json.dumps({part: config[part] for part in ("metadata", "spec")}, indent=2))' >"$out/$name.json"
 done
 
-# Members of `kat-agent etcd`. The test starts them with the same flags.
-member() {
-	local name=$1 host=127.73.45.$2
-	start "$kat" etcd --name "$name" --data-dir "$name" --bcrypt-cost 4 "${@:3}" \
-		--listen-client-urls "http://$host:7379" --advertise-client-urls "http://$host:7379" \
-		--listen-peer-urls "http://$host:7380" --initial-advertise-peer-urls "http://$host:7380"
-}
+# A member of `kat-agent etcd`.
 endpoint=http://127.73.45.9:7379
 member alone 9 --initial-cluster alone=http://127.73.45.9:7380
 await && write_before_restart && stop TERM

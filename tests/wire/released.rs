@@ -20,10 +20,13 @@ use crate::process::Folder;
 
 /// The commit of the release that the tests check.
 const RELEASE: &str = "fe73450";
+/// The first commit with format 2, which only a member that was taken over has.
+const FORMAT_2: &str = "05773b7";
 
-/// The path of a file that the release has left.
+/// The path of a file that a release has left.
 fn recorded(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(RELEASE).join(name)
+    let commit = if name.starts_with("migrated") { FORMAT_2 } else { RELEASE };
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join(name)
 }
 
 /// A command of a `kat-agent` that finds no files but those of a folder.

@@ -83,6 +83,18 @@ fn a_killed_member_of_the_release_serves_all_its_data() {
 }
 
 #[test]
+fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
+    let folder = unpacked("migrated.tar.gz");
+    for _ in 0..2 {
+        let (mut process, endpoint) = member(&folder, "migrated", 8);
+        process.wait_for(READY);
+        check_answers("migrated.txt", &endpoint, &[], |_| true);
+    }
+    let back = printed(&mut command(kat(), &folder, &["migrate", "back", "--data-dir=migrated"]));
+    assert!(back.contains("Start etcd 3.5"), "{back}");
+}
+
+#[test]
 fn three_killed_members_of_the_release_agree_on_all_their_data() {
     let folder = unpacked("three.tar.gz");
     let mut members = [1, 2, 3].map(|number| member(&folder, &format!("m{number}"), number));
