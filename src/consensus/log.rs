@@ -129,7 +129,7 @@ impl Log {
             match decode_entry(key, value) {
                 Ok(entry) if entry.index == expected && entry.term < self.last.1 => {
                     let (before, term) = (self.last.1, entry.term);
-                    let terms = format!("term {term} is behind one of term {before}");
+                    let terms = format!("term {term} follows an entry of term {before}");
                     failure = Some(format!("entry {expected} of {terms}"));
                 }
                 Ok(entry) if entry.index == expected => self.push(entry),
@@ -148,11 +148,11 @@ impl Log {
     fn check(&self, applied: LogIndex) -> Result<(), Damaged> {
         let (commit, last) = (self.hard_state.commit, self.last.0);
         if applied.0 > last {
-            return Err(Damaged(format!("it ends at {last}, the store stands at {applied}")));
+            return Err(Damaged(format!("it ends at {last}, but {applied} was applied")));
         }
         if applied.0 < self.cut.0 {
             let cut = self.cut.0;
-            return Err(Damaged(format!("it begins behind {cut}, the store stands at {applied}")));
+            return Err(Damaged(format!("it starts after {cut}, but only {applied} was applied")));
         }
         if commit > last {
             return Err(Damaged(format!("it ends at {last}, but {commit} was committed")));

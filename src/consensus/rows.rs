@@ -161,7 +161,7 @@ pub(super) fn decode_entry(key: &[u8], value: &[u8]) -> Result<Entry, String> {
     let entry = peer::Entry::decode(bytes::Bytes::copy_from_slice(value));
     let entry = entry.map_err(|why| why.to_string())?;
     if entry.index != index {
-        return Err(format!("it says that it is {}", entry.index));
+        return Err(format!("it has index {}", entry.index));
     }
     codec::entry_to_raft(entry)
 }

@@ -95,7 +95,8 @@ pub(super) fn holds(user: &User, role: &str) -> bool {
 impl Accounts {
     /// Takes a row.
     pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), Damaged> {
-        self.try_load(key, row).ok_or_else(|| Damaged(format!("bad row of accounts: {key:?}")))
+        self.try_load(key, row)
+            .ok_or_else(|| Damaged(format!("bad row of a user or role: {key:?}")))
     }
 
     fn try_load(&mut self, key: &[u8], row: &[u8]) -> Option<()> {

@@ -181,7 +181,9 @@ impl Rows<'_> {
             let body = Body::parse(row).ok_or_else(bad)?;
             if version.main > revision {
                 let main = version.main;
-                return Err(Damaged(format!("revision {main} lies behind the last, {revision}")));
+                return Err(Damaged(format!(
+                    "revision {main} is after the current one, {revision}"
+                )));
             }
             if loader.is_full() {
                 loader.flush(&mut keyspace, &mut leases);

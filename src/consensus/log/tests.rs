@@ -92,7 +92,7 @@ fn a_log_that_was_cut_begins_behind_the_cut() {
         assert_eq!(log.term(3), Ok(2));
         assert!(log.term(2).is_err());
     }
-    let why = "raft log: it begins behind 3, the store stands at 2";
+    let why = "raft log: it starts after 3, but only 2 was applied";
     assert_eq!(refusal(&engine, 2), why);
 }
 
@@ -121,14 +121,14 @@ fn an_entry_that_is_no_entry_is_refused() {
 fn a_term_that_falls_is_refused() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 3), (3, 2)]);
-    assert_eq!(refusal(&engine, 1), "raft log: entry 3 of term 2 is behind one of term 3");
+    assert_eq!(refusal(&engine, 1), "raft log: entry 3 of term 2 follows an entry of term 3");
 }
 
 #[test]
 fn a_store_ahead_of_the_log_is_refused() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 1)]);
-    assert_eq!(refusal(&engine, 3), "raft log: it ends at 2, the store stands at 3");
+    assert_eq!(refusal(&engine, 3), "raft log: it ends at 2, but 3 was applied");
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(crate) fn read_except<R: Read + Seek>(
     let bytes = file.seek(SeekFrom::End(0))?;
     let meta = Meta::find(&mut file, bytes)?;
     if meta.pages > bytes / meta.page_bytes {
-        return Err(bad("the file ends before its last page"));
+        return Err(bad("the file is truncated"));
     }
     let pages = usize::try_from(meta.pages).ok().ok_or_else(|| bad("too many pages"))?;
     let met = vec![false; pages];
@@ -160,7 +160,7 @@ struct Page<'a> {
 impl<'a> Page<'a> {
     fn parse(number: u64, bytes: &'a [u8]) -> io::Result<Page<'a>> {
         let kind = u16_at(bytes, 8).zip(u16_at(bytes, 10));
-        let (kind, count) = kind.ok_or_else(|| bad(format!("page {number}: it is cut off")))?;
+        let (kind, count) = kind.ok_or_else(|| bad(format!("page {number}: truncated header")))?;
         Ok(Page { number, bytes, kind, count: count.into() })
     }
 
@@ -171,7 +171,7 @@ impl<'a> Page<'a> {
     /// The page below an element of a branch.
     fn child(&self, element: usize) -> io::Result<u64> {
         let place = HEADER_BYTES + element * ELEMENT_BYTES;
-        u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("its rows are truncated"))
+        u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("truncated branch element"))
     }
 
     /// The flags, key and value of an element of a leaf. `end` is where those of
@@ -187,7 +187,8 @@ impl<'a> Page<'a> {
             let (key, value) = (self.bytes.get(begin..value)?, self.bytes.get(value..behind)?);
             is_free.then_some((behind, (flags, key, value)))
         };
-        let (behind, row) = row().ok_or_else(|| self.bad("its rows are out of place"))?;
+        let (behind, row) =
+            row().ok_or_else(|| self.bad("leaf elements overlap or are out of bounds"))?;
         *end = behind;
         Ok(row)
     }
@@ -215,7 +216,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         self.deeper(|walk| match page.kind {
             LEAF => walk.leaf(&page, last),
             BRANCH => (0..page.count).try_for_each(|at| walk.tree(page.child(at)?, last)),
-            _ => Err(page.bad("it is neither a leaf nor a branch")),
+            _ => Err(page.bad("neither a leaf nor a branch")),
         })?;
         self.bytes -= bytes.len();
         Ok(())
@@ -236,24 +237,24 @@ impl<R: Read + Seek> Walk<'_, R> {
         let bad = |what: &str| bad(format!("page {number}: {what}"));
         let at = usize::try_from(number).unwrap_or(usize::MAX);
         if at >= self.met.len() {
-            return Err(bad("there is no such page"));
+            return Err(bad("page ID out of range"));
         }
         self.file.seek(SeekFrom::Start(number * self.page_bytes as u64))?;
         let mut bytes = vec![0; self.page_bytes];
         self.file.read_exact(&mut bytes)?;
         let more = usize_at(&bytes, 12).unwrap_or(usize::MAX);
         let run = at.checked_add(more).and_then(|last| self.met.get_mut(at..=last));
-        let run = run.ok_or_else(|| bad("it extends past the last page"))?;
+        let run = run.ok_or_else(|| bad("overflow extends past the last page"))?;
         if u64_at(&bytes, 0) != Some(number) {
-            return Err(bad("it has another number"));
+            return Err(bad("wrong page ID in the header"));
         }
         if run.iter().any(|met| *met) {
-            return Err(bad("it is used twice"));
+            return Err(bad("referenced twice"));
         }
         run.fill(true);
         let length = run.len().saturating_mul(self.page_bytes);
         if length > BYTES_MAX - self.bytes {
-            return Err(bad("it is too long"));
+            return Err(bad("exceeds the size limit"));
         }
         bytes.resize(length, 0);
         self.file.read_exact(&mut bytes[self.page_bytes..])?;
@@ -265,7 +266,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         for element in 0..page.count {
             let (flags, key, value) = page.row(element, &mut end)?;
             if *key <= **last {
-                return Err(page.bad("its keys do not ascend"));
+                return Err(page.bad("keys are out of order"));
             }
             key.clone_into(last);
             match flags {
@@ -276,7 +277,7 @@ impl<R: Read + Seek> Walk<'_, R> {
                     self.bucket(page, value)?;
                     (self.take)(Item::End)?;
                 }
-                _ => return Err(page.bad("a row is neither a value nor a bucket")),
+                _ => return Err(page.bad("an element is neither a value nor a bucket")),
             }
         }
         Ok(())

@@ -264,7 +264,7 @@ fn what_is_no_file_is_refused() {
     assert_eq!(collect(b"").unwrap_err().to_string(), "not a bbolt file");
     assert_eq!(collect(&[7; 100_000]).unwrap_err().to_string(), "not a bbolt file");
     let cut = refusal(&bucket([5]), |file| file.truncate(file.len() - 1));
-    assert_eq!(cut, "the file ends before its last page");
+    assert_eq!(cut, "the file is truncated");
 }
 
 #[test]
@@ -273,17 +273,17 @@ fn pages_that_lie_are_refused() {
     let (rows, root) = (3 * PAGE_BYTES, 4 * PAGE_BYTES);
     let small = &bucket([5, 5]);
     let with = |at: usize, byte: u8| refusal(small, |file| file[at] = byte);
-    assert_eq!(with(rows, 9), "page 3: it has another number");
-    assert_eq!(with(rows + 8, 4), "page 3: it is neither a leaf nor a branch");
-    assert_eq!(with(rows + 12, 2), "page 3: it extends past the last page");
-    assert_eq!(with(rows + 10, 3), "page 3: its rows are out of place");
-    assert_eq!(with(rows + 16, 2), "page 3: a row is neither a value nor a bucket");
-    assert_eq!(with(rows + 16 + 16 + 4, 16), "page 3: its rows are out of place");
-    assert_eq!(with(rows + 16 + 2 * 16 + 7, 9), "page 3: its keys do not ascend");
+    assert_eq!(with(rows, 9), "page 3: wrong page ID in the header");
+    assert_eq!(with(rows + 8, 4), "page 3: neither a leaf nor a branch");
+    assert_eq!(with(rows + 12, 2), "page 3: overflow extends past the last page");
+    assert_eq!(with(rows + 10, 3), "page 3: leaf elements overlap or are out of bounds");
+    assert_eq!(with(rows + 16, 2), "page 3: an element is neither a value nor a bucket");
+    assert_eq!(with(rows + 16 + 16 + 4, 16), "page 3: leaf elements overlap or are out of bounds");
+    assert_eq!(with(rows + 16 + 2 * 16 + 7, 9), "page 3: keys are out of order");
     let root_of_bucket = root + 16 + 16 + b"rows".len();
-    assert_eq!(with(root_of_bucket, 9), "page 9: there is no such page");
-    assert_eq!(with(root_of_bucket, 4), "page 4: it is used twice");
-    assert_eq!(with(root_of_bucket, 1), "page 1: it is used twice");
+    assert_eq!(with(root_of_bucket, 9), "page 9: page ID out of range");
+    assert_eq!(with(root_of_bucket, 4), "page 4: referenced twice");
+    assert_eq!(with(root_of_bucket, 1), "page 1: referenced twice");
 }
 
 #[test]
@@ -298,10 +298,7 @@ fn of_two_meta_pages_the_good_and_later_one_counts() {
     let empty = super::meta(4096, 2, 5, 9);
     let mut changed = file.clone();
     changed[PAGE_BYTES + 16..][..empty.len()].copy_from_slice(&empty);
-    assert_eq!(
-        collect(&changed).unwrap_err().to_string(),
-        "page 2: it is neither a leaf nor a branch"
-    );
+    assert_eq!(collect(&changed).unwrap_err().to_string(), "page 2: neither a leaf nor a branch");
 }
 
 #[test]

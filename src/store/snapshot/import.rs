@@ -434,7 +434,7 @@ impl Rows {
         }
         let (major, minor) = self.release;
         if self.release > NEWEST {
-            return Err(bad(format!("etcd {major}.{minor} has written it, which is too new")));
+            return Err(bad(format!("etcd {major}.{minor} wrote it, and that version is too new")));
         }
         // The newest version may be a deletion that a compaction has removed.
         let compacted = self.scheduled.max(self.finished);
@@ -473,7 +473,7 @@ impl Rows {
         let (index, term) = source.map_or(own, |source| source.position);
         let is_missing = source.is_none() && (index.0 == 0 || term.0 == 0);
         if is_missing || index.0.max(term.0) >= COUNT_MAX.cast_unsigned() {
-            return Err(bad("it does not name its place in the log"));
+            return Err(bad("it has no valid raft index and term"));
         }
         if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
             roster.removed().for_each(|id| members::write_removed(id, &mut self.batch));
@@ -495,7 +495,7 @@ impl Rows {
     fn skip(&mut self, revisions: u64, changes: &[KeyValue]) -> io::Result<()> {
         let raised = i64::try_from(revisions).ok().and_then(|more| self.revision.checked_add(more));
         let raised = raised.filter(|revision| *revision < COUNT_MAX);
-        let main = raised.ok_or_else(|| bad("its revision cannot be raised so far"))?;
+        let main = raised.ok_or_else(|| bad("the raised revision is too large"))?;
         if changes.is_empty() {
             self.raise(Version { main, sub: 0, deleted: false }, &[]);
         }

@@ -125,7 +125,7 @@ pub(crate) fn read(
     }
     match source.read(&mut [0])? {
         0 => Ok(()),
-        _ => Err(bad("it goes on behind its end")),
+        _ => Err(bad("it has trailing data")),
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
                 assert!(items(&*changed).is_err(), "bit {bit} of byte {at}");
             }
         }
-        assert_eq!(items(whole.chain(&[0][..])).unwrap_err(), "it goes on behind its end");
+        assert_eq!(items(whole.chain(&[0][..])).unwrap_err(), "it has trailing data");
     }
 
     #[test]

@@ -381,7 +381,7 @@ fn a_store_that_makes_no_sense_is_not_opened() {
     );
     assert!(why(&|batch| batch.delete(meta, b"applied")).contains("applied"));
     assert!(why(&|batch| batch.put(meta, b"revision", b"x")).contains("revision"));
-    assert!(why(&|batch| batch.put(meta, b"revision", &[0; 8])).contains("behind the last"));
+    assert!(why(&|batch| batch.put(meta, b"revision", &[0; 8])).contains("after the current one"));
     assert!(why(&|batch| batch.put(revisions, b"x", b"x")).contains("revision"));
     let key = [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
     assert!(why(&|batch| batch.put(revisions, &key, b"x")).contains("revision"));

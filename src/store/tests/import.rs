@@ -236,10 +236,10 @@ fn files_of_others_are_refused() {
     assert_eq!(why(&[("other", &[])]), "it is not etcd's: it has no bucket key");
     assert_eq!(why(&[("key", &[])]), "it is not etcd's: it has no bucket meta");
     let meta = |rows: &[Row<'_>]| why(&[("key", &[]), ("meta", rows)]);
-    assert_eq!(meta(&[INDEX]), "it does not name its place in the log");
+    assert_eq!(meta(&[INDEX]), "it has no valid raft index and term");
     assert_eq!(
         meta(&[INDEX, (b"storageVersion", b"3.8.0"), TERM]),
-        "etcd 3.8 has written it, which is too new"
+        "etcd 3.8 wrote it, and that version is too new"
     );
     let nested = |file: &mut Writer<'_>| file.bucket(b"key", |file| file.bucket(b"a", |_| Ok(())));
     let nested = bolt::write(nested, |_| Vec::new()).unwrap();
@@ -313,7 +313,7 @@ fn rows_that_would_do_harm_later_are_refused() {
             changes: vec![],
             keeps_alarms: true,
         };
-        assert_eq!(refusal(&file, &import_as), "its revision cannot be raised so far");
+        assert_eq!(refusal(&file, &import_as), "the raised revision is too large");
     }
 }
 
