@@ -115,7 +115,7 @@ pub(super) fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|why| {
         let fix = "raise the limits of processes and of open files (ulimit -u, ulimit -n)";
-        Report::system(format!("no threads can be started: {why}"), fix)
+        Report::system(format!("cannot start threads: {why}"), fix)
     })?;
     let done = runtime.block_on(work);
     // Tasks that still run have been asked to stop, and can be dropped safely.

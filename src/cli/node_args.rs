@@ -74,7 +74,7 @@ impl NodeArgs {
         self.description.inputs(global)
     }
 
-    /// The store elsewhere, if there are endpoints.
+    /// The external store, if there are endpoints.
     pub(super) fn remote_store(&self) -> Result<Option<RemoteStore>, Failure> {
         if self.endpoints.is_empty() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! `kat-agent recover`: makes a cluster of one member after a quorum is lost for good.
+//! `kat-agent recover`: makes a cluster of one member after a quorum is permanently lost.
 
 use clap::Args;
 

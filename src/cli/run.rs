@@ -1,4 +1,4 @@
-//! `kat-agent run`: runs an existing node, or one that uses a store elsewhere.
+//! `kat-agent run`: runs an existing node, or one that uses an external store.
 
 use clap::Args;
 

@@ -355,8 +355,8 @@ impl Driver {
         let is_slow = self.lag.on_tick(self.core.written().0, leads.then_some(role.commit.0));
         if is_slow && !self.core.is_transferring() && self.hand_over() {
             tracing::warn!(
-                "the disk of this member is slower than those of the others; another one leads \
-                 from now on"
+                "the disk of this member is slower than those of the others; transferring \
+                 leadership"
             );
         }
     }

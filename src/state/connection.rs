@@ -375,7 +375,7 @@ fn transport_endpoint(url: &str, connect_timeout: Duration) -> Result<transport:
     let has_scheme = url.contains("://") || url.starts_with("unix:");
     let full = if has_scheme { url.to_owned() } else { format!("http://{url}") };
     let endpoint = transport::Endpoint::from_shared(full)
-        .map_err(|error| Error::misuse(format!("{url:?} is no endpoint: {error}")))?;
+        .map_err(|error| Error::misuse(format!("{url:?} is not a valid endpoint: {error}")))?;
     Ok(endpoint
         .connect_timeout(connect_timeout)
         .http2_keep_alive_interval(PROBE_EVERY)

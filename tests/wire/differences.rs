@@ -90,7 +90,7 @@ fn keeping_the_value_of_a_deleted_key() {
         assert_eq!(value(&ours), "1");
         if !etcd.has_ended() {
             put(&etcd).expect("a put");
-            run(&etcd, both()).expect_err("etcd ends itself");
+            run(&etcd, both()).expect_err("etcd crashes");
             etcd.end();
         }
     }
@@ -106,7 +106,7 @@ fn sending_an_unknown_alarm_action() {
     let refused = raise(&ours).expect_err("it is refused");
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "malformed request"));
     put(&ours).expect("a put");
-    raise(&etcd).expect_err("etcd ends itself");
+    raise(&etcd).expect_err("etcd crashes");
     etcd.end();
 }
 
@@ -146,7 +146,7 @@ fn removing_the_last_voter() {
     let why = "etcdserver: re-configuration failed due to not enough started members";
     assert_eq!((refused.code(), refused.message()), (Code::Unknown, why));
     put(&ours).expect("a put");
-    remove(&etcd).expect_err("etcd ends itself");
+    remove(&etcd).expect_err("etcd crashes");
     etcd.end();
 }
 
@@ -167,7 +167,7 @@ fn moving_a_member_to_a_url_without_a_scheme() {
     let why = "etcdserver: given member URLs are invalid";
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, why));
     put(&ours).expect("a put");
-    update(&etcd).expect_err("etcd ends itself");
+    update(&etcd).expect_err("etcd crashes");
     etcd.end();
 }
 

@@ -88,8 +88,8 @@ impl Layers<'_> {
             let what = format!("{field} has {url}, and plaintext is allowed on loopback only");
             self.conflict(&[field], what, "http off loopback", "use 127.0.0.1, or https://");
         } else if is_wildcard {
-            let what = format!("{field} has {url}, which stands for all addresses");
-            let hint = "another listener of this node may have the port on one of them";
+            let what = format!("{field} has {url}, which is a wildcard address");
+            let hint = "another listener of this node may use the port on a specific address";
             self.conflict(&[field], what, hint, "name one address, or leave the field out");
         } else if field == "etcdClientURLs"
             && !url.is_secure

@@ -104,7 +104,7 @@ impl Shape {
         let ip = text.parse::<IpAddr>().ok();
         let is_known = ip.is_some() || is_name(text);
         let hint = match self {
-            Shape::Label if !is_label(text) => "no DNS label",
+            Shape::Label if !is_label(text) => "not a DNS label",
             Shape::Domain if text.len() > 200 => "longer than 200 characters",
             Shape::Domain if !text.split('.').all(is_label) => "not a lower-case DNS name",
             Shape::Cidr if !is_cidr(text) => "not an IPv4 address with a prefix length of 8 to 24",

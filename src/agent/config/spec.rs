@@ -198,7 +198,7 @@ pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>,
     };
     let root: Json = serde_json::from_str(json).map_err(|error| broken(error.to_string()))?;
     if !root.is_object() {
-        return Err(broken("it is no JSON object".to_owned()));
+        return Err(broken("it is not a JSON object".to_owned()));
     }
     let mut given = Vec::new();
     for field in FIELDS.iter().filter(|field| is_shared(field)) {
@@ -243,7 +243,7 @@ mod tests {
     fn a_stored_form_that_is_damaged_says_where() {
         for (json, why) in [
             ("", "EOF while parsing a value at line 1 column 0"),
-            ("[]", "it is no JSON object"),
+            ("[]", "it is not a JSON object"),
             (r#"{"agentPort":0}"#, "agentPort must be an integer from 1 to 65535"),
         ] {
             let invalid = Spec::from_cluster_json(json).unwrap_err();

@@ -114,7 +114,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("initial-cluster", Text, "default=http://localhost:2380", Works,
         "Initial members, for bootstrap."),
     flag("initial-cluster-state", Choice(&["new", "existing"]), "new", Works, "new or existing."),
-    flag("initial-cluster-token", Text, "etcd-cluster", Works, "Tells clusters apart."),
+    flag("initial-cluster-token", Text, "etcd-cluster", Works, "Distinguishes clusters."),
     flag("advertise-client-urls", Urls, "http://localhost:2379", Works,
         "Client URLs to advertise."),
     flag("discovery-token", Text, "", Works, "V3 discovery: token."),

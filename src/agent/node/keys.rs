@@ -171,5 +171,5 @@ fn log_created(cluster: &Cluster) {
 pub(super) fn log_unusable_config(why: &str) {
     let hint = format!("correct it, or delete it: etcdctl del {CLUSTER_CONFIG}");
     let event = "config_unusable";
-    tracing::warn!(event, why, hint, "the stored configuration cannot be used, and is not");
+    tracing::warn!(event, why, hint, "the stored configuration cannot be used, and is ignored");
 }

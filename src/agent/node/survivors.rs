@@ -135,7 +135,7 @@ pub(super) async fn ask(
 ) -> Vec<Other> {
     let page = format!("{PAGE}{}?{}", own.cluster, own.member);
     // The certificate is read for each connection.
-    let folder = tempdir().map_err(|why| format!("no temporary file can be made: {why}"));
+    let folder = tempdir().map_err(|why| format!("cannot create a temporary directory: {why}"));
     let client = folder.as_ref().map_err(Clone::clone).and_then(|folder| {
         let tls = Pki::for_command(pki_dir, node, &folder.path().join("node.crt"));
         tls.map(AgentClient::new).map_err(|why| why.what)
@@ -145,7 +145,7 @@ pub(super) async fn ask(
 
 async fn look(client: &Result<AgentClient, String>, page: &str, member: Member) -> Other {
     let answer = timeout(ANSWER_WITHIN, question(client, page, &member)).await;
-    let answer = answer.unwrap_or_else(|_elapsed| Err("it takes too long".to_owned()));
+    let answer = answer.unwrap_or_else(|_elapsed| Err("timed out".to_owned()));
     Other { member, answer }
 }
 

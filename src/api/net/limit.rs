@@ -77,7 +77,7 @@ impl ConnectionLimit {
         if free == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
             let (event, max) = ("connections_full", self.max);
             let hint = "close idle clients, or raise the limit of open files (LimitNOFILE=)";
-            tracing::warn!(event, max, hint, "all connections are taken: further clients wait");
+            tracing::warn!(event, max, hint, "connection limit reached: new clients wait");
         } else if free > self.max / 8 {
             // Warns again only after an eighth of the connections was free.
             self.is_full.store(false, Ordering::Relaxed);

@@ -34,7 +34,7 @@ async fn idle_connections_leave_descriptors_for_the_store() {
     }
     assert!(!server.has_ended(), "{}", server.whole_log());
     assert!(other.stop().await > 0);
-    assert!(server.whole_log().contains("all connections are taken"), "{}", server.whole_log());
+    assert!(server.whole_log().contains("connection limit reached"), "{}", server.whole_log());
     // A client that had to wait is served when other connections close.
     let late = async { KvClient::new(channel(&server).await).range(everything()).await };
     let (served, ()) = tokio::join!(late, connections.shutdown());

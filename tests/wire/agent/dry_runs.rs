@@ -123,7 +123,7 @@ fn no_dry_run_changes_anything() {
     let join: Vec<_> = join.iter().skip(1).map(String::as_str).collect();
     dry.is_running = true;
     dry.run("config apply", &["new.kat"], "-> 64");
-    dry.run("join", &join, "after it has received the store");
+    dry.run("join", &join, "after it has received a snapshot");
 
     let mut second = b.join();
     settle(&host.data_dir(), 2);

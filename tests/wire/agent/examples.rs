@@ -28,7 +28,7 @@ enum Way {
 const WAYS: &[(&str, Way)] = &[
     ("kat-agent init --config cluster.kat --dry-run", Way::Stopped),
     ("kat-agent init", Way::Serves("Became leader: ")),
-    ("kat-agent run --endpoints", Way::ServesBeside("Using a store elsewhere")),
+    ("kat-agent run --endpoints", Way::ServesBeside("Using an external store")),
     ("kat-agent run", Way::Serves("Became leader: ")),
     ("kat-agent recover", Way::Stopped),
     ("kat-agent join", Way::Joins),

@@ -87,7 +87,7 @@ fn add_revocation(
     let (is_ambiguous, spared) = (keys.is_none(), keys.unwrap_or_default());
     let (event, member) = ("node_revoked", id.as_str());
     if is_ambiguous {
-        let hint = "kat-agent cert rotate-ca   takes its access away";
+        let hint = "kat-agent cert rotate-ca   revokes its access";
         let text = "a removed node's certificate cannot be distinguished from its successor's";
         tracing::warn!(event, name, member, hint, "{text}");
     } else {

@@ -186,7 +186,7 @@ async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Repo
         Kind::UNREACHABLE.report(what, "let the nodes reach one another on that port").because(why)
     };
     if !url.starts_with("https://") {
-        return Err(failed(&"the URL is not one with TLS"));
+        return Err(failed(&"the URL does not use TLS"));
     }
     match client.ask(url, NEW_KEY, Some(body), SEND_WITHIN).await {
         Ok((status, _)) if status.is_success() => Ok(()),

@@ -59,7 +59,7 @@ pub(crate) fn check(
 /// files stay in memory.
 pub(crate) fn drop_from_memory(file: &File) {
     if let Err(why) = fadvise(file, 0, None, Advice::DontNeed) {
-        tracing::debug!(%why, "a backup stays in the memory of the kernel");
+        tracing::debug!(%why, "cannot drop a backup from the page cache");
     }
 }
 

@@ -135,13 +135,13 @@ pub(crate) fn cannot_write(path: &Path, why: &io::Error) -> Report {
     let (kind, fix) = match why.kind() {
         io::ErrorKind::AlreadyExists => (Kind::FILE_EXISTS, "name another file, or remove it"),
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            (Kind::NO_ACCESS, "give this user the right to write there, or name another file")
+            (Kind::NO_ACCESS, "give this user write permission there, or name another file")
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             (Kind::NO_SPACE, "free space on that file system, or name a file on another one")
         }
         io::ErrorKind::NotFound => (Kind::IO, "create the directory, or name another file"),
-        _ => (Kind::IO, "look at the file system, or name another file"),
+        _ => (Kind::IO, "check the file system, or name another file"),
     };
     kind.report(format!("cannot write {}", path.display()), fix).because(why)
 }

@@ -165,7 +165,7 @@ fn export(local: &NodeContext) {
     let backed_up = local.memory.findings().backed_up;
     let (name, help) = (
         "kat_backup_last_success_timestamp_seconds",
-        "When a backup last had all that the store has.",
+        "When the newest backup was last up to date.",
     );
     local.api.export(name, help, backed_up.map_or_else(started, Timestamp::as_second));
     let (name, help) = ("kat_backup_interval_seconds", "How often the store is backed up.");
@@ -186,7 +186,7 @@ fn log_failure(report: &Report, last: &mut Option<String>) {
 
 fn no_thread() -> Report {
     let fix = "raise the limit of processes (TasksMax= in a service unit)";
-    Kind::IO.report("the system refuses a thread", fix)
+    Kind::IO.report("cannot start a thread", fix)
 }
 
 /// The pause before the first backup of a process.
@@ -247,7 +247,7 @@ impl Attempt {
         for path in self.owner.partial_files(&self.directory).map_err(failed)? {
             if let Err(why) = remove_abandoned(&path) {
                 // It may belong to another user, and is not in the way.
-                tracing::debug!(path = %path.display(), %why, "an unfinished backup stays");
+                tracing::debug!(path = %path.display(), %why, "cannot remove an unfinished backup");
             }
         }
         let backups = self.owner.backups(&self.directory, Timestamp::now()).map_err(failed)?;

@@ -139,7 +139,7 @@ pub(crate) fn in_background<T: Send + 'static>(
         done.send(work()).ok();
     };
     if let Err(why) = thread::Builder::new().name(name.to_owned()).spawn(body) {
-        tracing::warn!(%why, "the system refuses a thread");
+        tracing::warn!(%why, "cannot start a thread");
     }
     outcome
 }

@@ -39,7 +39,7 @@ const HTTPS_PORT: u16 = 443;
 /// What to do about an endpoint that is no URL.
 const FIX: &str = "correct --endpoints";
 
-/// A store elsewhere, and how to connect to it.
+/// An external store, and how to connect to it.
 #[derive(Clone, Debug)]
 pub struct RemoteStore {
     /// The endpoints, as typed.
@@ -59,7 +59,7 @@ pub(crate) struct RemoteTls {
     pub(crate) certificate: Option<(PathBuf, PathBuf)>,
 }
 
-/// Takes part in the cluster of a store elsewhere, until it is asked to stop.
+/// Takes part in the cluster of an external store, until it is asked to stop.
 ///
 /// # Errors
 /// There is no cluster in that store, or the store refuses the user.
@@ -94,7 +94,7 @@ pub(crate) async fn run_with_tls(
     }
 }
 
-/// Creates a cluster in a store elsewhere, unless it has one of that name, and takes part
+/// Creates a cluster in an external store, unless it has one of that name, and takes part
 /// in it.
 ///
 /// # Errors
@@ -277,13 +277,13 @@ async fn take_part(
     let (inputs, config) = configure(&Inputs { purpose, ..inputs }, &cluster.stored)?;
     let (name, uid) = (cluster.stored.name.as_str(), cluster.uid.as_str());
     let node = config.node_name.as_str();
-    tracing::info!(event = "client_only", cluster = name, uid, node, "Using a store elsewhere");
+    tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
     let ttl = i64::from(config.spec.leader_lease_ttl_seconds);
     let election = Election::enter(state, node, ttl);
     let mut background = JoinSet::new();
     background.spawn(reload::reload_on_signal(inputs));
     background.spawn(status::log_on_signal_without_member(election.role(), node.to_owned()));
-    notify(&[NotifyState::Ready, NotifyState::Status("using a store elsewhere")]);
+    notify(&[NotifyState::Ready, NotifyState::Status("using an external store")]);
     let mut role = election.role();
     let has_role = async {
         let known = role.wait_for(|role| *role != Role::Unknown).await;

@@ -160,7 +160,7 @@ impl Attempt {
         let role = match (self.offer.is_learner, self.offer.replaces) {
             (true, _) => "a learner",
             (false, true) => "a voter, in the place of the dead node of that name",
-            (false, false) => "a voter, after it has received the store",
+            (false, false) => "a voter, after it has received a snapshot",
         };
         vec![
             format!("cluster       {}  (uid {})", self.offer.cluster, self.offer.uid),

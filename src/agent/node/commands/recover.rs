@@ -1,4 +1,4 @@
-//! `kat-agent recover`: makes a cluster of one member after a quorum is lost for good.
+//! `kat-agent recover`: makes a cluster of one member after a quorum is permanently lost.
 //!
 //! The other members are removed by commands in the raft log of this node, without their
 //! consent, and the cluster gets another id: members that come back are refused, and stop for good

@@ -179,7 +179,7 @@ fn old_record(contents: Contents, data_dir: &Path) -> Result<Option<Record>, Rep
         Contents::EtcdStore => Err(etcd_store(data_dir)),
         Contents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => Ok(None),
         Contents::ForeignFiles(names) => {
-            let what = format!("{} holds files of something else", data_dir.display());
+            let what = format!("{} contains unrelated files", data_dir.display());
             let fix = "name another --data-dir, or move the files away";
             Err(Kind::FOREIGN_FILES.report(what, fix).because(printable(&names.join(", "))))
         }
@@ -217,7 +217,7 @@ impl PlannedRestore {
     pub(crate) fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
         if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
             let fix = format!("give a number from 1 to {REVISION_MAX}");
-            return Err(Report::usage("the revision cannot be raised like that", fix));
+            return Err(Report::usage("the revision is out of range", fix));
         }
         let plan = &mut self.plan;
         plan.revision_known = plan.revision_known.max(above.unwrap_or(0));

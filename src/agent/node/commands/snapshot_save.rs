@@ -119,7 +119,9 @@ fn is_stream(path: &Path) -> bool {
 fn open_stream(path: &Path) -> Result<File, Report> {
     let file = File::options().write(true).open(path).map_err(|why| cannot_write(path, &why))?;
     match file.is_terminal() {
-        true => Err(Report::usage("a snapshot is not for a terminal", "name a file or a pipe")),
+        true => {
+            Err(Report::usage("cannot write a snapshot to a terminal", "name a file or a pipe"))
+        }
         false => Ok(file),
     }
 }

@@ -104,14 +104,14 @@ pub fn choose(
         (None, _) => configured.complete(system, None),
         (Some(reason), Some(own)) => configured.complete(own, Some(reason)),
         (Some(reason), None) => {
-            let what = "there is no place to keep data";
+            let what = "no usable data directory";
             let fix = "set HOME or XDG_DATA_HOME, or give --data-dir and the other paths";
             return Err(Problem::new(Kind::PATH, what, fix).because(reason).into());
         }
     };
     if are_nested(&paths.data_dir, &paths.backup_path) {
         let (data, backups) = (paths.data_dir.display(), paths.backup_path.display());
-        let what = format!("dataDir {data} and backupPath {backups} lie inside one another");
+        let what = format!("dataDir {data} and backupPath {backups} are nested");
         let fix = "set both, to separate directories";
         let why = "backups must outlive the store";
         return Err(Problem::new(Kind::CONFLICT, what, fix).because(why).into());

@@ -28,7 +28,7 @@ pub(crate) fn no_cluster(data_dir: &Path) -> Report {
     let fix = format!(
         "kat-agent init --config cluster.kat --data-dir {dir}   makes a cluster here\n\
          kat-agent join URL --token TOKEN --data-dir {dir}   joins one\n\
-         kat-agent run --endpoints URL   uses a store elsewhere"
+         kat-agent run --endpoints URL   uses an external store"
     );
     Kind::NO_CLUSTER.report(what, fix).because("run never makes a cluster; init does")
 }
@@ -68,9 +68,9 @@ pub(crate) fn etcd_store(data_dir: &Path) -> Report {
     Kind::ETCD_STORE.report(what, fix).because("there is member/ but no kat-state.json")
 }
 
-/// The directory holds files of something else.
+/// The directory contains unrelated files.
 pub(crate) fn foreign_files(data_dir: &Path, names: &[String]) -> Report {
-    let what = format!("{} holds files of something else", data_dir.display());
+    let what = format!("{} contains unrelated files", data_dir.display());
     let fix = "name another --data-dir, or move the files away";
     Kind::FOREIGN_FILES.report(what, fix).because(names.join(", "))
 }

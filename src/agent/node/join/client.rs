@@ -65,7 +65,7 @@ impl JoinClient {
         let body = serde_json::to_vec(body).expect("a request is plain data");
         let (url, (status, body)) = self.ask(path, &body).await?;
         let garbled = |why: &dyn std::fmt::Display| {
-            let what = format!("{url} answers something else");
+            let what = format!("{url} sent an unexpected response");
             Kind::STORE.report(what, "run the same version of kat on all nodes").because(why)
         };
         if status.is_success() {

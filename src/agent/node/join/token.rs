@@ -28,7 +28,7 @@ impl Token {
     pub(crate) fn create(authority: String) -> Result<Token, Report> {
         let mut bytes = [0; ID_BYTES + SECRET_BYTES];
         getrandom::fill(&mut bytes).map_err(|why| {
-            Kind::IO.report("the system has no random numbers", "try again").because(why)
+            Kind::IO.report("cannot generate random numbers", "try again").because(why)
         })?;
         let (id, secret) = bytes.split_at(ID_BYTES);
         Ok(Token { id: hex::encode(id), secret: hex::encode(secret), authority })

@@ -54,7 +54,7 @@ impl Row {
             Err(Kind::TOKEN.report(what, fix).because(why))
         };
         if self.hash != hash(&credentials.secret) {
-            return refused("the token is wrong", "its secret does not fit its id".to_owned());
+            return refused("the token is wrong", "its secret does not match its id".to_owned());
         }
         match &self.holder {
             Some(holder) if holder.key == credentials.key => Ok(()),

@@ -36,7 +36,7 @@ pub(crate) async fn serve(local: NodeContext) {
         }
         // The store matters more than the commands.
         Err(error) => {
-            let hint = "commands that ask this node do not work";
+            let hint = "commands cannot connect to this node";
             tracing::warn!(event = "no_admin_socket", what = error.what, hint, "no admin socket");
         }
     }

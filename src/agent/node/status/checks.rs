@@ -103,7 +103,7 @@ async fn reach_at(
 impl From<io::Error> for Unreached {
     fn from(error: io::Error) -> Unreached {
         let reason = match error.kind() {
-            ErrorKind::TimedOut => "it takes too long".to_owned(),
+            ErrorKind::TimedOut => "timed out".to_owned(),
             _ => reason(&error.to_string()),
         };
         let fault = match error.kind() {

@@ -98,7 +98,7 @@ async fn describe(local: &NodeContext, url: &str, node: &mut NodeStatus) -> io::
     // The other clock was read at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
     let facts: NodeFacts = serde_json::from_slice(&body)
-        .map_err(|why| io::Error::other(format!("it answers something else: {why}")))?;
+        .map_err(|why| io::Error::other(format!("unexpected response: {why}")))?;
     if facts.member != node.member {
         return Err(io::Error::other(format!("{} answers there", facts.name)));
     }

@@ -28,7 +28,7 @@ pub(in crate::agent::node) async fn log_on_signal_without_member(
             Role::Observer(leader) => leader.clone(),
         };
         let (event, node) = ("status", node.as_str());
-        tracing::info!(event, node, kat_leader, "Status: using a store elsewhere");
+        tracing::info!(event, node, kat_leader, "Status: using an external store");
     }
 }
 
