@@ -247,7 +247,7 @@ impl Configured<'_> {
             ("backupPath", self.backup_path),
             ("tls.pkiDir", self.pki_dir),
             ("volumeBasePath", self.volume_base_path),
-            ("--socket", socket_dir),
+            ("KAT_SOCKET directory", socket_dir),
         ] {
             if let Some((path, why)) = path.and_then(|path| Some((path, unwritable(path)?))) {
                 let what = format!("{name} {} cannot be written", path.display());
