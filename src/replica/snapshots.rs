@@ -120,12 +120,13 @@ pub(crate) fn import_etcd(
     mut database: impl Read + Seek,
 ) -> Result<Imported, ImportError> {
     let bad = |why: &dyn Display| store::Damaged(format!("bad snapshot: {why}"));
-    let facts = etcd::inspect(&mut database).map_err(|why| bad(&why))?;
+    let mut facts = etcd::inspect(&mut database).map_err(|why| bad(&why))?;
+    facts.forget_outdated();
     let (index, term) = snapshot.metadata.as_ref().map_or((0, 0), |it| (it.index, it.term));
     if facts.index.0 > index || term == 0 {
         return Err(bad(&format!("its database holds entry {}, not {index}", facts.index)).into());
     }
-    let roster = facts.needs_roster().then(|| Roster::from_json(&snapshot.data));
+    let roster = facts.needs_roster().then(|| Roster::from_snapshot(snapshot));
     let roster = roster.transpose().map_err(|why| bad(&why))?;
     let roster = roster.filter(|roster| !roster.members().is_empty());
     let source = Source { cluster, position: (LogIndex(index), Term(term)), roster };

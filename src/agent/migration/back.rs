@@ -60,6 +60,7 @@ pub(crate) fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Ret
     resume(&files)?;
     takeover::complete(&files)?;
     let mut returned = None;
+    // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
     if !files.has(DATABASE) || files.has(LOG) {
         let converted = with_engines(data_dir, |engines| {
             convert(&files, &Leaving::new(engines).map_err(|why| no_way_back(&why))?)

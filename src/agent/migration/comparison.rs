@@ -17,9 +17,10 @@ use crate::agent::errors::Report;
 use crate::agent::member::raise_corrupt;
 use crate::ids::MemberId;
 use crate::net::blocking::run_blocking;
+use crate::proto::etcdserverpb::RangeRequest;
 use crate::replica::Replica;
 use crate::store::Hashed;
-use crate::transport::Transport;
+use crate::transport::{Transport, check_stock_version};
 
 /// How often the phase and the compactions are looked at.
 const POLL_EVERY: Duration = Duration::from_millis(500);
@@ -94,6 +95,7 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
             // A member that has just started compares what it has caught up with.
             None if Instant::now() >= next_scan && replica.linearize().await.is_ok() => {
                 next_scan = Instant::now() + COMPARE_EVERY;
+                check_versions(replica, peers).await;
                 let reader = replica.reader().clone();
                 let Ok(Ok(hashed)) = run_blocking(move || reader.hash_kv(0)).await else {
                     continue;
@@ -102,12 +104,39 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
             }
             None => continue,
         };
-        let hashes = ask(replica, peers, own).await;
+        let mut hashes = ask(replica, peers, own).await;
+        if hashes.values().any(|hash| *hash != own.hash) && !has_keys(replica, own.revision).await {
+            hashes.clear();
+        }
         if hashes.is_empty() && own.revision != compacted {
             next_scan = Instant::now() + COMPARE_AGAIN_AFTER;
         }
         if let Err(why) = act(replica, peers, own, &hashes).await {
             return why;
+        }
+    }
+}
+
+/// Tells whether any key is known to exist at a revision. Without one, a scan and a compaction
+/// give different hashes, in etcd too.
+async fn has_keys(replica: &Replica, revision: i64) -> bool {
+    let (reader, key, range_end) = (replica.reader().clone(), "\0".into(), "\0".into());
+    let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+    matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
+}
+
+/// Warns of stock members that check permissions differently. A takeover refuses those, but a new
+/// member cannot know that authentication is on, and it may be enabled later.
+async fn check_versions(replica: &Replica, peers: &Transport) {
+    for member in replica.reader().members() {
+        let id = MemberId(member.id);
+        if replica.reader().is_auth_on()
+            && peers.runs_stock(id)
+            && let Ok(versions) = peers.version(&member.peer_ur_ls).await
+            && let Err(why) = check_stock_version(&versions.server, true)
+        {
+            let (event, member) = ("migration_unsupported", id.to_string());
+            tracing::error!(event, member, why, "the stores may diverge: upgrade or swap etcd");
         }
     }
 }

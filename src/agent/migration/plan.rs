@@ -56,6 +56,9 @@ impl Plan {
         let log = read_log(&files)?;
         let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
         let (database, mut facts) = open_database(&files, newest.filter(|_| !is_restored))?;
+        if !is_restored {
+            facts.forget_outdated();
+        }
         let mut needs_roster = facts.needs_roster();
         if let Some((index, term)) = newest.filter(|_| is_restored) {
             // The restore of 3.4 leaves the term and the members of the old cluster there.

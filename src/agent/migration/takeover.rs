@@ -55,6 +55,9 @@ pub(in crate::agent) fn take_over(
     );
     let revision = write(&mut plan, is_compatible)?;
     files.remove_old()?;
+    if is_compatible {
+        remember_wal_dir(data_dir, wal_dir)?;
+    }
     marker::replace_directory(&files.member_dir, OLD_SNAP)
         .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     complete(&files)?;

@@ -19,7 +19,7 @@ pub(crate) fn read_snap(file: Bytes) -> Result<Roster, Unreadable> {
     if crc32c::crc32c(&file.data) != file.checksum() {
         return Err(Unreadable::Malformed("it does not match its checksum".to_owned()));
     }
-    Roster::from_json(&peer::Snapshot::decode(file.data).map_err(malformed)?.data)
+    Roster::from_snapshot(&peer::Snapshot::decode(file.data).map_err(malformed)?)
 }
 
 /// Returns the `.snap` file of a store.

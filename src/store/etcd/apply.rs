@@ -40,8 +40,12 @@ impl Default for Limits {
 
 impl Limits {
     /// Puts the limits into a request.
-    pub(super) fn settle(self, request: &mut Request) {
+    pub(super) fn settle(self, members: &Members, request: &mut Request) {
         match request {
+            // 3.4 and 3.5 have no flag for it.
+            Request::MemberAdd(add) if version(members).is_some_and(|it| it < (3, 6)) => {
+                add.learners_max = 1;
+            }
             Request::LeaseGrant(grant) => grant.ttl = grant.ttl.max(self.ttl_min),
             Request::MemberAdd(add) => add.learners_max = self.learners_max,
             _ => {}
@@ -68,7 +72,7 @@ impl Store {
             )
         });
         let Some(Command { id, caller, mut request }) = command else { return };
-        self.etcd_limits.settle(&mut request);
+        self.etcd_limits.settle(&self.shared.state.read().members, &mut request);
         self.hash_password(index, &mut request);
         let operation = operation(&request);
         // A simple token ends with the index that etcd's store has before the login.
@@ -127,8 +131,11 @@ impl Store {
 /// Tells whether stock members may disagree on a txn. Up to 3.6, only the member that was asked
 /// checks the ranges at its top level.
 pub(super) fn splits_on_ranges(members: &Members, txn: &TxnRequest) -> bool {
-    let version = || members.version().and_then(|version| release(version.as_bytes()));
-    txn.success.iter().chain(&txn.failure).any(is_range) && version() < Some((3, 7))
+    txn.success.iter().chain(&txn.failure).any(is_range) && version(members) < Some((3, 7))
+}
+
+fn version(members: &Members) -> Option<(u32, u32)> {
+    members.version().and_then(|version| release(version.as_bytes()))
 }
 
 fn is_range(op: &RequestOp) -> bool {

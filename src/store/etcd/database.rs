@@ -40,6 +40,21 @@ impl Facts {
         self.storage < Some((3, 6))
     }
 
+    /// Forgets the rows that the cluster's version does not update. A restore by 3.4 leaves those
+    /// of a newer release in the database.
+    pub(crate) fn forget_outdated(&mut self) {
+        let Some(version) = self.cluster_version.as_ref().and_then(|it| release(it.as_bytes()))
+        else {
+            return;
+        };
+        if version < (3, 6) {
+            self.storage = None;
+        }
+        if version == (3, 4) {
+            self.term = Term(0);
+        }
+    }
+
     /// Follows an entry that the database lacks, if it changes alarms, a downgrade or whether
     /// authentication is on.
     pub(crate) fn follow(&mut self, data: &Bytes) {

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::proto::etcdserverpb::Member;
+use crate::proto::etcdserverpb::request_op::Request as Op;
+use crate::proto::etcdserverpb::{Member, TxnRequest};
 use crate::proto::kat::CONF_CHANGE_TAG;
 use crate::proto::kat::etcd_log::{self as etcd, conf_change::Kind, entry::Request as Etcd};
 use crate::proto::kat::log;
@@ -12,6 +13,10 @@ use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
 use crate::store::snapshot::export;
+
+/// The deepest nesting that can be decoded again. prost allows 100 levels of messages: one for the
+/// txn, two for each nested one, and two for an operation.
+const NESTED_TXNS_MAX: usize = 48;
 
 /// Returns the entry of a command, with etcd's request id. etcd knows no agent: its commands are
 /// those of the user `root`.
@@ -27,6 +32,7 @@ pub(crate) fn encode(
     let request = match request {
         Request::Put(put) => Etcd::Put(put),
         Request::DeleteRange(delete) => Etcd::DeleteRange(delete),
+        Request::Txn(txn) if depth(&txn) > NESTED_TXNS_MAX => return Err(Rejection::Malformed),
         Request::Txn(txn) => Etcd::Txn(txn),
         Request::Compact(compact) => Etcd::Compact(compact),
         Request::LeaseGrant(grant) => Etcd::LeaseGrant(grant),
@@ -53,6 +59,15 @@ pub(crate) fn encode(
     };
     let header = Some(etcd::Header { id, user, auth_revision });
     Ok(etcd::Entry { id: 0, header, request: Some(request) }.encode_to_vec())
+}
+
+/// Returns how deeply txns are nested in one.
+fn depth(txn: &TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+        Some(Op::RequestTxn(nested)) => 1 + depth(nested),
+        _ => 0,
+    });
+    nested.max().unwrap_or(0)
 }
 
 fn auth(change: AccountChange) -> Etcd {

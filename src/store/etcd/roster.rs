@@ -21,6 +21,7 @@ use super::decode::{Attributes, Unreadable, decode, malformed};
 use crate::engine::Batch;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
+use crate::proto::kat::peer;
 use crate::store::command::Request;
 use crate::store::members::Members;
 use crate::store::snapshot::export::release;
@@ -87,6 +88,19 @@ impl Roster {
         Roster(members)
     }
 
+    /// Reads the v2 store of a raft snapshot. Raft decides who is a learner: in older releases an
+    /// update of its URLs lists a learner as a voter.
+    pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, Unreadable> {
+        let mut roster = Roster::from_json(&snapshot.data)?;
+        let conf_state = snapshot.metadata.as_ref().and_then(|it| it.conf_state.as_ref());
+        for member in roster.members() {
+            if conf_state.is_some_and(|raft| raft.learners.contains(&member.id)) {
+                roster.0.insert(Member { is_learner: true, ..member });
+            }
+        }
+        Ok(roster)
+    }
+
     /// Reads a v2 store.
     pub(crate) fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
         let Tree { root, .. } = serde_json::from_slice(json).map_err(malformed)?;
@@ -143,7 +157,7 @@ impl Roster {
     /// reject changes nothing.
     pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<(), Unreadable> {
         let Some(mut command) = decode(data)? else { return Ok(()) };
-        limits.settle(&mut command.request);
+        limits.settle(&self.0, &mut command.request);
         let unused = &mut Batch::default();
         match command.request {
             Request::ClusterVersion(version) => self.0.decide(version, unused),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Limits, Roster, Unreadable, begin_compatible, encode, subject};
+use super::{Facts, Limits, Roster, Unreadable, begin_compatible, encode, subject};
 use crate::engine::Memory;
 use crate::ids::{ClusterId, LogIndex, ProposalId, Term};
 use crate::proto::etcdserverpb::{self as pb, request_op::Request as Op};
-use crate::proto::kat::{etcd_log, log};
+use crate::proto::kat::{etcd_log, log, peer};
 use crate::store::{
     AccountChange, Caller, ENGINE, Genesis, Options, Rejection, Reply, Request, Store,
     append_command, begin_entry,
@@ -91,9 +91,9 @@ fn requests_that_crash_etcd_are_refused_before_they_are_proposed() {
 }
 
 #[test]
-fn the_limits_of_this_member_apply() {
+fn the_minimum_ttl_of_this_member_applies_and_3_5_has_one_learner() {
     let mut store = open("3.5.0");
-    store.set_etcd_limits(Limits { ttl_min: 5, learners_max: 1 });
+    store.set_etcd_limits(Limits { ttl_min: 5, learners_max: 2 });
     let granted = apply(&mut store, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: -1, id: 3 }));
     assert!(matches!(granted, Ok(Reply::LeaseGrant(lease)) if lease.ttl == 5));
     let add = |id| log::MemberAdd { member: Some(member(id, true)), learners_max: 9, replaces: 0 };
@@ -150,4 +150,38 @@ fn v2_data_and_unknown_requests_are_unreadable() {
     assert!(matches!(read(vec![0x62, 0]), Err(Unreadable::Malformed(_))));
     let with_key = br#"{"Root":{"Children":{"1":{"Children":{"key":{"Value":"v"}}}}}}"#;
     assert!(matches!(Roster::from_json(with_key), Err(Unreadable::V2Data)));
+}
+
+#[test]
+fn no_txn_is_proposed_that_is_too_deep_to_be_decoded() {
+    let mut store = open("3.7.0");
+    let mut txn = pb::TxnRequest { success: ops(vec![put(false)]), ..Default::default() };
+    for nested in 0..52 {
+        match encode(&store.reader(), 9, &Caller::default(), Request::Txn(txn.clone())) {
+            Ok(entry) => drop(apply_entry(&mut store, entry).unwrap()),
+            Err(why) => assert_eq!((why, nested > 48), (Rejection::Malformed, true)),
+        }
+        txn = pb::TxnRequest { success: ops(vec![Op::RequestTxn(txn)]), ..Default::default() };
+    }
+}
+
+#[test]
+fn raft_decides_who_is_a_learner() {
+    let data = Roster::new(vec![member(1, false), member(2, false)], None).to_json().into();
+    let conf_state = peer::ConfState { voters: vec![1], learners: vec![2], ..Default::default() };
+    let metadata = Some(peer::SnapshotMetadata { conf_state: Some(conf_state), index: 5, term: 1 });
+    let roster = Roster::from_snapshot(&peer::Snapshot { data, metadata }).unwrap();
+    assert_eq!(roster.members(), [member(1, false), member(2, true)]);
+}
+
+#[test]
+fn rows_that_the_clusters_version_does_not_update_do_not_count() {
+    for (version, needs_roster, term) in
+        [("3.4.0", true, 0), ("3.5.0", true, 9), ("3.7.0", false, 9)]
+    {
+        let (storage, cluster_version) = (Some((3, 7)), Some(version.to_owned()));
+        let mut facts = Facts { storage, cluster_version, term: Term(9), ..Facts::default() };
+        facts.forget_outdated();
+        assert_eq!((facts.needs_roster(), facts.term), (needs_roster, Term(term)), "{version}");
+    }
 }

@@ -344,7 +344,7 @@ pub(crate) struct ConfState {
     #[serde(default)]
     pub(crate) voters: Vec<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    learners: Vec<u64>,
+    pub(crate) learners: Vec<u64>,
     #[serde(default)]
     auto_leave: bool,
 }

@@ -11,7 +11,8 @@
 //! - Unknown buckets are skipped, and so are unknown rows of `auth`, `cluster` and `meta`.
 //! - The bucket `members` says who belongs to the cluster: after a restore, `confState` may
 //!   be that of the cluster before. But etcd before 3.5.20 leaves a learner that it promotes
-//!   a learner in `members`; there `confState` is right.
+//!   a learner in `members`, and older releases list a learner whose URLs change as a voter;
+//!   there `confState` is right.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -235,6 +236,7 @@ struct Rows {
     term: i64,
     members: BTreeMap<u64, Member>,
     voters: Vec<u64>,
+    learners: Vec<u64>,
     release: (u32, u32),
     /// That of entries and rows.
     format: u32,
@@ -264,6 +266,7 @@ impl Rows {
             term: 0,
             members: BTreeMap::new(),
             voters: Vec::new(),
+            learners: Vec::new(),
             release: NEWEST,
             format: FIRST_FORMAT,
             writer: String::new(),
@@ -413,8 +416,8 @@ impl Rows {
             b"scheduledCompactRev" => self.scheduled = compaction()?,
             b"finishedCompactRev" => self.finished = compaction()?,
             b"confState" => {
-                let ConfState { voters, .. } = serde_json::from_slice(row).ok()?;
-                self.voters = voters;
+                let ConfState { voters, learners, .. } = serde_json::from_slice(row).ok()?;
+                (self.voters, self.learners) = (voters, learners);
             }
             // etcd before 3.6 does not write it.
             b"storageVersion" => self.release = release(row).unwrap_or(self.release),
@@ -482,10 +485,9 @@ impl Rows {
             }
             return Ok(Genesis { cluster, members: roster.all().cloned().collect(), index, term });
         }
-        for voter in &self.voters {
-            if let Some(member) = self.members.get_mut(voter) {
-                member.is_learner = false;
-            }
+        for (id, member) in &mut self.members {
+            member.is_learner |= self.learners.contains(id);
+            member.is_learner &= !self.voters.contains(id);
         }
         let members = std::mem::take(&mut self.members).into_values().collect();
         Ok(Genesis { cluster, members, index, term })
