@@ -67,7 +67,15 @@ pub(super) async fn admit(
         return Refused::new(StatusCode::CONFLICT, why.reason()).into_response();
     }
     transport.learn(&headers);
-    next.run(request).await
+    let mut response = next.run(request).await;
+    // Stock etcd takes any 403 for its removal from the cluster, and exits.
+    if is_stock && response.status() == StatusCode::FORBIDDEN {
+        let sender = identity::text(&headers, &identity::FROM).and_then(identity::member_id);
+        if !sender.is_some_and(|sender| local.replica.reader().was_removed(sender)) {
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+    }
+    response
 }
 
 /// Receives one message.

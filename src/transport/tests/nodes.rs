@@ -86,6 +86,11 @@ impl Machine {
         Machine { engines: found_in_memory(id, members), ..self }
     }
 
+    pub(super) fn compatible(self) -> Machine {
+        crate::replica::etcd::in_memory::begin_compatible(&self.engines);
+        self
+    }
+
     pub(super) async fn start(self) -> Node {
         let tls = self.tls.as_ref().map(|tls| ClientTls::new(tls).unwrap());
         let transport = Transport::new(TransportOptions { tls, local: None }).unwrap();

@@ -18,7 +18,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::nodes::{Node, PATIENCE, found, found_with, has, leader, put, start, stop, until};
+use super::nodes::{
+    Machine, Node, PATIENCE, found, found_with, has, leader, put, start, stop, until,
+};
 use crate::ids::{ClusterId, MemberId};
 use crate::net::client::{Client, request};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
@@ -112,6 +114,29 @@ async fn requests_that_make_no_sense_are_refused() {
     ] {
         assert_eq!(ask(node, get.clone(), path, (ours, 2), "").await.0, status, "{path}");
     }
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stock_etcd_is_forbidden_only_after_its_removal() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines.into_iter().map(Machine::compatible).collect()).await;
+    let at = leader(&nodes).await;
+    let (node, from) = (&nodes[at], nodes[(at + 1) % 3].id().0);
+    let stock = unnamed(node, from, "");
+    let (status, text) = send(node, stock.clone(), heartbeat(from, 99)).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
+    // A snapshot of a member that does not lead.
+    let (r#type, to) = (MessageType::MsgSnapshot.into(), node.id().0);
+    let (mut body, mut head) = (BytesMut::new(), request(Method::POST));
+    codec::put(&Message { r#type, from, to, term: 1, ..Message::default() }, &mut body);
+    head.headers_mut().unwrap().extend(stock.clone());
+    let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+    let answer = client.ask(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE).await;
+    assert_eq!(answer.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
+    let remove = Request::MemberRemove(MemberRemove { member: from });
+    node.replica.change_members(&Caller::default(), remove).await.unwrap();
+    assert_eq!(send(node, stock, heartbeat(from, to)).await.0, StatusCode::FORBIDDEN);
     stop(nodes).await;
 }
 
