@@ -295,9 +295,12 @@ impl Trial {
         let url = self.cluster[victim].url(PEER);
         self.cluster[victim].kill();
         fs::remove_dir_all(self.disks[victim].path("data")).unwrap();
-        self.cluster[victim].spawn_again_with(&[]);
-        let refused = self.cluster[victim].end();
-        assert_eq!(refused.code(), Some(1), "{}", self.cluster[victim].log());
+        // Stock etcd bootstraps again under its first id, if it was replaced before.
+        if !self.cluster[victim].program().is_stock() {
+            self.cluster[victim].spawn_again_with(&[]);
+            let refused = self.cluster[victim].end();
+            assert_eq!(refused.code(), Some(1), "{}", self.cluster[victim].log());
+        }
         let endpoint = self.cluster[other].endpoint();
         // An election may answer a change with an error, after which it happens all the same.
         // Stock etcd never answers one that it has passed on to the lost member.
