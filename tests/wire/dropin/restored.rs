@@ -1,7 +1,6 @@
-//! `kat-agent etcd` on data directories of stock etcd: it takes over what `etcdutl snapshot
-//! restore` has made, and refuses what has served clients.
+//! `kat-agent etcd` on the data directories that `etcdutl snapshot restore` makes. Those on which
+//! etcd has served are in `migration/`.
 
-use std::fs;
 use std::process::Command;
 
 use etcd_client::{GetOptions, PutOptions};
@@ -17,7 +16,7 @@ fn run(program: &str, arguments: &[&str]) {
 
 #[test]
 fn a_directory_that_etcdutl_has_restored_is_taken_over() {
-    let mut etcd = Server::etcd();
+    let etcd = Server::etcd();
     let lease = block_on(async {
         let mut client = connect(&etcd.endpoint()).await;
         let lease = client.lease_grant(600, None).await.unwrap().id();
@@ -52,15 +51,6 @@ fn a_directory_that_etcdutl_has_restored_is_taken_over() {
         server.start_again();
     }
     assert!(builder.path("data/member/snap.imported/db").exists(), "etcd's files are kept");
-
-    // The directory of an etcd that has served clients is no backup.
-    etcd.terminate();
-    let served = kat(&[&format!("--data-dir={}", etcd.path("data").display())]);
-    let before = fs::read(etcd.path("data/member/snap/db")).unwrap();
-    let (exit, said) = served.refused();
-    assert!(exit == 1 && said.contains("etcdutl snapshot restore"), "{said}");
-    assert!(fs::read(etcd.path("data/member/snap/db")).unwrap() == before);
-    assert!(!etcd.path("data/member/import").exists());
 }
 
 #[test]
