@@ -84,7 +84,12 @@ fn read_login(login: &Login) -> Result<AuthenticateRequest, Report> {
         let what = format!("cannot read the password from {}: {why}", file.display());
         Report::usage(what, "correct --password-file")
     })?;
-    let password = text.trim_end_matches(['\r', '\n']).to_owned();
+    // Spaces may be a part of it.
+    let password = text.split(['\r', '\n']).next().unwrap_or_default().to_owned();
+    if password.is_empty() {
+        let what = format!("the first line of {} has no password", file.display());
+        return Err(Report::usage(what, "correct --password-file"));
+    }
     Ok(AuthenticateRequest { name: login.user.clone(), password })
 }
 
@@ -167,6 +172,9 @@ fn report(endpoint: &str, why: &Status) -> Report {
                 .report(what, fix)
                 .because(format!("{endpoint} runs stock etcd"));
         }
+        _ if is(refusals::AUTH_FAILED) => {
+            (Kind::IDENTITY, "check --user, and the first line of --password-file; spaces count")
+        }
         Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
             (Kind::DENIED, "name a user with the root role: --user and --password-file, or --cert")
         }
@@ -179,9 +187,27 @@ fn report(endpoint: &str, why: &Status) -> Report {
             (Kind::UNREACHABLE, "check --endpoints, the TLS flags and the members; then repeat it")
         }
     };
-    let cause = std::error::Error::source(why).map(|cause| {
-        let causes = std::iter::successors(Some(cause), |cause| cause.source());
-        format!(": {}", causes.last().unwrap_or(cause))
-    });
-    kind.report(what, fix).because(format!("{endpoint}: {text}{}", cause.unwrap_or_default()))
+    let causes = std::iter::successors(std::error::Error::source(why), |cause| cause.source());
+    let cause = causes.last().map(ToString::to_string).filter(|cause| !text.contains(cause));
+    let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
+    kind.report(what, fix).because(format!("{endpoint}: {text}{cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_password_is_the_first_line_of_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            let login = Login { user: "root".to_owned(), password_file: file.path().to_owned() };
+            read_login(&login).map(|request| request.password).ok()
+        };
+        for text in ["a b ", "a b \n", "\u{feff}a b \r\n  \r\n"] {
+            assert_eq!(read(text).as_deref(), Some("a b "), "{text:?}");
+        }
+        assert_eq!(read("\n"), None);
+    }
 }
