@@ -96,6 +96,17 @@ impl Process {
     pub(crate) fn signal(&self, signal: Signal) {
         let process = i32::try_from(self.child.id()).unwrap();
         kill_process(Pid::from_raw(process).unwrap(), signal).unwrap();
+        if signal == Signal::STOP {
+            // The other threads run on until one has handled the signal.
+            let runs = |thread: fs::DirEntry| {
+                let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+                stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S']))
+            };
+            until("all threads stop", || {
+                let threads = fs::read_dir(format!("/proc/{process}/task")).ok()?;
+                (!threads.flatten().any(runs)).then_some(())
+            });
+        }
     }
 
     pub(crate) fn has_ended(&mut self) -> bool {
