@@ -7,6 +7,7 @@
 # namespaces of its own for the network and for processes, and several run at a time.
 # FOLDER keeps the programs and the log of each test. PATTERN selects tests by their names, like
 # `e2e/TestCtlV3Member`. The exit code is 1 if a test fails that `exceptions.txt` does not list.
+# With KAT_SUITES_MIXED=1, stock etcd is the "last release" that some tests upgrade from.
 set -eu
 from=$(cd "$(dirname "$0")" && pwd)
 mkdir -p "$1"
@@ -34,6 +35,7 @@ for suite in common e2e; do
 done
 ln -s "$program" "$to/bin/etcd"
 ln -s "$tools/etcdctl" "$tools/etcdutl" "$to/bin"
+[ -z "${KAT_SUITES_MIXED:-}" ] || ln -s "$tools/etcd" "$to/bin/etcd-last-release"
 # The tests look for their certificates in `../fixtures`.
 ln -s "$(go list -m -f '{{.Dir}}' "$module")/fixtures" "$to/tests"
 cd "$to/tests/run"
