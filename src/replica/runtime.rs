@@ -385,8 +385,12 @@ mod tests {
         until(|| replica.shared().lessor.leads()).await;
         // The commit index is written without a sync, when this member has the whole log.
         disk.log.shuts_at_write.store(true, Ordering::SeqCst);
-        let _before = submit(&replica, put("before", 1));
-        until(|| !disk.log.shuts_at_write.load(Ordering::SeqCst)).await;
+        // A writer that is late writes it with a sync instead, so one put may not be enough.
+        while disk.log.shuts_at_write.load(Ordering::SeqCst) {
+            let _before = submit(&replica, put("before", 1));
+            let is_shut = until(|| !disk.log.shuts_at_write.load(Ordering::SeqCst));
+            timeout(Duration::from_secs(1), is_shut).await.ok();
+        }
         let _after = submit(&replica, put("after", 1));
         let asked = timeout(Duration::from_secs(30), followers.asked_to_lead.notified()).await;
         disk.log.open();

@@ -209,11 +209,14 @@ pub(super) fn follow(message: &Message) -> Option<Message> {
     })
 }
 
-/// Lets other tasks run until it is so; the test's own time limit is its end.
+/// Lets other tasks run until it is so, and fails after two minutes.
 pub(super) async fn until(is_so: impl Fn() -> bool) {
-    while !is_so() {
-        tokio::task::yield_now().await;
-    }
+    let wait = async {
+        while !is_so() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), wait).await.expect("it happens in time");
 }
 
 #[tokio::test]
