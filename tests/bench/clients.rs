@@ -53,11 +53,15 @@ pub(crate) fn range_of(keys: usize) -> pb::RangeRequest {
 /// Connects to the first of some endpoints.
 pub(crate) async fn connect(endpoints: &[String]) -> Result<Channel> {
     let first = endpoints.first().context("there is no endpoint")?;
-    let endpoint = Endpoint::from_shared(format!("http://{first}"))?
+    Ok(endpoint(first)?.connect().await?)
+}
+
+/// Returns the settings of a connection to a host and port.
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
-        .tcp_nodelay(true);
-    Ok(endpoint.connect().await?)
+        .tcp_nodelay(true))
 }
 
 /// Puts one key.
@@ -70,13 +74,22 @@ pub(crate) async fn put(endpoints: &[String], name: &'static str, bytes: usize) 
 
 /// Puts many keys, in large txns.
 pub(crate) async fn fill(endpoints: &[String], keys: usize, value_bytes: usize) -> Result<()> {
-    let channel = connect(endpoints).await?;
     let value = Bytes::from(vec![b'v'; value_bytes]);
+    fill_with(endpoints, 0..keys, &|number| (key(number), value.clone())).await
+}
+
+/// Does the same as [`fill`], with the key and the value that `row` makes of each number.
+pub(crate) async fn fill_with(
+    endpoints: &[String],
+    numbers: std::ops::Range<usize>,
+    row: &dyn Fn(usize) -> (Bytes, Bytes),
+) -> Result<()> {
+    let (channel, first, keys) = (connect(endpoints).await?, numbers.start, numbers.end);
     let fillers = (0..FILLERS).map(async |filler| {
         let mut client = KvClient::new(channel.clone());
-        for start in (filler * KEYS_PER_TXN..keys).step_by(FILLERS * KEYS_PER_TXN) {
+        for start in (first + filler * KEYS_PER_TXN..keys).step_by(FILLERS * KEYS_PER_TXN) {
             let put = |number| {
-                let (key, value) = (key(number), value.clone());
+                let (key, value) = row(number);
                 let put = pb::PutRequest { key, value, ..Default::default() };
                 pb::RequestOp { request: Some(Op::RequestPut(put)) }
             };

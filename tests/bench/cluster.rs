@@ -17,9 +17,9 @@ use crate::clients::connect;
 use crate::load::{Clients, MANY, ONE};
 use crate::rows::{
     Bench, Life, MIB, Measure, Metric, Row, Sample, Target, first_read, gets, gets_beside_puts,
-    keep_putting, lines, of, one_key, put_many, stores, tool,
+    keep_putting, lines, measured, of, one_key, put_many, stores, tool,
 };
-use crate::servers::{Disk, Group, Member, Members, Side, rest, wait};
+use crate::servers::{Group, Member, Members, Setup, Side, rest, wait};
 
 /// The pause between two puts while a leader ends.
 const PUT_EVERY: Duration = Duration::from_millis(10);
@@ -50,16 +50,22 @@ fn three(title: &str, lines: Vec<(Metric, Target)>, measure: Measure) -> Row {
 /// Rows in which all members are healthy.
 fn loads(bench: &Bench) -> Vec<Row> {
     let many = |usual| bench.operations(usual);
-    let gets_lines = || lines(Target::TimesEtcdMin(1.8), Target::None);
+    let puts_lines = || lines(Target::TimesEtcdMin(2.2), Target::TimesEtcdMax(0.35));
+    let gets_lines = || lines(Target::TimesEtcdMin(2.0), Target::TimesEtcdMax(0.35));
     vec![
         three(
-            &format!("durable puts, 256 clients, {}", many(50_000)),
-            lines(Target::TimesEtcdMin(1.8), Target::TimesEtcdMax(0.45)),
+            &format!("durable puts, 256 clients, {} × 256 bytes", many(50_000)),
+            puts_lines(),
             |bench, group| put_many(group, MANY, bench.operations(50_000)),
         ),
         three(
+            &format!("durable puts, 256 clients, {} × 4 KiB", many(20_000)),
+            puts_lines(),
+            large_puts,
+        ),
+        three(
             &format!("durable puts, 1 client of the leader, {}", many(2_000)),
-            lines(Target::TimesEtcdMin(1.1), Target::None),
+            lines(Target::TimesEtcdMin(1.5), Target::None),
             |bench, group| {
                 let clients = Clients { members: Members::Leader, ..ONE };
                 put_many(group, clients, bench.operations(2_000))
@@ -83,12 +89,18 @@ fn loads(bench: &Bench) -> Vec<Row> {
     ]
 }
 
+fn large_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
+    let total = bench.operations(20_000).to_string();
+    let command = ["put", "--total", &total, "--val-size", "4096", "--key-space-size", "100000"];
+    measured(group, || tool(group, MANY, &command))
+}
+
 /// Rows in which a member fails.
 fn faults(bench: &Bench) -> Vec<Row> {
     let slow_disk = |title: &str, lines, measure| {
         let row = three(&format!("the disk of {title} takes 250 ms per sync"), lines, measure);
         // Stock etcd is linked statically: nothing can stand between it and the disk.
-        Row { sides: &[Side::Kat], disk: Disk::MaySlowDown, ..row }
+        Row { sides: &[Side::Kat], setup: Setup::DiskMaySlowDown, ..row }
     };
     let moves = vec![(Metric::NewLeader, Target::Max(5000.0)), (Metric::Failed, Target::Max(0.0))];
     let returns = three(

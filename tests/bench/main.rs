@@ -11,18 +11,25 @@
 //!
 //! - `--quick`: small loads, one round; `--full`: the largest, such as a store of 1 GiB;
 //! - `--rounds N`: how often each side has its turn (3);
-//! - `--rows TEXT`: only rows whose title holds the text, such as `migration`;
+//! - `--skip TEXT`: no rows whose title holds the text; may be given again;
+//! - `--rows TEXT`: only rows whose title holds the text, such as `migration`; may be given
+//!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
-//! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The rows of
-//!   a migration have their own table; a table without a measured row stays as it is.
+//! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
+//!   workloads and the migration have their own tables; one without a measured row stays as it is.
+//!
+//! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a person reads it")]
 
 mod accounts;
 mod clients;
 mod cluster;
+mod cores;
 mod embedded;
 mod floor;
+mod kubernetes;
+mod light;
 mod load;
 mod migration;
 mod report;
@@ -30,6 +37,8 @@ mod rows;
 mod servers;
 mod stalls;
 mod table;
+mod tls;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::io::{Seek, SeekFrom, Write};
@@ -46,13 +55,14 @@ use table::Outcome;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The usual run ends before this: rounds are left out first, then rows.
-const RUN_MAX: Duration = Duration::from_secs(1600);
+const RUN_MAX: Duration = Duration::from_secs(3000);
 const RUN_MAX_FULL: Duration = Duration::from_secs(4 * 3600);
 
 struct Options {
     size: Size,
     rounds: usize,
-    rows: String,
+    rows: Vec<String>,
+    skipped: Vec<String>,
     sides: Vec<Side>,
     report: Option<PathBuf>,
 }
@@ -72,7 +82,9 @@ fn main() -> Result<()> {
     let machine = machine()?;
     println!("{machine}\n");
     let mut rows = rows(&bench);
-    rows.retain(|row| row.title.contains(&options.rows));
+    let has = |row: &Row, texts: &[String]| texts.iter().any(|text| row.title.contains(text));
+    rows.retain(|row| options.rows.is_empty() || has(row, &options.rows));
+    rows.retain(|row| !has(row, &options.skipped));
     let begin = Instant::now();
     let run_max = if options.size == Size::Full { RUN_MAX_FULL } else { RUN_MAX };
     let (mut text, mut results) = (table::heading() + "\n", Vec::new());
@@ -105,7 +117,8 @@ fn options(arguments: impl Iterator<Item = String>) -> Result<Options> {
     let mut options = Options {
         size: Size::Usual,
         rounds: 0,
-        rows: String::new(),
+        rows: Vec::new(),
+        skipped: Vec::new(),
         sides: Vec::new(),
         report: None,
     };
@@ -118,7 +131,8 @@ fn options(arguments: impl Iterator<Item = String>) -> Result<Options> {
             "--quick" => options.size = Size::Quick,
             "--full" => options.size = Size::Full,
             "--rounds" => options.rounds = value()?.parse().context("--rounds takes a number")?,
-            "--rows" => options.rows = value()?,
+            "--rows" => options.rows.push(value()?),
+            "--skip" => options.skipped.push(value()?),
             "--report" => options.report = Some(value()?.into()),
             "--only" => {
                 let name = value()?;
@@ -185,7 +199,7 @@ fn take_turn(
         Some(group) => group,
         None => {
             let start = if row.starts_as_etcd { Group::start_as_etcd } else { Group::start };
-            let group = start(side, row.members, row.disk)?;
+            let group = start(side, row.members, row.setup)?;
             (row.prepare)(bench, &group).context("it could not be prepared")?;
             group
         }

@@ -15,7 +15,7 @@ use crate::load::MANY;
 use crate::rows::{
     Bench, Life, MIB, Measure, Metric, Row, Sample, Target, lines, of, put_many, restart, stores,
 };
-use crate::servers::{Disk, Group, Member, Side, wait};
+use crate::servers::{Group, Member, Setup, Side, wait};
 
 /// The size of each value in the store that is taken over.
 const VALUE_BYTES: usize = 4_000;
@@ -97,7 +97,7 @@ fn put_after_finish(bench: &Bench, group: &mut Group) -> Result<Sample> {
     finish(bench, group)?;
     let mut sample = put_many(group, MANY, puts(bench))?;
     group.stop()?;
-    let new = Group::start(Side::Kat, group.members.len(), Disk::AsItIs)?;
+    let new = Group::start(Side::Kat, group.members.len(), Setup::Plain)?;
     let new_rate = of(&put_many(&new, MANY, puts(bench))?, Metric::Rate)?;
     sample.push((Metric::OfNewCluster, of(&sample, Metric::Rate)? / new_rate));
     Ok(sample)

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread, verdict};
+use crate::workloads;
 
 const END: &str = "<!-- end -->";
 
@@ -29,6 +30,11 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
     let path = directory.join("performance.md");
     let (migration, main): (Vec<_>, Vec<_>) =
         results.into_iter().partition(|(row, _)| row.starts_as_etcd);
+    let (workloads, main): (Vec<_>, Vec<_>) =
+        main.into_iter().partition(|(row, _)| row.title.starts_with(workloads::TITLE));
+    if !workloads.is_empty() {
+        replace_table(&path, "workloads", machine, &workloads)?;
+    }
     if !main.is_empty() {
         replace_table(&path, "bench", machine, &main)?;
         fs::write(directory.join("performance.svg"), chart(&main)?)?;

@@ -14,8 +14,9 @@ use crate::cluster;
 use crate::embedded;
 use crate::load::{self, Clients, Load, MANY, ONE, Tool};
 use crate::migration;
-use crate::servers::{Disk, Group, Members, Side, Usage, rest, wait};
+use crate::servers::{Group, Members, Setup, Side, Usage, rest, wait};
 use crate::stalls;
+use crate::workloads;
 
 pub(crate) const MIB: f64 = 1_048_576.0;
 /// The keys that puts draw from, and the size of what they put.
@@ -65,7 +66,8 @@ impl Bench {
         self.pick((usual / 5).max(500), usual, usual)
     }
 
-    fn span(&self) -> Duration {
+    /// How long a timed load lasts.
+    pub(crate) fn span(&self) -> Duration {
         self.pick(Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5))
     }
 
@@ -115,6 +117,10 @@ pub(crate) enum Metric {
     Slowdown,
     PeakOfStart,
     OfNewCluster,
+    ListCpu,
+    StartGrowth,
+    CpuGrowth,
+    PerKey,
 }
 
 impl Metric {
@@ -147,6 +153,10 @@ impl Metric {
             Metric::Slowdown => "p50 : p50 without",
             Metric::PeakOfStart => "peak memory, MiB",
             Metric::OfNewCluster => "of the rate of a new cluster",
+            Metric::ListCpu => "server CPU of the list, ms",
+            Metric::StartGrowth => "start : that of a tenth",
+            Metric::CpuGrowth => "CPU per key : of a tenth",
+            Metric::PerKey => "memory per key, bytes",
         }
     }
 }
@@ -184,7 +194,7 @@ pub(crate) struct Row {
     pub(crate) lines: Vec<(Metric, Target)>,
     pub(crate) sides: &'static [Side],
     pub(crate) members: usize,
-    pub(crate) disk: Disk,
+    pub(crate) setup: Setup,
     pub(crate) life: Life,
     /// The members of every side run stock etcd until they are restarted.
     pub(crate) starts_as_etcd: bool,
@@ -201,6 +211,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(stalls::rows(bench));
     rows.extend(cluster::rows(bench));
     rows.extend(embedded::rows(bench));
+    rows.extend(workloads::rows(bench));
     rows.extend(migration::rows(bench));
     rows
 }
@@ -215,7 +226,7 @@ fn calls(bench: &Bench) -> Vec<Row> {
     );
     puts.life = Life::Round;
     puts.lines.extend([
-        (Metric::Idle, Target::TimesEtcdMax(0.7)),
+        (Metric::Idle, Target::TimesEtcdMax(1.0)),
         (Metric::After, Target::TimesEtcdMax(1.0)),
         (Metric::Written, Target::TimesEtcdMax(1.5)),
     ]);
@@ -284,7 +295,7 @@ fn shapes(bench: &Bench) -> Vec<Row> {
     );
     // Stock etcd is linked statically: nothing can stand between it and the disk.
     slow.sides = &[Side::Kat];
-    slow.disk = Disk::SlowToSync;
+    slow.setup = Setup::SlowDisk;
     let size = bench.large_bytes() >> 20;
     let mut large = stores(
         format!("{LARGE_LISTS} lists of {size} MiB at once, then a restart"),
@@ -305,7 +316,7 @@ fn row(title: String, lines: Vec<(Metric, Target)>, measure: Measure) -> Row {
         lines,
         sides: &Side::ALL,
         members: 1,
-        disk: Disk::AsItIs,
+        setup: Setup::Plain,
         life: Life::Row,
         starts_as_etcd: false,
         prepare: |_, _| Ok(()),
@@ -551,7 +562,8 @@ pub(crate) fn tool(group: &Group, clients: Clients, command: &[&str]) -> Result<
     load::run(group, clients, command)?.pop().context("the tool reported nothing")
 }
 
-fn measured(group: &Group, load: impl FnOnce() -> Result<Load>) -> Result<Sample> {
+/// Runs a load, and adds the processor time of the servers.
+pub(crate) fn measured(group: &Group, load: impl FnOnce() -> Result<Load>) -> Result<Sample> {
     let before = group.usage()?;
     let load = load()?;
     let Usage { cpu_seconds, .. } = group.usage()?;

@@ -17,6 +17,8 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::{cores, tls};
+
 /// How long a start or a stop may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLANCE_EVERY: Duration = Duration::from_millis(5);
@@ -53,15 +55,19 @@ impl Side {
     }
 }
 
-/// What a group writes to.
+/// How the members of a group run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Disk {
-    /// The disk of the target directory.
-    AsItIs,
-    /// The same with a delay of 10 ms in each sync, and the syncs counted.
-    SlowToSync,
-    /// The same with a delay of 250 ms in each sync of the members that were slowed down.
-    MaySlowDown,
+pub(crate) enum Setup {
+    /// On all cores, without TLS, on the disk of the target directory.
+    Plain,
+    /// With a delay of 10 ms in each sync, and the syncs counted.
+    SlowDisk,
+    /// With a delay of 250 ms in each sync of the members that were slowed down.
+    DiskMaySlowDown,
+    /// All on the same core.
+    OneCore,
+    /// With mutual TLS for clients and peers.
+    Tls,
 }
 
 /// Members of a group that clients use.
@@ -105,43 +111,57 @@ pub(crate) struct Member {
     preload: Option<PathBuf>,
     /// Its disk is slow while this file exists.
     slow_while: Option<PathBuf>,
+    is_pinned: bool,
     client_port: u16,
+    /// The port of `/health` and `/metrics`, without TLS.
+    status_port: u16,
     output: PathBuf,
     child: Option<Child>,
 }
 
 impl Group {
     /// Starts so many members, and waits until all of them serve.
-    pub(crate) fn start(side: Side, members: usize, disk: Disk) -> Result<Group> {
+    pub(crate) fn start(side: Side, members: usize, setup: Setup) -> Result<Group> {
         let folder = tempfile::Builder::new()
             .prefix(&format!("bench-{}-", side.name()))
             .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
             .context("the target directory cannot be written")?;
-        let preload = match disk {
-            Disk::AsItIs => None,
-            Disk::SlowToSync | Disk::MaySlowDown => Some(slow_sync_library(folder.path())?),
-        };
-        let ports = free_ports(members * 2)?;
-        let (client_ports, peer_ports) = ports.split_at(members);
-        let cluster: Vec<String> = (1..)
-            .zip(peer_ports)
-            .map(|(number, port)| format!("bench{number}=http://127.0.0.1:{port}"))
-            .collect();
-        let cluster = cluster.join(",");
+        let is_slow = matches!(setup, Setup::SlowDisk | Setup::DiskMaySlowDown);
+        let preload = is_slow.then(|| slow_sync_library(folder.path())).transpose()?;
+        let tls = (setup == Setup::Tls).then(|| tls::create(folder.path())).transpose()?;
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let url = |port| format!("{scheme}://127.0.0.1:{port}");
+        let ports = free_ports(members * 3)?;
+        let ports = (1..).zip(ports.as_chunks::<3>().0);
+        let peer = |(number, ports): (u32, &[u16; 3])| format!("bench{number}={}", url(ports[1]));
+        let cluster = ports.clone().map(peer).collect::<Vec<_>>().join(",");
         let mut group = Group { members: Vec::new(), side, folder };
-        for (number, (&client_port, &peer_port)) in (1..).zip(client_ports.iter().zip(peer_ports)) {
+        for (number, &[client_port, peer_port, spare_port]) in ports {
             let name = format!("bench{number}");
             let data = group.folder.path().join(&name);
-            let arguments = match side {
+            let mut arguments = match side {
                 Side::Floor => vec![client_port.to_string()],
-                Side::Kat | Side::Etcd => flags(&name, &data, client_port, peer_port, &cluster),
+                _ => flags(&name, &data, &url(client_port), &url(peer_port), &cluster),
             };
+            let mut status_port = client_port;
+            if let Some(flags) = &tls {
+                status_port = spare_port;
+                arguments.push(format!("--listen-metrics-urls=http://127.0.0.1:{status_port}"));
+                arguments.extend_from_slice(flags);
+            }
             let output = group.folder.path().join(format!("{name}.output"));
-            let slow_while = (disk == Disk::MaySlowDown).then(|| output.with_extension("slow"));
-            let preload = preload.clone();
-            let child = None;
-            let mut member =
-                Member { side, arguments, preload, slow_while, client_port, output, child };
+            let mut member = Member {
+                side,
+                arguments,
+                preload: preload.clone(),
+                slow_while: (setup == Setup::DiskMaySlowDown)
+                    .then(|| output.with_extension("slow")),
+                is_pinned: setup == Setup::OneCore,
+                client_port,
+                status_port,
+                output,
+                child: None,
+            };
             member.spawn()?;
             group.members.push(member);
         }
@@ -152,8 +172,8 @@ impl Group {
     }
 
     /// Starts members of stock etcd. Each runs the program of `side` from its next start on.
-    pub(crate) fn start_as_etcd(side: Side, members: usize, disk: Disk) -> Result<Group> {
-        let mut group = Group::start(Side::Etcd, members, disk)?;
+    pub(crate) fn start_as_etcd(side: Side, members: usize, setup: Setup) -> Result<Group> {
+        let mut group = Group::start(Side::Etcd, members, setup)?;
         group.side = side;
         group.members.iter_mut().for_each(|member| member.side = side);
         Ok(group)
@@ -238,7 +258,7 @@ impl Member {
     /// The value of a metric without labels; `None` if the member does not answer.
     pub(crate) fn metric(&self, name: &str) -> Option<f64> {
         let text =
-            self.child.as_ref().and_then(|_| http_get(self.client_port, "/metrics", true))?;
+            self.child.as_ref().and_then(|_| http_get(self.status_port, "/metrics", true))?;
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 
@@ -286,6 +306,10 @@ impl Member {
         let output = File::options().create(true).append(true).open(&self.output)?;
         let (program, subcommand) = program(self.side)?;
         let mut command = Command::new(&program);
+        if self.is_pinned {
+            command = cores::server_command()?;
+            command.arg(&program);
+        }
         if let Some(library) = &self.preload {
             let count = library.with_extension("count");
             command.env("LD_PRELOAD", library).env("SLOW_SYNC_COUNT", count);
@@ -312,7 +336,7 @@ impl Member {
             let last: String = last.unwrap_or("it said nothing").chars().take(300).collect();
             bail!("it ended at the start with {status}: {last}");
         }
-        let answer = http_get(self.client_port, "/health", health);
+        let answer = http_get(self.status_port, "/health", health);
         Ok(answer.filter(|answer| !health || answer.contains(r#""health":"true""#)).map(|_| ()))
     }
 }
@@ -365,21 +389,22 @@ pub(crate) fn pid(child: &Child) -> Result<Pid> {
 
 fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
     Ok(match side {
-        Side::Kat => (env!("CARGO_BIN_EXE_kat-agent").into(), vec!["etcd".into()]),
+        Side::Kat => {
+            let built = || env!("CARGO_BIN_EXE_kat-agent").into();
+            (std::env::var_os("KAT_AGENT").map_or_else(built, PathBuf::from), vec!["etcd".into()])
+        }
         Side::Etcd => (peer("etcd")?, Vec::new()),
         Side::Floor => (std::env::current_exe()?, vec!["floor".into()]),
     })
 }
 
-fn flags(name: &str, data: &Path, client: u16, peer: u16, cluster: &str) -> Vec<String> {
-    let client = format!("http://127.0.0.1:{client}");
-    let peer = format!("http://127.0.0.1:{peer}");
+fn flags(name: &str, data: &Path, client: &str, peer: &str, cluster: &str) -> Vec<String> {
     let flags = [
         ("--name", name),
-        ("--listen-client-urls", &client),
-        ("--advertise-client-urls", &client),
-        ("--listen-peer-urls", &peer),
-        ("--initial-advertise-peer-urls", &peer),
+        ("--listen-client-urls", client),
+        ("--advertise-client-urls", client),
+        ("--listen-peer-urls", peer),
+        ("--initial-advertise-peer-urls", peer),
         ("--initial-cluster", cluster),
         ("--quota-backend-bytes", QUOTA_BYTES),
         ("--log-level", "warn"),

@@ -33,7 +33,7 @@ const REQUESTS_AHEAD: usize = 1_000;
 const QUIET_WATCHERS: usize = 1_000;
 /// How long a compaction, or the creation of all watchers, may take.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// At most so many times the figure of etcd, for every row here.
+/// At most so many times the figure of etcd, for every delay here.
 const TARGET: Target = Target::TimesEtcdMax(1.5);
 
 /// The rows, in their order.
@@ -60,7 +60,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     notified.prepare = |bench, group| fill_small(bench, group, missed_rows(bench));
     let mut start = stores(
         format!("start with {} keys", started_keys(bench)),
-        vec![(Metric::Start, TARGET), (Metric::After, Target::None)],
+        vec![(Metric::Start, Target::TimesEtcdMax(0.12)), (Metric::After, Target::None)],
         |bench, group| {
             let start = milliseconds(restart(bench, group)?);
             rest(AFTERMATH)?;

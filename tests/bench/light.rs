@@ -1,0 +1,182 @@
+//! A client that costs far less than the server: it sends prepared HTTP/2 frames, and counts the
+//! responses without decoding them.
+//!
+//! It speaks only what these loads need: unary calls with small responses, on a plain connection.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::cores;
+use crate::load::Load;
+
+const CONNECTIONS: usize = 16;
+const CALLS_PER_CONNECTION: usize = 16;
+const PATIENCE: Duration = Duration::from_secs(30);
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const END_STREAM: u8 = 1;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+const FRAME_HEADER_BYTES: usize = 9;
+/// The window with which a connection begins.
+const WINDOW_BYTES: usize = 65_535;
+
+/// The headers of every call after the first: POST, http, and the four of the dynamic table.
+const INDEXED_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
+
+/// Makes the encoded request for a number that is unique among the calls of a load.
+pub(crate) type Request<'a> = &'a (dyn Fn(usize) -> Vec<u8> + Sync);
+
+/// Calls a method for a while, from the clients' core. Connections go to the endpoints in turn.
+pub(crate) fn run(
+    endpoints: &[String],
+    path: &str,
+    request: Request<'_>,
+    span: Duration,
+) -> Result<Load> {
+    let begin = Instant::now();
+    let calls = std::thread::scope(|scope| {
+        let start = |(number, endpoint): (usize, _)| {
+            scope.spawn(move || {
+                cores::pin_client_thread()?;
+                let request = |count| request(count * CONNECTIONS + number);
+                Connection::open(endpoint, path)?.call_until(&request, begin + span)
+            })
+        };
+        let endpoints = endpoints.iter().map(String::as_str).cycle();
+        let threads: Vec<_> = endpoints.take(CONNECTIONS).enumerate().map(start).collect();
+        let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+            thread.join().ok().context("a client panicked")?
+        };
+        threads.into_iter().map(join).sum::<Result<usize>>()
+    })?;
+    let operations = calls as f64;
+    Ok(Load {
+        operations,
+        per_second: operations / begin.elapsed().as_secs_f64(),
+        ..Load::default()
+    })
+}
+
+struct Connection {
+    stream: TcpStream,
+    /// The headers of the next call.
+    headers: Vec<u8>,
+    next_id: u32,
+    /// Bytes that the server accepts now.
+    window: usize,
+    unsent: Vec<u8>,
+    /// Calls whose response has a message. An error has only headers.
+    answered: BTreeSet<u32>,
+    ended: usize,
+}
+
+impl Connection {
+    fn open(endpoint: &str, path: &str) -> Result<Connection> {
+        let stream = TcpStream::connect(endpoint)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut headers = vec![0x83, 0x86];
+        let fields = [
+            (":path", path),
+            (":authority", endpoint),
+            ("content-type", "application/grpc"),
+            ("te", "trailers"),
+        ];
+        for (name, value) in fields {
+            headers.push(0x40);
+            for text in [name, value] {
+                headers.push(u8::try_from(text.len())?);
+                headers.extend(text.bytes());
+            }
+        }
+        let unsent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        let (answered, window) = (BTreeSet::new(), WINDOW_BYTES);
+        let mut connection =
+            Connection { stream, headers, next_id: 1, window, unsent, answered, ended: 0 };
+        connection.frame((SETTINGS, 0), 0, &[]);
+        connection.frame((WINDOW_UPDATE, 0), 0, &[&0x7fff_0000_u32.to_be_bytes()]);
+        Ok(connection)
+    }
+
+    fn frame(&mut self, (kind, flags): (u8, u8), id: u32, parts: &[&[u8]]) {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        self.unsent.extend(&(length as u64).to_be_bytes()[5..]);
+        self.unsent.extend([kind, flags]);
+        self.unsent.extend(id.to_be_bytes());
+        parts.iter().for_each(|part| self.unsent.extend(*part));
+    }
+
+    /// Keeps calls in flight until a deadline, and returns how many have succeeded.
+    fn call_until(mut self, request: &dyn Fn(usize) -> Vec<u8>, end: Instant) -> Result<usize> {
+        let (mut made, mut waiting) = (0, VecDeque::new());
+        let (mut received, mut length) = (vec![0; 256 << 10], 0);
+        loop {
+            let is_over = Instant::now() >= end;
+            while !is_over && made < self.ended + CALLS_PER_CONNECTION {
+                waiting.push_back(request(made));
+                made += 1;
+            }
+            if made == self.ended {
+                return Ok(made);
+            }
+            while waiting.front().is_some_and(|message| message.len() + 5 <= self.window) {
+                self.call(&waiting.pop_front().unwrap_or_default())?;
+            }
+            self.stream.write_all(&self.unsent)?;
+            self.unsent.clear();
+            let more = self.stream.read(&mut received[length..])?;
+            ensure!(more > 0, "the server closed the connection");
+            let taken = self.take_frames(&received[..length + more])?;
+            received.copy_within(taken..length + more, 0);
+            length = length + more - taken;
+        }
+    }
+
+    fn call(&mut self, message: &[u8]) -> Result<()> {
+        let headers = std::mem::replace(&mut self.headers, INDEXED_HEADERS.to_vec());
+        let length = u32::try_from(message.len())?.to_be_bytes();
+        self.frame((HEADERS, END_HEADERS), self.next_id, &[&headers]);
+        self.frame((DATA, END_STREAM), self.next_id, &[&[0], &length, message]);
+        self.next_id += 2;
+        self.window -= message.len() + 5;
+        Ok(())
+    }
+
+    /// Handles the complete frames at the beginning, and returns their length.
+    fn take_frames(&mut self, bytes: &[u8]) -> Result<usize> {
+        let mut rest = bytes;
+        while let Some((header, after)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
+            let &[high, middle, low, kind, flags, id @ ..] = header;
+            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+            let Some((payload, after)) = after.split_at_checked(length) else { break };
+            let id = u32::from_be_bytes(id);
+            match kind {
+                DATA => drop(self.answered.insert(id)),
+                HEADERS if flags & END_STREAM != 0 => {
+                    ensure!(self.answered.remove(&id), "a call failed: {}", payload.escape_ascii());
+                    self.ended += 1;
+                }
+                SETTINGS if flags & ACK == 0 => self.frame((SETTINGS, ACK), 0, &[]),
+                PING if flags & ACK == 0 => self.frame((PING, ACK), 0, &[payload]),
+                WINDOW_UPDATE if id == 0 => {
+                    self.window += u32::from_be_bytes(payload.try_into()?) as usize;
+                }
+                RST_STREAM | GOAWAY => bail!("the server ended a call: {}", payload.escape_ascii()),
+                _ => {}
+            }
+            rest = after;
+        }
+        Ok(bytes.len() - rest.len())
+    }
+}
