@@ -71,6 +71,11 @@ pub trait Engine: Send + Sync {
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
+    /// Does the same as [`Engine::scan`] for a caller that will visit megabytes.
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.scan(family, from, to, visit);
+    }
+
     /// Takes a batch; on return it is visible, not yet durable.
     fn write(&self, batch: Batch);
 

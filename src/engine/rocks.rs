@@ -27,6 +27,8 @@ const LOG_MEMTABLE_BYTES: usize = 4 << 20;
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
 /// Blocks of rows read back. The store has a cache of its own for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
+/// What a long scan reads with one system call. Other reads take one block of 4 KiB.
+const READAHEAD_BYTES: usize = 256 << 10;
 /// Files kept open, if the process may have as many; one holds 64 MiB.
 const OPEN_FILES_MAX: u64 = 256;
 /// The write-ahead log, which the next start reads. A file of it can go when all
@@ -169,7 +171,11 @@ impl Engine for Rocks {
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
-        let values = self.db.batched_multi_get_cf(self.family(family), keys.iter(), false);
+        let mut options = ReadOptions::default();
+        // A list would only push the blocks of single reads out of the cache.
+        options.fill_cache(keys.len() == 1);
+        let values =
+            self.db.batched_multi_get_cf_opt(self.family(family), keys.iter(), false, &options);
         let owned = |value: Option<_>| {
             value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
         };
@@ -179,6 +185,12 @@ impl Engine for Rocks {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         let rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(to));
         self.walk(rows, from, visit);
+    }
+
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let mut options = scan_options(to);
+        options.set_readahead_size(READAHEAD_BYTES);
+        self.walk(self.db.raw_iterator_cf_opt(self.family(family), options), from, visit);
     }
 
     fn write(&self, batch: Batch) {

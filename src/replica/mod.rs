@@ -74,6 +74,7 @@ mod status;
 mod tests;
 mod tokens;
 mod watchers;
+mod workers;
 mod writer;
 
 pub use self::applier::Applier;

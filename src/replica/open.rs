@@ -27,6 +27,7 @@ use super::shared::{OnlyMember, Shared};
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
+use super::workers::on_all_cores;
 use crate::consensus::{self, Committed, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations};
 use crate::ids::{ClusterId, LogIndex, Term};
@@ -162,7 +163,7 @@ fn open_store(
     if let Some(writer) = Store::newer_writer(&*state) {
         return Err(Unusable::Newer(writer));
     }
-    Store::open(state, options).map_err(|why| Unusable::Damaged(why.to_string()))
+    Store::open_with(state, options, on_all_cores).map_err(|why| Unusable::Damaged(why.to_string()))
 }
 
 /// Starts raft behind the last applied entry.

@@ -7,22 +7,17 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::alarm::Alarms;
 use super::apply::{Options, Store};
 use super::auth::Accounts;
-use super::body::Body;
 use super::compaction::Jobs;
-use super::index::keyspace::Keyspace;
-use super::index::load::{Loader, Newest};
+use super::index::load::{Workers, load};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
 use super::outcome::Damaged;
-use super::read::hash::parse;
 use super::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, format_number,
-    meta, number, pair, pair_row, revision_start, signed,
+    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, format_number, meta, number, pair,
+    pair_row, signed,
 };
 use super::view::{Published, Shared, State};
 use crate::engine::{Batch, Engine, Family};
@@ -80,6 +75,15 @@ impl Store {
     /// # Errors
     /// Rows that are missing or make no sense.
     pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, Damaged> {
+        Store::open_with(engine, options, |worker| worker())
+    }
+
+    /// Does the same as [`Store::open`], and lets the caller's threads build the index.
+    pub(crate) fn open_with(
+        engine: Arc<dyn Engine>,
+        options: &Options,
+        workers: Workers,
+    ) -> Result<Store, Damaged> {
         let rows = Rows(&*engine);
         rows.check_format()?;
         let applied = rows.required(meta::APPLIED, |row| pair(row).map(|(index, _)| index))?;
@@ -88,7 +92,9 @@ impl Store {
         let finished = rows.optional(meta::FINISHED, number)?.unwrap_or(NEVER);
         let has_leftovers = rows.optional(meta::LEFTOVERS, number)?.is_some_and(|left| left != 0);
         let allocated = rows.optional(meta::ALLOCATED, number)?.unwrap_or(0);
-        let (keyspace, leases) = rows.keyspace(revision, options.cache_bytes)?;
+        let mut leases = Leases::default();
+        rows.each(LEASES, |key, row| leases.load(key, row))?;
+        let keyspace = load(&*engine, (revision, options.cache_bytes), &mut leases, workers)?;
         let applied = LogIndex(applied.cast_unsigned());
         let mut state = State {
             keyspace,
@@ -168,46 +174,6 @@ impl Rows<'_> {
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         outcome
-    }
-
-    fn keyspace(&self, revision: i64, cache_bytes: usize) -> Result<(Keyspace, Leases), Damaged> {
-        let mut leases = Leases::default();
-        self.each(LEASES, |key, row| leases.load(key, row))?;
-        let mut keyspace = Keyspace::new(revision, cache_bytes);
-        let (mut loader, mut newest) = (Loader::default(), Newest::new(cache_bytes));
-        self.each(REVISIONS, |key, row| {
-            let bad = || Damaged(format!("bad row of a revision: {key:?}"));
-            let version = Version::parse(key).ok_or_else(bad)?;
-            let body = Body::parse(row).ok_or_else(bad)?;
-            if version.main > revision {
-                let main = version.main;
-                return Err(Damaged(format!(
-                    "revision {main} is after the current one, {revision}"
-                )));
-            }
-            if loader.is_full() {
-                loader.flush(&mut keyspace, &mut leases);
-            }
-            loader.push(version, &body, row);
-            newest.push(version.main, row.len());
-            Ok(())
-        })?;
-        loader.flush(&mut keyspace, &mut leases);
-        if let Some(from) = newest.from(keyspace.cache_bytes_max()) {
-            self.warm(from, &mut keyspace);
-        }
-        Ok((keyspace, leases))
-    }
-
-    /// Fills the cache with the newest rows.
-    fn warm(&self, from: i64, keyspace: &mut Keyspace) {
-        self.0.scan(REVISIONS, &revision_start(from), None, &mut |key, row| {
-            let (version, body) = parse(key, row);
-            if !version.deleted {
-                keyspace.remember(body.key, version, Bytes::copy_from_slice(row));
-            }
-            ControlFlow::Continue(())
-        });
     }
 
     fn alarms(&self) -> Result<Alarms, Damaged> {

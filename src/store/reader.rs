@@ -110,7 +110,7 @@ impl Reader {
         let body = source.body(pick);
         // It is asked for, so it is worth a place; but not worth waiting.
         if let Some(mut state) = shared.state.try_write() {
-            state.keyspace.remember(&request.key, version, body.clone());
+            state.keyspace.remember(&request.key, version, &body);
         }
         range::single(Some(body), request, revision)
     }

@@ -1,51 +1,238 @@
-//! Makes a tree of sorted entries, node by node, so that no key is compared.
+//! Makes a tree of sorted entries, node by node, without a search.
+//!
+//! A [`Builder`] packs ascending entries into the leaves of a [`Run`]. Runs are merged, and the
+//! last one gets the branches of a [`Tree`].
 
-use super::{BRANCH_MAX, Branch, Key, LEAF_MAX, Leaf, Node, Stamped, Tree};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
-impl<V: Stamped> Tree<V> {
-    /// Makes a tree of ascending entries, each with its mark.
-    pub(in crate::store) fn of_sorted(entries: impl Iterator<Item = (Key, V, bool)>) -> Self {
-        let mut leaves = Vec::new();
-        let (mut leaf, mut len) = (Leaf::empty(), 0);
-        for (key, value, marked) in entries {
-            if leaf.keys.len() == LEAF_MAX {
-                let full = std::mem::replace(&mut leaf, Leaf::empty());
-                leaves.push((full.keys[0].clone(), Node::Leaf(full)));
+use super::{
+    BRANCH_MAX, Branch, Key, LEAF_MAX, Leaf, Node, SortedKeys, Stamped, Tree, common_length,
+};
+
+/// Leaves in ascending order, none of them empty.
+pub(in crate::store::index) struct Run<V> {
+    leaves: Vec<Leaf<V>>,
+    len: usize,
+}
+
+/// A run that is being made.
+pub(in crate::store::index) struct Builder<V> {
+    run: Run<V>,
+    /// The entries of the next leaf: all keys in one buffer, and where each begins and ends.
+    bytes: Vec<u8>,
+    bounds: Vec<(usize, usize)>,
+    values: Vec<V>,
+    marks: u64,
+}
+
+impl<V> Default for Builder<V> {
+    fn default() -> Self {
+        let run = Run { leaves: Vec::new(), len: 0 };
+        Builder { run, bytes: Vec::new(), bounds: Vec::new(), values: Vec::new(), marks: 0 }
+    }
+}
+
+impl<V> Builder<V> {
+    /// Adds an entry whose key is greater than all before.
+    pub(in crate::store::index) fn push(&mut self, key: &[u8], value: V, marked: bool) {
+        if self.values.len() == LEAF_MAX {
+            self.end_leaf();
+        }
+        if self.values.is_empty() {
+            self.values.reserve_exact(LEAF_MAX);
+        }
+        self.bounds.push((self.bytes.len(), self.bytes.len() + key.len()));
+        self.bytes.extend_from_slice(key);
+        self.marks |= u64::from(marked) << self.values.len();
+        self.values.push(value);
+    }
+
+    /// Returns the last value, if it has this key.
+    pub(in crate::store::index) fn last_of(&mut self, key: &[u8]) -> Option<&mut V> {
+        let (start, _) = self.bounds.last()?;
+        self.values.last_mut().filter(|_| self.bytes[*start..] == *key)
+    }
+
+    /// Sets the mark of the entry that [`Builder::last_of`] has returned.
+    pub(in crate::store::index) fn mark_last(&mut self, marked: bool) {
+        let at = self.values.len() - 1;
+        self.marks = self.marks & !(1 << at) | u64::from(marked) << at;
+    }
+
+    pub(in crate::store::index) fn finish(mut self) -> Run<V> {
+        self.end_leaf();
+        self.run
+    }
+
+    fn end_leaf(&mut self) {
+        if self.values.is_empty() {
+            return;
+        }
+        let keys = SortedKeys::of(self.bounds.iter().map(|(start, end)| &self.bytes[*start..*end]));
+        let (mut values, marks) = (std::mem::take(&mut self.values), self.marks);
+        values.shrink_to_fit();
+        self.bytes.clear();
+        self.bounds.clear();
+        self.marks = 0;
+        self.push_leaf(Leaf { keys, values, marks });
+    }
+
+    fn push_leaf(&mut self, leaf: Leaf<V>) {
+        self.end_leaf();
+        self.run.len += leaf.values.len();
+        self.run.leaves.push(leaf);
+    }
+}
+
+/// A run that is being merged. It frees each leaf that it has passed.
+struct Source<V> {
+    leaves: std::vec::IntoIter<Leaf<V>>,
+    keys: SortedKeys,
+    values: std::vec::IntoIter<V>,
+    marks: u64,
+}
+
+impl<V> Source<V> {
+    fn new(run: Run<V>) -> Self {
+        let (keys, values) = (SortedKeys::default(), Vec::new().into_iter());
+        Source { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
+    }
+
+    /// Copies the next key into a buffer; false at the end.
+    fn peek(&self, key: &mut Vec<u8>) -> bool {
+        match (self.values.len(), self.leaves.as_slice()) {
+            (0, []) => return false,
+            (0, [next, ..]) => next.keys.get(0).copy_to(key),
+            (left, _) => self.keys.get(self.keys.len() - left).copy_to(key),
+        }
+        true
+    }
+
+    /// Takes the next leaf whole, if all its keys are below a limit.
+    fn take_leaf(&mut self, limit: Option<&[u8]>) -> Option<Leaf<V>> {
+        let next = self.leaves.as_slice().first().filter(|_| self.values.len() == 0)?;
+        let is_below = limit.is_none_or(|limit| next.keys.find(limit) == Err(next.keys.len()));
+        is_below.then(|| self.leaves.next())?
+    }
+
+    /// Takes the next entry, which [`Source::peek`] has seen.
+    fn take(&mut self) -> (V, bool) {
+        if self.values.len() == 0 {
+            let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
+            (self.keys, self.values, self.marks) = (keys, values.into_iter(), marks);
+        }
+        let marked = self.marks & 1 == 1;
+        self.marks >>= 1;
+        (self.values.next().expect("no leaf is empty"), marked)
+    }
+}
+
+impl<V: Stamped> Run<V> {
+    pub(in crate::store::index) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Merges runs. `combine` adds the value of a later run to that of an earlier one with the
+    /// same key, and returns the mark of the result.
+    pub(in crate::store::index) fn merge(
+        runs: Vec<Run<V>>,
+        combine: impl Fn(&mut V, V) -> bool,
+    ) -> Run<V> {
+        let ends: Vec<_> = runs.iter().flat_map(Run::ends).collect();
+        let prefix = ends.iter().map(|key| common_length(key, &ends[0])).min().unwrap_or(0);
+        let mut sources: Vec<_> = runs.into_iter().map(Source::new).collect();
+        let mut waiting = BinaryHeap::new();
+        for (number, source) in sources.iter().enumerate() {
+            let mut key = Vec::new();
+            if source.peek(&mut key) {
+                waiting.push(Reverse((head(&key[prefix..]), key, number)));
             }
-            leaf.marks |= u64::from(marked) << leaf.keys.len();
-            leaf.keys.push(key);
-            leaf.values.push(value);
-            len += 1;
         }
-        if len == 0 {
-            return Self::new();
+        let mut builder = Builder::default();
+        // The source with the least key is not in the heap: it often has the next ones too.
+        let mut least = waiting.pop().map(|Reverse(least)| least);
+        while let Some(next) = &mut least {
+            let (key, source) = (&mut next.1, &mut sources[next.2]);
+            let limit = waiting.peek().map(|Reverse((_, key, _))| &key[..]);
+            if let Some(earlier) = builder.last_of(key) {
+                let marked = combine(earlier, source.take().0);
+                builder.mark_last(marked);
+            } else if let Some(leaf) = source.take_leaf(limit) {
+                builder.push_leaf(leaf);
+            } else {
+                let (value, marked) = source.take();
+                builder.push(key, value, marked);
+            }
+            if !source.peek(key) {
+                least = waiting.pop().map(|Reverse(least)| least);
+                continue;
+            }
+            next.0 = head(&key[prefix..]);
+            if let Some(mut top) = waiting.peek_mut().filter(|top| top.0 < *next) {
+                std::mem::swap(&mut top.0, next);
+            }
         }
-        leaves.push((leaf.keys[0].clone(), Node::Leaf(leaf)));
-        Self { root: above(leaves), len }
+        builder.finish()
+    }
+
+    /// Returns the first and the last key, if there are any.
+    fn ends(&self) -> impl Iterator<Item = Vec<u8>> {
+        let first = self.leaves.first().map(|leaf| leaf.keys.get(0));
+        let last = self.leaves.last().map(|leaf| leaf.keys.get(leaf.keys.len() - 1));
+        first.into_iter().chain(last).map(Key::to_vec)
+    }
+
+    /// Returns the first key of every so many leaves.
+    pub(in crate::store::index) fn sample(&self, every: usize) -> impl Iterator<Item = Vec<u8>> {
+        self.leaves.iter().step_by(every).map(|leaf| leaf.keys.get(0).to_vec())
+    }
+
+    /// Keeps the entries below a key, and returns the others.
+    pub(in crate::store::index) fn split_off(&mut self, key: &[u8]) -> Run<V> {
+        let at = self.leaves.partition_point(|leaf| leaf.position(key) > 0);
+        let mut leaves = self.leaves.split_off(at);
+        if let Some(last) = self.leaves.last_mut().filter(|it| it.position(key) < it.keys.len()) {
+            leaves.insert(0, last.split_off(last.position(key)).1);
+        }
+        self.leaves.shrink_to_fit();
+        let len = leaves.iter().map(|leaf| leaf.keys.len()).sum();
+        self.len -= len;
+        Run { leaves, len }
+    }
+
+    /// Puts branches above the leaves.
+    pub(in crate::store::index) fn into_tree(self) -> Tree<V> {
+        if self.leaves.is_empty() {
+            return Tree::new();
+        }
+        let between = self.leaves.windows(2).map(|pair| pair[0].separator(&pair[1]));
+        let separators: Vec<_> = [Vec::new()].into_iter().chain(between).collect();
+        let nodes = separators.into_iter().zip(self.leaves.into_iter().map(Node::Leaf));
+        Tree { root: above(nodes.collect()), len: self.len }
     }
 }
 
-impl<V> Leaf<V> {
-    /// A leaf with room for as many entries as it may have.
-    fn empty() -> Self {
-        let (keys, values) = (Vec::with_capacity(LEAF_MAX), Vec::with_capacity(LEAF_MAX));
-        Self { keys, values, marks: 0 }
-    }
+/// Returns the first bytes as a number. A smaller number means smaller bytes.
+fn head(suffix: &[u8]) -> u128 {
+    let (mut bytes, length) = ([0; 16], suffix.len().min(16));
+    bytes[..length].copy_from_slice(&suffix[..length]);
+    u128::from_be_bytes(bytes)
 }
 
-/// The root above nodes in order, each with the key where it begins: as few
-/// branches as hold them, and equally many nodes below each.
-fn above<V: Stamped>(mut nodes: Vec<(Key, Node<V>)>) -> Node<V> {
+/// Returns the root above nodes in order, each with the separator before it: as few branches as
+/// hold them, and equally many nodes below each.
+fn above<V: Stamped>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
     while nodes.len() > 1 {
         let (len, branches) = (nodes.len(), nodes.len().div_ceil(BRANCH_MAX));
         let mut below = nodes.into_iter();
         let branch = |number| {
             let share = len * (number + 1) / branches - len * number / branches;
-            let (starts, children): (Vec<Key>, Vec<_>) = below.by_ref().take(share).unzip();
+            let (mut starts, children): (Vec<_>, Vec<_>) = below.by_ref().take(share).unzip();
             let counts = children.iter().map(Node::marked).collect();
             let stamps = children.iter().map(Node::stamp).collect();
-            let branch = Branch { separators: starts[1..].to_vec(), children, counts, stamps };
-            (starts[0].clone(), Node::Branch(branch))
+            let separators = SortedKeys::of(starts[1..].iter().map(Vec::as_slice));
+            (starts.swap_remove(0), Node::Branch(Branch { separators, children, counts, stamps }))
         };
         nodes = (0..branches).map(branch).collect();
     }

@@ -4,8 +4,7 @@
 //! question is about it: a put writes it, a read at the newest revision finds all
 //! it needs here, and most keys have no other.
 
-use bytes::Bytes;
-
+use super::cache::Ticket;
 use super::tree::Stamped;
 use crate::store::schema::Version;
 
@@ -21,16 +20,12 @@ pub(crate) struct KeyIndex {
     main: i64,
     sub: u32,
     deleted: bool,
-    /// Whether the cache's queue holds the key.
-    pub(crate) queued: bool,
-    /// Whether it was written or read since it came to the end of that queue.
-    pub(crate) touched: bool,
     pub(crate) create_revision: i64,
     pub(crate) version: i64,
     /// The length of the row of the newest version.
     pub(crate) row_len: u32,
-    /// The row of the newest version, while the cache has room for it.
-    pub(crate) body: Option<Bytes>,
+    /// Finds the row of the newest version, while the cache has it.
+    pub(crate) ticket: Ticket,
     rare: Option<Box<Rare>>,
 }
 
@@ -73,12 +68,10 @@ impl KeyIndex {
             main: latest.main,
             sub: latest.sub,
             deleted: latest.deleted,
-            queued: false,
-            touched: false,
             create_revision: 0,
             version: 0,
             row_len: 0,
-            body: None,
+            ticket: Ticket::default(),
             rare: None,
         }
     }
@@ -118,14 +111,20 @@ impl KeyIndex {
         (self.main, self.sub, self.deleted) = (version.main, version.sub, version.deleted);
     }
 
-    /// Takes all versions of an index of the same key that has only newer ones.
-    pub(crate) fn append(&mut self, newer: &KeyIndex) {
-        newer.since(0).for_each(|version| self.push(version));
-        self.create_revision = newer.create_revision;
-        self.version = newer.version;
-        self.row_len = newer.row_len;
-        self.body.clone_from(&newer.body);
-        self.set_lease(newer.lease());
+    /// Takes all versions of another index of the same key, none of which this one has.
+    pub(crate) fn merge(&mut self, mut other: KeyIndex) {
+        if self.latest() < other.latest() {
+            std::mem::swap(self, &mut other);
+        }
+        let latest = other.latest();
+        let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
+        let older = &mut self.rare.get_or_insert_default().older;
+        versions.reserve_exact(1 + older.len());
+        versions.push(latest);
+        versions.append(older);
+        // Usually they are in order already.
+        versions.sort();
+        *older = versions;
     }
 
     /// Lets go of what holds nothing.
@@ -274,7 +273,7 @@ mod tests {
 
     #[test]
     fn the_index_of_a_key_is_small() {
-        assert!(size_of::<KeyIndex>() <= 80, "{}", size_of::<KeyIndex>());
+        assert!(size_of::<KeyIndex>() <= 48, "{}", size_of::<KeyIndex>());
     }
 
     #[test]

@@ -5,13 +5,13 @@
 //! themselves are in the engine. A reader asks for versions at a revision, and
 //! gets the bodies that happen to be in memory along with them.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::cache::Cache;
 use super::key::{Fate, KeyIndex, Trimmed};
-use super::tree::{Key, Tree};
+use super::tree::Tree;
 use crate::proto::mvccpb::KeyValue;
 use crate::store::body;
 use crate::store::events::Previous;
@@ -26,14 +26,6 @@ pub(crate) const ROW_BYTES: usize = 33;
 /// What the cache may take in any case. Beyond, it takes a quarter of what the
 /// rows take, as far as the store's options let it.
 const CACHE_BYTES_MIN: usize = 8 << 20;
-
-/// Entries of the cache's queue that one change looks at, because the applier
-/// holds the lock meanwhile: more than the one that it may add, so that the
-/// cache shrinks to its limit in the course of the following changes.
-const EVICTIONS: usize = 4;
-/// One entry more for each so many bytes of the change's own body, so that long
-/// ones find room among short ones.
-const EVICTION_BYTES: usize = 256;
 
 /// All keys, with their versions.
 ///
@@ -52,21 +44,8 @@ pub(crate) struct Keyspace {
 /// A key that was created or deleted.
 pub(crate) struct Flip {
     main: i64,
-    key: Key,
+    key: Bytes,
     is_alive: bool,
-}
-
-/// Bodies of newest versions, oldest out first, those written again later.
-///
-/// - A change evicts a few bodies at most, so that the cache may exceed its
-///   limit for a while. It never exceeds `bytes_max` by more than an eighth: a
-///   body that would is not kept.
-/// - `queue` holds each key of the index once at most. It also holds keys that
-///   are gone, until their turn comes: a few for each change since.
-struct Cache {
-    bytes: usize,
-    bytes_max: usize,
-    queue: VecDeque<Key>,
 }
 
 /// What a read wants to know besides versions: each costs a look at memory that
@@ -106,21 +85,16 @@ pub(crate) struct Written {
 
 /// What a key was before a change.
 struct Past {
-    /// The key itself, if it is new.
-    key: Option<Key>,
     previous: Previous,
     lease: i64,
-    freed: usize,
     /// Whether it was alive before or after, and not both.
     flips: bool,
-    /// Whether the cache does not have it yet.
-    queues: bool,
 }
 
 impl Keyspace {
     /// A keyspace without keys.
     pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
-        let cache = Cache { bytes: 0, bytes_max: cache_bytes, queue: VecDeque::new() };
+        let cache = Cache::new(cache_bytes);
         Keyspace { tree: Tree::new(), revision, flips: Vec::new(), cache, bytes: 0 }
     }
 
@@ -136,36 +110,9 @@ impl Keyspace {
         std::mem::take(&mut self.flips)
     }
 
-    /// Takes keys that the engine holds, ascending, and the bytes of their rows.
-    /// What it has of a key already is older. `attach` is told the leases that a
-    /// key had and has.
-    pub(crate) fn load(
-        &mut self,
-        keys: impl Iterator<Item = (Key, KeyIndex)>,
-        rows: usize,
-        mut attach: impl FnMut(&[u8], i64, i64),
-    ) {
-        self.bytes += rows;
-        if self.tree.len() == 0 {
-            self.tree = Tree::of_sorted(keys.map(|(key, index)| {
-                attach(&key, 0, index.lease());
-                let is_alive = index.is_alive();
-                (key, index, is_alive)
-            }));
-            return;
-        }
-        for (key, newer) in keys {
-            let (lease, is_alive) = (newer.lease(), newer.is_alive());
-            let before = self.tree.update(&key, |index| {
-                let before = index.lease();
-                index.append(&newer);
-                (before, is_alive)
-            });
-            attach(&key, before.unwrap_or(0), lease);
-            if before.is_none() {
-                self.tree.insert(key, newer, is_alive);
-            }
-        }
+    /// Takes the index of the rows that the engine holds, and the bytes of those rows.
+    pub(super) fn load(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
+        (self.tree, self.bytes) = (tree, bytes);
     }
 
     /// Writes a key.
@@ -185,79 +132,58 @@ impl Keyspace {
             lease,
         };
         let mut body = Bytes::new();
-        let room = self.cache.room();
-        let kept = |body: &Bytes| Some(body).filter(|body| body.len() <= room).cloned();
-        let found = self.tree.update(key, |index| {
-            if index.is_alive() {
+        let mut past = Past { previous: Previous::None, lease: 0, flips: true };
+        let limit = self.cache_bytes_max();
+        self.tree.upsert(key, |found| {
+            if let Some(index) = found.as_ref().filter(|index| index.is_alive()) {
                 kv.create_revision = index.create_revision;
                 kv.version = index.version + 1;
             }
             body = body::encode(&mut kv, key);
-            (index.overwrite(version, head(&kv, &body), kept(&body)), true)
+            let mut created = None;
+            let index = match found {
+                Some(index) => {
+                    past = index.overwrite(version, &mut self.cache);
+                    index
+                }
+                None => created.insert(KeyIndex::new(version)),
+            };
+            index.fill(head(&kv, &body));
+            index.ticket = self.cache.put(version, &body, limit);
+            created
         });
-        let past = found.unwrap_or_else(|| {
-            body = body::encode(&mut kv, key);
-            self.create(version, key, head(&kv, &body), kept(&body))
-        });
-        let added = if body.len() <= room { body.len() } else { 0 };
-        self.cache.bytes = self.cache.bytes + added - past.freed;
-        self.account(version, key, body.len(), &past);
-        self.evict(body.len());
+        self.account(version, &kv.key, body.len(), &past);
         Written { kv, body, previous: past.previous, lease: past.lease }
     }
 
-    fn create(&mut self, version: Version, key: &[u8], head: Head, body: Option<Bytes>) -> Past {
-        let mut index = KeyIndex::new(version);
-        index.queued = body.is_some();
-        index.fill(head, body);
-        let key = Key::from(key);
-        let queues = index.queued;
-        self.tree.insert(key.clone(), index, !version.deleted);
-        Past { previous: Previous::None, lease: 0, freed: 0, flips: true, queues, key: Some(key) }
-    }
-
     /// Deletes a key that lives: what it held, and its lease.
-    pub(crate) fn delete(&mut self, version: Version, key: &[u8]) -> (Previous, i64) {
+    pub(crate) fn delete(&mut self, version: Version, key: &Bytes) -> (Previous, i64) {
         let past = self.tree.update(key, |index| {
             assert!(index.is_alive(), "only what lives is deleted");
-            (index.overwrite(version, Head::default(), None), false)
+            let past = index.overwrite(version, &mut self.cache);
+            index.fill(Head::default());
+            (past, false)
         });
         let past = past.expect("only what lives is deleted");
-        self.cache.bytes -= past.freed;
         self.account(version, key, body::tombstone_len(key), &past);
-        self.evict(0);
         (past.previous, past.lease)
     }
 
-    fn account(&mut self, version: Version, key: &[u8], row: usize, past: &Past) {
+    fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &Past) {
         self.bytes += ROW_BYTES + row;
-        let key = || past.key.clone().unwrap_or_else(|| Key::from(key));
         if past.flips {
-            self.flips.push(Flip { main: version.main, key: key(), is_alive: !version.deleted });
-        }
-        if past.queues {
-            self.cache.queue.push_back(key());
+            let (main, key) = (version.main, key.clone());
+            self.flips.push(Flip { main, key, is_alive: !version.deleted });
         }
     }
 
     /// Keeps a body that a reader had to fetch.
-    pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: Bytes) {
+    pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: &Bytes) {
+        let limit = self.cache_bytes_max();
         let Some(index) = self.tree.get_mut(key) else { return };
-        if index.latest() != version || index.body.is_some() {
-            return;
+        if index.latest() == version && self.cache.get(index.ticket, version).is_none() {
+            index.ticket = self.cache.put(version, body, limit);
         }
-        let added = body.len();
-        if added > self.cache.room() {
-            return self.evict(added);
-        }
-        self.cache.bytes += added;
-        index.body = Some(body);
-        index.touched = true;
-        if !index.queued {
-            index.queued = true;
-            self.cache.queue.push_back(Key::from(key));
-        }
-        self.evict(added);
     }
 
     /// What the cache should take.
@@ -265,26 +191,9 @@ impl Keyspace {
         (self.bytes / 4).max(CACHE_BYTES_MIN).min(self.cache.bytes_max)
     }
 
-    /// Evicts a few bodies while the rest exceeds the limit, and removes a few
-    /// keys that are gone from the queue: more of them behind a long body.
-    fn evict(&mut self, body: usize) {
-        let bytes_max = self.cache_bytes_max();
-        let Cache { bytes, queue, .. } = &mut self.cache;
-        for _ in 0..EVICTIONS + body / EVICTION_BYTES {
-            if *bytes <= bytes_max && queue.len() <= self.tree.len() {
-                return;
-            }
-            let Some(key) = queue.pop_front() else { return };
-            let Some(index) = self.tree.get_mut(&key) else { continue };
-            let is_kept = index.body.is_some() && index.touched;
-            if is_kept {
-                index.touched = false;
-                queue.push_back(key);
-                continue;
-            }
-            index.queued = false;
-            *bytes -= index.body.take().map_or(0, |body| body.len());
-        }
+    /// Returns the row of the newest version of a key, if it is in the cache.
+    fn body(&self, index: &KeyIndex) -> Option<Bytes> {
+        self.cache.get(index.ticket, index.latest()).cloned()
     }
 
     /// What is known of a key.
@@ -298,7 +207,7 @@ impl Keyspace {
         let Some(index) = self.tree.get(key) else { return Some(None) };
         match index.visible(at) {
             None => Some(None),
-            Some(version) if version == index.latest() => index.body.clone().map(Some),
+            Some(version) if version == index.latest() => self.body(index).map(Some),
             Some(_) => None,
         }
     }
@@ -307,7 +216,7 @@ impl Keyspace {
     pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
         let index = self.tree.get(key)?;
         let version = index.visible(at)?;
-        Some(Pick::new(Bytes::new(), index, version, true))
+        Some(Pick::new(Bytes::new(), index, version, Some(&self.cache)))
     }
 
     /// The keys from one on, at a revision; and where to go on.
@@ -322,12 +231,12 @@ impl Keyspace {
         let mut seen = 0;
         for (key, index) in self.tree.range(from, to) {
             if let Some(version) = index.visible(at) {
-                let name = if wants.keys { Bytes::copy_from_slice(key) } else { Bytes::new() };
-                picks.push(Pick::new(name, index, version, wants.bodies));
+                let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
+                picks.push(Pick::new(name, index, version, wants.bodies.then_some(&self.cache)));
             }
             seen += 1;
             if picks.len() == max || seen == SLICE_KEYS_MAX {
-                return (picks, Some(successor(key)));
+                return (picks, Some(successor(&key.to_vec())));
             }
         }
         (picks, None)
@@ -348,7 +257,7 @@ impl Keyspace {
             versions.extend(new.take(max - versions.len()));
             seen += 1;
             if versions.len() == max || seen == SLICE_KEYS_MAX {
-                return ControlFlow::Break(successor(key));
+                return ControlFlow::Break(successor(&key.to_vec()));
             }
             ControlFlow::Continue(())
         });
@@ -394,21 +303,14 @@ impl Keyspace {
         self.bytes -= ROW_BYTES + row;
         if let Trimmed::Gone = index.trim(to, listed) {
             self.tree.remove(key);
-            self.evict(0);
         }
         Fate::Goes
     }
 }
 
-impl Cache {
-    /// The longest body that may still come in.
-    fn room(&self) -> usize {
-        (self.bytes_max + self.bytes_max / 8).saturating_sub(self.bytes)
-    }
-}
-
 impl Pick {
-    fn new(key: Bytes, index: &KeyIndex, version: Version, wants_body: bool) -> Pick {
+    /// Takes the body from a cache, if it is wanted.
+    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> Pick {
         if index.latest() != version {
             return Pick { key, version, head: None, body: None };
         }
@@ -418,7 +320,7 @@ impl Pick {
             lease: index.lease(),
             row_len: index.row_len,
         };
-        let body = if wants_body { index.body.clone() } else { None };
+        let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
         Pick { key, version, head: Some(head), body }
     }
 
@@ -431,37 +333,26 @@ impl Pick {
 
 impl KeyIndex {
     /// Says what the newest version holds.
-    pub(crate) fn fill(&mut self, head: Head, body: Option<Bytes>) {
+    pub(crate) fn fill(&mut self, head: Head) {
         self.row_len = head.row_len;
         self.create_revision = head.create_revision;
         self.version = head.version;
         self.set_lease(head.lease);
-        self.body = body;
     }
 
-    fn overwrite(&mut self, version: Version, head: Head, body: Option<Bytes>) -> Past {
+    /// Adds a version, and takes the row of the one before out of the cache.
+    fn overwrite(&mut self, version: Version, cache: &mut Cache) -> Past {
         let (was_alive, lease) = (self.is_alive(), self.lease());
-        let is_creation = !version.deleted && head.create_revision == version.main;
         // What a transaction changes twice had, before it, what it had before the first time.
         let is_first = self.latest().main < version.main;
-        let queues = body.is_some() && !self.queued;
-        let old = self.body.take();
+        let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
+        let previous = match cache.take(self.ticket, self.latest()) {
+            _ if is_creation => Previous::None,
+            Some(body) if is_first => Previous::Known(body),
+            _ => Previous::Unknown,
+        };
         self.push(version);
-        self.fill(head, body);
-        self.touched = true;
-        self.queued |= queues;
-        Past {
-            key: None,
-            freed: old.as_ref().map_or(0, Bytes::len),
-            previous: match old {
-                _ if is_creation => Previous::None,
-                Some(body) if is_first => Previous::Known(body),
-                _ => Previous::Unknown,
-            },
-            lease,
-            flips: was_alive == version.deleted,
-            queues,
-        }
+        Past { previous, lease, flips: was_alive == version.deleted }
     }
 }
 
@@ -493,9 +384,9 @@ mod tests {
         let all = KeyRange::new(&"a".into(), &"z".into());
         put(&mut keyspace, 2, "a");
         put(&mut keyspace, 3, "b");
-        keyspace.delete(version(4, true), b"a");
+        keyspace.delete(version(4, true), &"a".into());
         put(&mut keyspace, 5, "a");
-        keyspace.delete(version(6, true), b"b");
+        keyspace.delete(version(6, true), &"b".into());
         let counts: Vec<_> = (1..8).map(|at| keyspace.count(&all, at)).collect();
         assert_eq!(counts, [0, 1, 2, 1, 2, 1, 1]);
         let other = KeyRange::new(&"b".into(), &Bytes::new());
@@ -505,78 +396,18 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_keeps_what_fits_and_what_is_written_again() {
-        let mut keyspace = Keyspace::new(1, 200);
-        put(&mut keyspace, 2, "hot");
-        for main in 3..100 {
-            put(&mut keyspace, main, &format!("key {main}"));
-            put(&mut keyspace, main + 100, &format!("key {main}"));
-            keyspace.put(version(1000 + main, false), b"hot", "value".into(), 0);
-            assert!(keyspace.cache.bytes <= 225);
-            assert!(keyspace.cache.queue.len() <= keyspace.tree.len());
+    fn the_cache_keeps_what_was_last_written_or_fetched() {
+        let mut keyspace = Keyspace::new(1, 500);
+        for main in 1..100 {
+            put(&mut keyspace, 2 * main, &format!("key {main}"));
+            put(&mut keyspace, 2 * main + 1, "hot");
         }
         assert!(matches!(keyspace.in_memory(b"hot", 2000), Some(Some(_))));
         assert!(keyspace.in_memory(b"key 3", 2000).is_none());
-        let held = keyspace.tree.range(b"", None).filter_map(|(_, index)| index.body.as_ref());
-        assert_eq!(held.map(Bytes::len).sum::<usize>(), keyspace.cache.bytes);
-    }
-
-    /// Bodies in memory, and keys that were touched since the cache looked at them.
-    fn cached(keyspace: &Keyspace) -> (usize, usize) {
-        let indexes = || keyspace.tree.range(b"", None).map(|(_, index)| index);
-        let bodies = indexes().filter(|index| index.body.is_some()).count();
-        (bodies, indexes().filter(|index| index.touched).count())
-    }
-
-    #[test]
-    fn no_change_evicts_more_than_a_few_bodies() {
-        const KEYS: i64 = 4000;
-        let mut keyspace = Keyspace::new(1, 1 << 20);
-        for main in 0..2 * KEYS {
-            put(&mut keyspace, 2 + main, &format!("key {}", main % KEYS));
-        }
-        assert_eq!(cached(&keyspace), (4000, 4000));
-        // As if most rows had been purged: a share of what is left is less.
-        keyspace.cache.bytes_max /= 100;
-        let mut before = cached(&keyspace);
-        let mut changes = 0;
-        while keyspace.cache.bytes > keyspace.cache.bytes_max {
-            put(&mut keyspace, 3 * KEYS + changes, "another");
-            let after = cached(&keyspace);
-            let looked_at = before.0.abs_diff(after.0) + before.1.abs_diff(after.1);
-            assert!(looked_at <= EVICTIONS + 2, "{before:?} became {after:?}");
-            before = after;
-            changes += 1;
-        }
-        assert!(changes < KEYS, "each change evicts more than it adds");
-    }
-
-    #[test]
-    fn the_cache_takes_long_bodies_in_while_it_is_full_of_short_ones() {
-        let mut keyspace = Keyspace::new(1, 1 << 20);
-        for main in 2..40_000 {
-            put(&mut keyspace, main, &format!("key {main}"));
-        }
-        let long = Bytes::from(vec![b'x'; 100_000]);
-        for main in 40_000..40_200 {
-            let key = format!("key {main}");
-            keyspace.put(version(main, false), key.as_bytes(), long.clone(), 0);
-            assert!(keyspace.cache.bytes <= (1 << 20) + (1 << 17));
-        }
-        assert!(matches!(keyspace.in_memory(b"key 40199", 50_000), Some(Some(_))));
-    }
-
-    #[test]
-    fn what_is_read_finds_room_in_a_full_cache() {
-        let mut keyspace = Keyspace::new(1, 1 << 20);
-        (2..40_000).for_each(|main| put(&mut keyspace, main, &format!("key {main}")));
-        assert!(keyspace.in_memory(b"key 2", 2).is_none());
-        keyspace.cache.bytes_max = 1 << 10;
-        let is_kept = (0..20_000).any(|_| {
-            keyspace.remember(b"key 2", version(2, false), Bytes::from_static(b"row"));
-            keyspace.in_memory(b"key 2", 2).is_some()
-        });
-        assert!(is_kept);
+        keyspace.remember(b"key 3", version(6, false), &"row".into());
+        assert_eq!(keyspace.in_memory(b"key 3", 2000), Some(Some("row".into())));
+        keyspace.remember(b"hot", version(3, false), &"outdated".into());
+        assert_ne!(keyspace.in_memory(b"hot", 2000), Some(Some("outdated".into())));
     }
 
     #[test]
@@ -585,7 +416,7 @@ mod tests {
         let mut main = 2;
         for _ in 0..100 {
             put(&mut keyspace, main, "lock");
-            keyspace.delete(version(main + 1, true), b"lock");
+            keyspace.delete(version(main + 1, true), &"lock".into());
             let (value, tombstone) = (version(main, false), version(main + 1, true));
             let row = body::encode(&mut KeyValue::default(), b"lock").len();
             assert_eq!(keyspace.purge(value, b"lock", 20, (main + 2, &[])), Fate::Goes);
@@ -593,7 +424,7 @@ mod tests {
             main += 2;
         }
         drop(keyspace.settle());
-        assert_eq!((keyspace.len(), keyspace.tree.len(), keyspace.cache.bytes), (0, 0, 0));
-        assert!(keyspace.cache.queue.len() <= 1 && keyspace.flips.is_empty());
+        assert_eq!((keyspace.len(), keyspace.tree.len()), (0, 0));
+        assert!(keyspace.flips.is_empty());
     }
 }

@@ -1,267 +1,332 @@
-//! [`Loader`]: fills the index from the rows of a store that is opened.
+//! [`load`]: builds the index from the rows of a store that is opened.
 //!
-//! Rows come in the order of their revisions, and so their keys in any order. A
-//! search for one key in a large index waits for memory several times. So rows
-//! gather here first, and enter the index sorted by key: the first million makes
-//! up the tree node by node, without any search, and those behind it pass the
-//! same nodes as their neighbours, which are in the processor's cache by then.
+//! Rows are in the order of their revisions, and a search in a large index waits for memory several
+//! times. So no key is searched: the rows are sorted in chunks, and the chunks are merged.
+//!
+//! ```text
+//!  revisions ─┬─ part ── chunks, each sorted ── runs ─┬─ merge ── tree
+//!             └─ part ── …                            ┘
+//! ```
+//!
+//! The caller may run several workers, which take parts in turn. The keys and versions of the
+//! result do not depend on how many there are.
 
-use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::chunk::{Chunk, Sorted};
 use super::key::KeyIndex;
-use super::keyspace::{Head, Keyspace, ROW_BYTES, row_len};
-use super::tree::Key;
+use super::keyspace::{Keyspace, ROW_BYTES};
+use super::newest::Newest;
+use super::tree::Run;
+use crate::engine::Engine;
 use crate::store::body::Body;
 use crate::store::lease::Leases;
-use crate::store::schema::Version;
+use crate::store::outcome::Damaged;
+use crate::store::schema::{REVISIONS, Version, revision_start};
 
-/// Rows that gather before they enter the index. More would need more memory for
-/// a moment, and fewer have fewer neighbours in a large index.
-const ROWS_MAX: usize = 1 << 20;
-/// Bytes of their keys, likewise.
-const KEY_BYTES_MAX: usize = 64 << 20;
+/// Runs a worker on one or more threads at once, and returns when all have ended.
+pub(crate) type Workers = fn(&(dyn Fn() + Sync));
 
-/// Rows on their way into the index.
-#[derive(Default)]
-pub(crate) struct Loader {
-    rows: Vec<Row>,
-    /// The keys of all rows, one behind the other.
-    keys: Vec<u8>,
-    /// What the rows take.
-    bytes: usize,
-}
-
-/// What the index keeps of a row, and where its key ends in the buffer.
+/// How the work is divided.
 #[derive(Clone, Copy)]
-struct Row {
-    version: Version,
-    head: Head,
-    key_end: usize,
+struct Sizes {
+    /// Bytes on disk for each part.
+    part_bytes: u64,
+    /// Rows that are sorted at once.
+    chunk_rows: usize,
+    /// Repeated keys at which the runs are first merged. A key is in every run that has one of its
+    /// versions, so without such merges a long history would take several times the memory.
+    merge_at: usize,
+    /// Entries of each range of the last merge.
+    range_entries: usize,
 }
 
-/// A row to be sorted: the part of its key that most comparisons need, and its
-/// place among the rows.
-type Place = (u64, u32);
+const SIZES: Sizes =
+    Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 2 << 20, range_entries: 1 << 18 };
+/// More parts than threads, because revisions differ in their number of rows.
+const PARTS_MAX: u64 = 32;
+/// Leaves for each key of the sample that divides the last merge.
+const SAMPLE_EVERY: usize = 64;
 
-impl Loader {
-    /// Takes a row; rows come in ascending order.
-    pub(crate) fn push(&mut self, version: Version, body: &Body<'_>, row: &[u8]) {
-        self.keys.extend_from_slice(body.key);
-        let &Body { create_revision, version: count, lease, .. } = body;
-        let head = Head { create_revision, version: count, lease, row_len: row_len(row) };
-        self.rows.push(Row { version, head, key_end: self.keys.len() });
-        self.bytes += ROW_BYTES + row.len();
-    }
+/// Reads all rows of `revisions`, and attaches their keys to the leases.
+///
+/// # Errors
+/// A row that cannot be parsed, or is newer than `revision`.
+pub(crate) fn load(
+    engine: &dyn Engine,
+    (revision, cache_bytes): (i64, usize),
+    leases: &mut Leases,
+    workers: Workers,
+) -> Result<Keyspace, Damaged> {
+    Load { engine, revision, cache_bytes, sizes: SIZES }.run(leases, workers)
+}
 
-    /// Whether the rows should enter the index before more of them come.
-    pub(crate) fn is_full(&self) -> bool {
-        self.rows.len() >= ROWS_MAX || self.keys.len() >= KEY_BYTES_MAX
-    }
+struct Load<'a> {
+    engine: &'a dyn Engine,
+    revision: i64,
+    cache_bytes: usize,
+    sizes: Sizes,
+}
 
-    fn key(&self, place: u32) -> &[u8] {
-        let place = place as usize;
-        let start = if place == 0 { 0 } else { self.rows[place - 1].key_end };
-        &self.keys[start..self.rows[place].key_end]
-    }
+/// The runs that wait for a merge, each with its first revision.
+struct Runs {
+    waiting: Vec<(i64, Run<KeyIndex>)>,
+    /// Their entries whose key may be in another run too.
+    repeats: usize,
+    merge_at: usize,
+}
 
-    /// The places of the rows, by key and then by revision.
-    fn sorted(&self) -> Vec<Place> {
-        let places = 0..u32::try_from(self.rows.len()).expect("there are at most ROWS_MAX");
-        let first = if self.rows.is_empty() { &[][..] } else { self.key(0) };
-        // Keys often begin alike: what they share tells nothing.
-        let shared = places.clone().fold(first.len(), |shared, place| {
-            let pairs = first[..shared].iter().zip(self.key(place));
-            pairs.take_while(|(one, other)| one == other).count()
-        });
-        let mut sorted: Vec<Place> =
-            places.map(|place| (number(&self.key(place)[shared..]), place)).collect();
-        sorted.sort_unstable_by(|one, other| {
-            let by_key = || self.key(one.1)[shared..].cmp(&self.key(other.1)[shared..]);
-            one.0.cmp(&other.0).then_with(by_key).then(one.1.cmp(&other.1))
-        });
-        sorted
-    }
-
-    /// Puts all rows into the index, and attaches their keys to leases.
-    pub(crate) fn flush(&mut self, keyspace: &mut Keyspace, leases: &mut Leases) {
-        let sorted = self.sorted();
-        let keys = Keys { rows: self, groups: sorted.chunks(NEAR), near: Loader::default(), at: 0 };
-        keyspace.load(keys, self.bytes, |key, before, after| leases.attach(key, before, after));
-        self.clear();
-    }
-
-    fn clear(&mut self) {
-        self.rows.clear();
-        self.keys.clear();
-        self.bytes = 0;
-    }
-
-    /// Copies rows, so that they are next to one another.
-    fn copy(&mut self, rows: &Loader, places: &[Place]) {
-        self.clear();
-        for (_, place) in places {
-            self.keys.extend_from_slice(rows.key(*place));
-            self.rows.push(Row { key_end: self.keys.len(), ..rows.rows[*place as usize] });
-        }
+impl Runs {
+    /// Takes all runs, the oldest first.
+    fn take(&mut self) -> Vec<Run<KeyIndex>> {
+        self.repeats = 0;
+        self.waiting.sort_by_key(|(first, _)| *first);
+        self.waiting.drain(..).map(|(_, run)| run).collect()
     }
 }
 
-/// Sorted rows that are copied at once: a loop that does nothing else waits for
-/// memory once for many of them.
-const NEAR: usize = 256;
-
-/// The keys in order, each with its versions.
-struct Keys<'a> {
-    rows: &'a Loader,
-    groups: std::slice::Chunks<'a, Place>,
-    /// Copies of the rows that come next, and which of them is the next.
-    near: Loader,
-    at: u32,
-}
-
-impl Keys<'_> {
-    /// The next row, and its key.
-    fn peek(&mut self) -> Option<(Row, &[u8])> {
-        if self.at as usize == self.near.rows.len() {
-            self.near.copy(self.rows, self.groups.next()?);
-            self.at = 0;
-        }
-        Some((self.near.rows[self.at as usize], self.near.key(self.at)))
-    }
-}
-
-impl Iterator for Keys<'_> {
-    type Item = (Key, KeyIndex);
-
-    fn next(&mut self) -> Option<(Key, KeyIndex)> {
-        let (mut row, key) = self.peek()?;
-        let key = Key::from(key);
-        let mut index = KeyIndex::new(row.version);
-        self.at += 1;
-        while let Some((newer, _)) = self.peek().filter(|(_, other)| **other == *key) {
-            index.push(newer.version);
-            row = newer;
-            self.at += 1;
-        }
-        index.fill(row.head, None);
-        Some((key, index))
-    }
-}
-
-/// Rows of the cache's first content: few enough that they cost next to nothing
-/// beside all rows.
-const NEWEST_ROWS_MAX: usize = 30_000;
-/// Rows of a group, and groups.
-const GROUP_ROWS: usize = 1000;
-const GROUPS_MAX: usize = NEWEST_ROWS_MAX / GROUP_ROWS;
-
-/// Where the newest rows begin, with which the cache is filled: known only once
-/// all rows have passed.
-pub(crate) struct Newest {
-    groups: VecDeque<Group>,
-    bytes_max: usize,
-}
-
-/// Rows side by side, from a revision on.
-struct Group {
-    from: i64,
-    rows: usize,
+/// What a part holds beside its keys.
+struct Part {
     bytes: usize,
+    has_leases: bool,
+    newest: Newest,
 }
 
-impl Newest {
-    /// Of rows that take at most so many bytes.
-    pub(crate) fn new(bytes_max: usize) -> Newest {
-        Newest { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
-    }
-
-    /// A row passes.
-    pub(crate) fn push(&mut self, revision: i64, bytes: usize) {
-        let group_bytes = self.bytes_max / GROUPS_MAX;
-        match self.groups.back_mut() {
-            Some(group) if group.rows < GROUP_ROWS && group.bytes + bytes <= group_bytes => {
-                group.rows += 1;
-                group.bytes += bytes;
+impl Load<'_> {
+    fn run(&self, leases: &mut Leases, workers: Workers) -> Result<Keyspace, Damaged> {
+        let (starts, next) = (self.starts(), AtomicUsize::new(0));
+        let runs =
+            Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: self.sizes.merge_at });
+        let parts = Mutex::new(Vec::new());
+        let worker = || {
+            let mut chunk = Chunk::default();
+            loop {
+                let at = next.fetch_add(1, Ordering::Relaxed);
+                let Some(from) = starts.get(at) else { return };
+                let to = starts.get(at + 1).map(Vec::as_slice);
+                let part = self.read((from, to), &mut chunk, &runs);
+                parts.lock().push((at, part));
             }
-            _ => {
-                self.groups.push_back(Group { from: revision, rows: 1, bytes });
-                if self.groups.len() > GROUPS_MAX {
-                    self.groups.pop_front();
-                }
+        };
+        if starts.len() == 1 {
+            worker();
+        } else {
+            workers(&worker);
+        }
+        let mut parts = parts.into_inner();
+        parts.sort_by_key(|(at, _)| *at);
+        let mut all = self.empty_part();
+        for (_, part) in parts {
+            let Part { bytes, has_leases, newest } = part?;
+            (all.bytes, all.has_leases) = (all.bytes + bytes, all.has_leases || has_leases);
+            all.newest.append(newest);
+        }
+        let tree = merge_in_ranges(runs.into_inner().take(), self.sizes.range_entries, workers)
+            .into_tree();
+        if all.has_leases {
+            for (key, index) in tree.range(&[], None).filter(|(_, index)| index.lease() != 0) {
+                leases.attach(&key.to_vec(), 0, index.lease());
             }
         }
+        let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
+        keyspace.load(tree, all.bytes);
+        if let Some(from) = all.newest.from(keyspace.cache_bytes_max()) {
+            self.warm(from, &mut keyspace);
+        }
+        Ok(keyspace)
     }
 
-    /// The revision from which on the rows take at most so many bytes.
-    pub(crate) fn from(&self, bytes_max: usize) -> Option<i64> {
-        let mut bytes = 0;
-        let fits = |group: &&Group| {
-            bytes += group.bytes;
-            bytes <= bytes_max
-        };
-        self.groups.iter().rev().take_while(fits).last().map(|group| group.from)
+    fn empty_part(&self) -> Part {
+        Part { bytes: 0, has_leases: false, newest: Newest::new(self.cache_bytes) }
+    }
+
+    /// Returns the first key of each part.
+    fn starts(&self) -> Vec<Vec<u8>> {
+        let parts = (self.engine.disk_bytes() / self.sizes.part_bytes).min(PARTS_MAX).cast_signed();
+        let mut starts = vec![Vec::new()];
+        if parts > 1 {
+            let mut first = 0;
+            self.engine.scan(REVISIONS, &[], None, &mut |key, _| {
+                first = Version::parse(key).map_or(0, |version| version.main.max(0));
+                ControlFlow::Break(())
+            });
+            let step = self.revision.saturating_sub(first) / parts;
+            let later = (1..parts).filter(|_| step > 0);
+            starts.extend(later.map(|part| revision_start(first + part * step).to_vec()));
+        }
+        starts
+    }
+
+    /// Turns the rows of one part into runs.
+    fn read(
+        &self,
+        (from, to): (&[u8], Option<&[u8]>),
+        chunk: &mut Chunk,
+        runs: &Mutex<Runs>,
+    ) -> Result<Part, Damaged> {
+        let (mut part, mut failure) = (self.empty_part(), None);
+        self.engine.scan_long(REVISIONS, from, to, &mut |key, row| {
+            let (Some(version), Some(body)) = (Version::parse(key), Body::parse(row)) else {
+                failure = Some(format!("bad row of a revision: {key:?}"));
+                return ControlFlow::Break(());
+            };
+            if version.main > self.revision {
+                let (main, revision) = (version.main, self.revision);
+                failure = Some(format!("revision {main} is after the current one, {revision}"));
+                return ControlFlow::Break(());
+            }
+            if chunk.is_full(self.sizes.chunk_rows) {
+                add_run(chunk, runs);
+            }
+            chunk.push(version, &body, row);
+            part.bytes += ROW_BYTES + row.len();
+            part.has_leases |= body.lease != 0;
+            part.newest.push(version.main, row.len());
+            ControlFlow::Continue(())
+        });
+        add_run(chunk, runs);
+        failure.map_or(Ok(part), |why| Err(Damaged(why)))
+    }
+
+    /// Fills the cache with the rows from a revision on.
+    fn warm(&self, from: i64, keyspace: &mut Keyspace) {
+        self.engine.scan_long(REVISIONS, &revision_start(from), None, &mut |key, row| {
+            if let Some((version, body)) = Version::parse(key).zip(Body::parse(row))
+                && !version.deleted
+            {
+                keyspace.remember(body.key, version, &Bytes::copy_from_slice(row));
+            }
+            ControlFlow::Continue(())
+        });
     }
 }
 
-/// The first bytes of a key as a number that compares as they do.
-fn number(key: &[u8]) -> u64 {
-    let mut bytes = [0; 8];
-    let len = key.len().min(8);
-    bytes[..len].copy_from_slice(&key[..len]);
-    u64::from_be_bytes(bytes)
+/// Sorts a chunk into a run, and merges all runs if they may repeat too many keys.
+fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
+    let Some(Sorted { first, run, repeats }) = chunk.take() else { return };
+    let mut locked = runs.lock();
+    locked.waiting.push((first, run));
+    locked.repeats += repeats;
+    if locked.repeats >= locked.merge_at {
+        let waiting = locked.take();
+        drop(locked);
+        let merged = merge(waiting);
+        let mut locked = runs.lock();
+        locked.merge_at = locked.merge_at.max(2 * merged.len());
+        locked.waiting.push((0, merged));
+    }
+}
+
+fn merge(runs: Vec<Run<KeyIndex>>) -> Run<KeyIndex> {
+    Run::merge(runs, |index, other| {
+        index.merge(other);
+        index.is_alive()
+    })
+}
+
+/// Merges runs in ranges of about so many entries, which the workers take in turn.
+fn merge_in_ranges(
+    mut runs: Vec<Run<KeyIndex>>,
+    entries: usize,
+    workers: Workers,
+) -> Run<KeyIndex> {
+    let count = runs.iter().map(Run::len).sum::<usize>() / entries;
+    if count < 2 {
+        return merge(runs);
+    }
+    let mut sample: Vec<_> = runs.iter().flat_map(|run| run.sample(SAMPLE_EVERY)).collect();
+    sample.sort_unstable();
+    let starts = (1..count).rev().map(|range| &sample[range * sample.len() / count]);
+    let split = |start: &Vec<u8>| runs.iter_mut().map(|run| run.split_off(start)).collect();
+    let mut ranges: Vec<Vec<_>> = starts.map(split).collect();
+    ranges.push(runs);
+    let (ranges, merged) = (Mutex::new(ranges), Mutex::new(Vec::new()));
+    workers(&|| {
+        loop {
+            let Some(range) = ranges.lock().pop() else { return };
+            let run = merge(range);
+            merged.lock().push(run);
+        }
+    });
+    // They do not overlap, so this moves whole leaves.
+    merge(merged.into_inner())
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
+    use crate::engine::{Batch, Memory};
     use crate::proto::mvccpb::KeyValue;
-    use crate::store::body;
     use crate::store::key_range::KeyRange;
+    use crate::store::{ENGINE, body};
 
-    /// What is found after so many rows entered the index at once.
-    fn load(at_once: usize) -> String {
-        let (mut keyspace, mut leases) = (Keyspace::new(1, 0), Leases::default());
-        let mut loader = Loader::default();
+    /// Keys of all lengths, each a prefix of the longer ones.
+    const KEY: &[u8] = b"a long key, all of which counts, and is longer than a leaf has entries";
+
+    /// Writes a history to an engine, and to an index one change at a time.
+    fn history() -> (Memory, Keyspace) {
+        let (mut batch, mut keyspace) = (Batch::default(), Keyspace::new(1000, 0));
         for (main, number) in (2..1000).zip(2_usize..) {
-            // Keys of all lengths, each of which begins the longer ones.
-            let key = &b"a long key, all of which counts"[..=number * number % 31];
-            let deleted = main % 7 == 0;
-            let kv = KeyValue { create_revision: main, lease: main % 5, ..KeyValue::default() };
-            let mut kv = if deleted { KeyValue::default() } else { kv };
-            let row = body::encode(&mut kv, key);
-            let body = Body::parse(&row).expect("it was encoded");
-            loader.push(Version { main, sub: 0, deleted }, &body, &row);
-            if loader.rows.len() == at_once {
-                loader.flush(&mut keyspace, &mut leases);
-            }
+            let key = Bytes::from_static(&KEY[..=number * number % 67]);
+            let deleted = main % 7 == 0 && keyspace.get(&key).is_some_and(KeyIndex::is_alive);
+            let version = Version { main, sub: 0, deleted };
+            let row = if deleted {
+                keyspace.delete(version, &key);
+                body::encode(&mut KeyValue::default(), &key)
+            } else {
+                keyspace.put(version, &key, "value".into(), main % 5).body
+            };
+            batch.put(REVISIONS, &version.key(), &row);
         }
-        loader.flush(&mut keyspace, &mut leases);
+        let engine = Memory::new(ENGINE);
+        engine.write(batch);
+        (engine, keyspace)
+    }
+
+    fn contents(keyspace: &Keyspace) -> String {
         let all = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));
-        let (picks, _) = keyspace.slice((b"", None), 500, usize::MAX, Default::default());
-        let versions: Vec<_> = picks.iter().map(|pick| pick.version).collect();
-        let keys = (1..32).map(|len| keyspace.get(&b"a long key, all of which counts"[..len]));
+        let describe = |index: &KeyIndex| {
+            let versions: Vec<_> = index.since(0).collect();
+            (versions, index.lease(), index.create_revision, index.version)
+        };
+        let keys = (1..KEY.len()).map(|len| keyspace.get(&KEY[..len]).map(describe));
         let keys: Vec<_> = keys.collect();
-        let counts = (keyspace.len(), keyspace.count(&all, 1000), keyspace.bytes());
-        format!("{counts:?} {versions:?} {keys:?}")
+        format!("{} {} {keys:?}", keyspace.count(&all, 1000), keyspace.bytes())
     }
 
     #[test]
-    fn rows_make_the_same_index_however_many_enter_it_at_once() {
-        let one_by_one = load(1);
-        assert!(one_by_one.contains("older: [Version"), "{one_by_one}");
-        assert_eq!(load(10), one_by_one);
-        assert_eq!(load(usize::MAX), one_by_one);
+    fn the_index_is_that_of_the_changes_however_the_rows_are_divided() {
+        let (engine, written) = history();
+        let small = |part_bytes, chunk_rows, merge_at| Sizes {
+            part_bytes,
+            chunk_rows,
+            merge_at,
+            range_entries: 7,
+        };
+        for sizes in [SIZES, small(1, 1, 1), small(9000, 10, 100), small(1, 100, usize::MAX)] {
+            let load = Load { engine: &engine, revision: 1000, cache_bytes: 0, sizes };
+            let loaded = load.run(&mut Leases::default(), |worker| worker()).unwrap();
+            assert_eq!(contents(&loaded), contents(&written));
+        }
     }
 
     #[test]
-    fn the_newest_rows_are_those_that_fit() {
-        let mut newest = Newest::new(30_000);
-        (1..10_000).for_each(|revision| newest.push(revision, 100));
-        // Whole groups of ten.
-        assert_eq!(newest.from(30_000), Some(9701));
-        assert_eq!(newest.from(15_000), Some(9851));
-        assert_eq!(newest.from(0), None);
+    fn versions_merge_in_any_order() {
+        let index = |mains: [i64; 2]| {
+            let [first, second] = mains.map(|main| Version { main, sub: 0, deleted: false });
+            let mut index = KeyIndex::new(first);
+            index.push(second);
+            index.set_lease(second.main);
+            index
+        };
+        let mut merged = index([3, 8]);
+        merged.merge(index([2, 5]));
+        merged.merge(index([4, 9]));
+        let mains: Vec<_> = merged.since(0).map(|version| version.main).collect();
+        assert_eq!((mains, merged.lease()), (vec![2, 3, 4, 5, 8, 9], 9));
     }
 }

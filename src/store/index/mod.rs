@@ -1,9 +1,15 @@
 //! The in-memory index of all keys.
 //!
-//! `keyspace.rs` is the index with its cache of values: a counted B-tree (`tree.rs`) with the
-//! revisions of each key (`key.rs`). `load.rs` builds it from the rows when a store is opened.
+//! `keyspace.rs` is the index with its cache of values (`cache.rs`): a counted B-tree (`tree.rs`)
+//! whose nodes compress their keys (`sorted_keys.rs`), with the revisions of each key (`key.rs`).
+//! `load.rs` builds it from the rows when a store is opened: `chunk.rs` sorts them, and `newest.rs`
+//! selects those that fill the cache.
 
+mod cache;
+mod chunk;
 pub(super) mod key;
 pub(super) mod keyspace;
 pub(super) mod load;
+mod newest;
+mod sorted_keys;
 pub(super) mod tree;

@@ -22,12 +22,14 @@
 
 #[path = "build.rs"]
 mod build;
+#[path = "walk.rs"]
+mod walk;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
-/// A key; its holders share it.
-pub(crate) type Key = Arc<[u8]>;
+pub(super) use self::build::{Builder, Run};
+use self::walk::Range;
+use super::sorted_keys::{GROWTH, Key, SortedKeys, common_length};
 
 /// A value with a number that only grows: when it was last changed.
 pub(crate) trait Stamped {
@@ -38,9 +40,6 @@ pub(crate) trait Stamped {
 /// Entries of a leaf. One less than a power of two, here and below, so that
 /// the one too many which makes a node split still fits its array.
 const LEAF_MAX: usize = 31;
-
-/// Room that a full leaf gets for more entries.
-const LEAF_GROWTH: usize = 4;
 
 /// Children of a branch.
 const BRANCH_MAX: usize = 63;
@@ -71,7 +70,7 @@ enum Node<V> {
 /// - `keys` and `values` are equally long; only a root may be empty.
 /// - Bit `i` of `marks` is the mark of entry `i`; bits beyond are zero.
 struct Leaf<V> {
-    keys: Vec<Key>,
+    keys: SortedKeys,
     values: Vec<V>,
     marks: u64,
 }
@@ -83,14 +82,14 @@ struct Leaf<V> {
 /// - No stamp in child `i` is above `stamps[i]`; it may be lower after a removal.
 /// - There are two children at least.
 struct Branch<V> {
-    separators: Vec<Key>,
+    separators: SortedKeys,
     children: Vec<Node<V>>,
     counts: Vec<usize>,
     stamps: Vec<i64>,
 }
 
-/// The right half of a node that split, and the key where it begins.
-type Split<V> = Option<(Key, Node<V>)>;
+/// The right half of a node that split, and its separator.
+type Split<V> = Option<(Vec<u8>, Node<V>)>;
 
 /// How one entry's mark changed, and its stamp now; an entry that is not there has
 /// neither.
@@ -108,6 +107,7 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Counts all entries, marked or not.
+    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -136,15 +136,19 @@ impl<V: Stamped> Tree<V> {
         }
     }
 
-    /// Puts an entry in place, and returns the value that it replaces.
-    pub(crate) fn insert(&mut self, key: Key, value: V, marked: bool) -> Option<V> {
-        let (old, _, split) = self.root.insert(key, value, marked);
+    /// Changes or creates a marked entry in one descent.
+    ///
+    /// `write` gets the value if there is one. Otherwise it returns the new one.
+    pub(crate) fn upsert(&mut self, key: &[u8], write: impl FnOnce(Option<&mut V>) -> Option<V>) {
+        let len = &mut self.len;
+        let (_, split) = self.root.upsert(key, |value| {
+            *len += usize::from(value.is_none());
+            write(value)
+        });
         if let Some((separator, right)) = split {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Leaf::new()));
-            self.root = Node::Branch(Branch::of(left, separator, right));
+            self.root = Node::Branch(Branch::of(left, &separator, right));
         }
-        self.len += usize::from(old.is_none());
-        old
     }
 
     /// Changes the value and the mark of an entry in one descent.
@@ -176,7 +180,7 @@ impl<V: Stamped> Tree<V> {
         &'a self,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> impl Iterator<Item = (&'a Key, &'a V)> + use<'a, V> {
+    ) -> impl Iterator<Item = (Key<'a>, &'a V)> + use<'a, V> {
         // A range that ends before it begins would never meet its end.
         let to = to.map(|to| to.max(from));
         let mut above = Vec::new();
@@ -194,7 +198,7 @@ impl<V: Stamped> Tree<V> {
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
         since: i64,
-        visit: &mut impl FnMut(&'a Key, &'a V) -> ControlFlow<B>,
+        visit: &mut impl FnMut(Key<'a>, &'a V) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         self.root.stamped((from, to), since, visit)
     }
@@ -247,7 +251,7 @@ impl<V: Stamped> Node<V> {
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
         since: i64,
-        visit: &mut impl FnMut(&'a Key, &'a V) -> ControlFlow<B>,
+        visit: &mut impl FnMut(Key<'a>, &'a V) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         match self {
             Node::Branch(branch) => {
@@ -261,7 +265,7 @@ impl<V: Stamped> Node<V> {
             Node::Leaf(leaf) => {
                 let end = to.map_or(leaf.keys.len(), |to| leaf.position(to));
                 for at in leaf.position(from)..end {
-                    visit(&leaf.keys[at], &leaf.values[at])?;
+                    visit(leaf.keys.get(at), &leaf.values[at])?;
                 }
             }
         }
@@ -309,15 +313,24 @@ impl<V: Stamped> Node<V> {
         }
     }
 
-    fn insert(&mut self, key: Key, value: V, marked: bool) -> (Option<V>, Change, Split<V>) {
+    fn upsert(
+        &mut self,
+        key: &[u8],
+        write: impl FnOnce(Option<&mut V>) -> Option<V>,
+    ) -> (Change, Split<V>) {
         match self {
-            Node::Leaf(leaf) => leaf.insert(key, value, marked),
+            Node::Leaf(leaf) => match leaf.find(key) {
+                Ok(at) => {
+                    write(Some(&mut leaf.values[at]));
+                    (leaf.mark(at, true), None)
+                }
+                Err(at) => leaf.insert(at, key, write(None).expect("a new entry gets a value")),
+            },
             Node::Branch(branch) => {
-                let at = branch.child(&key);
-                let (old, change, split) = branch.children[at].insert(key, value, marked);
+                let at = branch.child(key);
+                let (change, split) = branch.children[at].upsert(key, write);
                 branch.recount(at, change);
-                let split = split.and_then(|(separator, right)| branch.adopt(at, separator, right));
-                (old, change, split)
+                (change, split.and_then(|(separator, right)| branch.adopt(at, &separator, right)))
             }
         }
     }
@@ -361,7 +374,7 @@ impl<V: Stamped> Node<V> {
     }
 
     /// Cuts the node in two, and keeps the first `at` of its parts.
-    fn split_off(&mut self, at: usize) -> (Key, Node<V>) {
+    fn split_off(&mut self, at: usize) -> (Vec<u8>, Node<V>) {
         match self {
             Node::Leaf(leaf) => {
                 let (separator, right) = leaf.split_off(at);
@@ -375,16 +388,16 @@ impl<V: Stamped> Node<V> {
     }
 
     /// Takes in all parts of its right neighbour.
-    fn join(&mut self, separator: Key, right: Node<V>) {
+    fn join(&mut self, separator: &[u8], right: Node<V>) {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(mut right)) => {
                 left.marks |= right.marks << left.keys.len();
-                left.keys.append(&mut right.keys);
+                left.keys.append(&right.keys);
                 left.values.append(&mut right.values);
             }
             (Node::Branch(left), Node::Branch(mut right)) => {
-                left.separators.push(separator);
-                left.separators.append(&mut right.separators);
+                left.separators.insert(left.separators.len(), separator);
+                left.separators.append(&right.separators);
                 left.children.append(&mut right.children);
                 left.counts.append(&mut right.counts);
                 left.stamps.append(&mut right.stamps);
@@ -396,12 +409,12 @@ impl<V: Stamped> Node<V> {
 
 impl<V: Stamped> Leaf<V> {
     fn new() -> Self {
-        Self { keys: Vec::new(), values: Vec::new(), marks: 0 }
+        Self { keys: SortedKeys::default(), values: Vec::new(), marks: 0 }
     }
 
     /// Where the key is, or else where it would be.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.keys.binary_search_by(|other| other[..].cmp(key))
+        self.keys.find(key)
     }
 
     fn position(&self, key: &[u8]) -> usize {
@@ -418,30 +431,21 @@ impl<V: Stamped> Leaf<V> {
         Change { was, is, stamp: self.values[at].stamp() }
     }
 
-    fn insert(&mut self, key: Key, value: V, marked: bool) -> (Option<V>, Change, Split<V>) {
-        let at = match self.find(&key) {
-            Ok(at) => {
-                let old = std::mem::replace(&mut self.values[at], value);
-                return (Some(old), self.mark(at, marked), None);
-            }
-            Err(at) => at,
-        };
-        if self.keys.len() == self.keys.capacity() {
-            // By doubling, a leaf would be half empty as a rule.
-            self.keys.reserve_exact(LEAF_GROWTH);
-            self.values.reserve_exact(LEAF_GROWTH);
+    fn insert(&mut self, at: usize, key: &[u8], value: V) -> (Change, Split<V>) {
+        if self.values.len() == self.values.capacity() {
+            self.values.reserve_exact(GROWTH);
         }
         self.keys.insert(at, key);
         self.values.insert(at, value);
         let (low, high) = (self.marks & below(at), self.marks & !below(at));
         self.marks = low | high << 1;
-        let change = self.mark(at, marked);
+        let change = self.mark(at, true);
         let len = self.keys.len();
         if len <= LEAF_MAX {
-            return (None, change, None);
+            return (change, None);
         }
         let (separator, right) = self.split_off(if at == len - 1 { at } else { len / 2 });
-        (None, change, Some((separator, Node::Leaf(right))))
+        (change, Some((separator, Node::Leaf(right))))
     }
 
     fn remove(&mut self, at: usize) -> (V, Change) {
@@ -452,27 +456,39 @@ impl<V: Stamped> Leaf<V> {
         (self.values.remove(at), change)
     }
 
-    fn split_off(&mut self, at: usize) -> (Key, Self) {
+    fn split_off(&mut self, at: usize) -> (Vec<u8>, Self) {
         let right = Self {
             keys: self.keys.split_off(at),
             values: self.values.split_off(at),
             marks: self.marks >> at,
         };
         self.marks &= below(at);
-        (right.keys[0].clone(), right)
+        if at < LEAF_MAX {
+            self.values.shrink_to_fit();
+        }
+        (self.separator(&right), right)
+    }
+
+    /// The shortest key that is above all of this leaf, and not above any of the next one.
+    fn separator(&self, next: &Self) -> Vec<u8> {
+        let last = self.keys.get(self.keys.len() - 1).to_vec();
+        let mut first = next.keys.get(0).to_vec();
+        first.truncate(common_length(&last, &first) + 1);
+        first
     }
 }
 
 impl<V: Stamped> Branch<V> {
-    fn of(left: Node<V>, separator: Key, right: Node<V>) -> Self {
+    fn of(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
         let counts = vec![left.marked(), right.marked()];
         let stamps = vec![left.stamp(), right.stamp()];
-        Self { separators: vec![separator], children: vec![left, right], counts, stamps }
+        let separators = SortedKeys::of([separator].into_iter());
+        Self { separators, children: vec![left, right], counts, stamps }
     }
 
     /// Which child a key belongs to.
     fn child(&self, key: &[u8]) -> usize {
-        self.separators.partition_point(|separator| separator[..] <= *key)
+        self.separators.find(key).map_or_else(|at| at, |at| at + 1)
     }
 
     fn recount(&mut self, at: usize, change: Change) {
@@ -481,7 +497,7 @@ impl<V: Stamped> Branch<V> {
     }
 
     /// Takes in the right half of child `at`, which has split.
-    fn adopt(&mut self, at: usize, separator: Key, right: Node<V>) -> Split<V> {
+    fn adopt(&mut self, at: usize, separator: &[u8], right: Node<V>) -> Split<V> {
         self.share(at, separator, right);
         let len = self.children.len();
         if len <= BRANCH_MAX {
@@ -497,20 +513,21 @@ impl<V: Stamped> Branch<V> {
     /// their parts out evenly if one node cannot hold them.
     fn mend(&mut self, at: usize) {
         let at = at.saturating_sub(1);
-        let separator = self.separators.remove(at);
+        let separator = self.separators.get(at).to_vec();
+        self.separators.remove(at);
         let right = self.children.remove(at + 1);
         self.counts[at] += self.counts.remove(at + 1);
         self.stamps[at] = self.stamps[at].max(self.stamps.remove(at + 1));
         let left = &mut self.children[at];
-        left.join(separator, right);
+        left.join(&separator, right);
         if left.is_too_large() {
             let (separator, right) = left.split_off(left.len() / 2);
-            self.share(at, separator, right);
+            self.share(at, &separator, right);
         }
     }
 
     /// Places the right half of child `at` behind it.
-    fn share(&mut self, at: usize, separator: Key, right: Node<V>) {
+    fn share(&mut self, at: usize, separator: &[u8], right: Node<V>) {
         let moved = right.marked();
         self.counts[at] -= moved;
         self.counts.insert(at + 1, moved);
@@ -520,66 +537,16 @@ impl<V: Stamped> Branch<V> {
         self.children.insert(at + 1, right);
     }
 
-    fn split_off(&mut self, at: usize) -> (Key, Self) {
+    fn split_off(&mut self, at: usize) -> (Vec<u8>, Self) {
         let right = Self {
             separators: self.separators.split_off(at),
             children: self.children.split_off(at),
             counts: self.counts.split_off(at),
             stamps: self.stamps.split_off(at),
         };
-        let separator = self.separators.pop().expect("both halves have a child");
+        let separator = self.separators.get(at - 1).to_vec();
+        self.separators.remove(at - 1);
         (separator, right)
-    }
-}
-
-/// A walk along the leaves.
-struct Range<'a, V> {
-    /// What is still to come right of each branch passed, topmost first.
-    above: Vec<&'a [Node<V>]>,
-    leaf: &'a Leaf<V>,
-    at: usize,
-    /// The place to stop at; it may be just behind the last entry of a leaf.
-    end: Option<(&'a Leaf<V>, usize)>,
-}
-
-impl<'a, V> Iterator for Range<'a, V> {
-    type Item = (&'a Key, &'a V);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            if self.end.is_some_and(|(leaf, at)| at == self.at && std::ptr::eq(leaf, self.leaf)) {
-                return None;
-            }
-            if let Some(key) = self.leaf.keys.get(self.at) {
-                let value = &self.leaf.values[self.at];
-                self.at += 1;
-                return Some((key, value));
-            }
-            self.leaf = self.next_leaf()?;
-            self.at = 0;
-        }
-    }
-}
-
-impl<'a, V> Range<'a, V> {
-    fn next_leaf(&mut self) -> Option<&'a Leaf<V>> {
-        let mut node = loop {
-            let siblings = self.above.last_mut()?;
-            if let Some((first, rest)) = siblings.split_first() {
-                *siblings = rest;
-                break first;
-            }
-            self.above.pop();
-        };
-        loop {
-            match node {
-                Node::Leaf(leaf) => return Some(leaf),
-                Node::Branch(branch) => {
-                    self.above.push(&branch.children[1..]);
-                    node = &branch.children[0];
-                }
-            }
-        }
     }
 }
 

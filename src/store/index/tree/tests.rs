@@ -5,7 +5,7 @@ use std::ops::{Bound, ControlFlow};
 
 use proptest::prelude::*;
 
-use super::{BRANCH_MAX, Key, LEAF_MAX, Node, Stamped, Tree};
+use super::{BRANCH_MAX, Builder, LEAF_MAX, Node, Run, Stamped, Tree};
 
 /// How many stamps there are.
 const STAMPS: u32 = 1000;
@@ -72,8 +72,18 @@ fn inside<'a>(
         .collect()
 }
 
+fn put(tree: &mut Tree<u32>, key: &[u8], value: u32) -> Option<u32> {
+    let mut old = None;
+    tree.upsert(key, |held| {
+        old = held.map(|held| std::mem::replace(held, value));
+        old.is_none().then_some(value)
+    });
+    old
+}
+
 fn insert(tree: &mut Tree<u32>, model: &mut Model, key: Vec<u8>, value: u32, marked: bool) {
-    let old = tree.insert(Key::from(&key[..]), value, marked);
+    let old = put(tree, &key, value);
+    tree.update(&key, |_| ((), marked)).unwrap();
     assert_eq!(old, model.insert(key, (value, marked)).map(|(value, _)| value));
 }
 
@@ -154,10 +164,11 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
         Node::Leaf(leaf) => {
             assert_eq!(leaf.keys.len(), leaf.values.len());
             assert!(leaf.keys.len() <= LEAF_MAX);
-            assert!(is_root || !leaf.keys.is_empty());
-            assert!(leaf.keys.is_sorted_by(|a, b| a < b));
-            assert!(leaf.keys.iter().all(|key| low <= &key[..]));
-            assert!(leaf.keys.iter().all(|key| high.is_none_or(|high| &key[..] < high)));
+            let keys: Vec<_> = (0..leaf.keys.len()).map(|at| leaf.keys.get(at).to_vec()).collect();
+            assert!(is_root || !keys.is_empty());
+            assert!(keys.is_sorted_by(|a, b| a < b));
+            assert!(keys.iter().all(|key| low <= &key[..]));
+            assert!(keys.iter().all(|key| high.is_none_or(|high| &key[..] < high)));
             assert_eq!(leaf.marks >> leaf.keys.len(), 0, "marks beyond the entries");
             (0, leaf.marks.count_ones() as usize)
         }
@@ -167,9 +178,11 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
             assert_eq!((branch.separators.len() + 1, branch.counts.len()), (len, len));
             assert_eq!(branch.stamps.len(), len);
             let mut depths = Vec::new();
+            let separators: Vec<_> =
+                (1..len).map(|i| branch.separators.get(i - 1).to_vec()).collect();
             for (i, child) in branch.children.iter().enumerate() {
-                let low = if i == 0 { low } else { &branch.separators[i - 1] };
-                let high = branch.separators.get(i).map(|high| &high[..]).or(high);
+                let low = if i == 0 { low } else { &separators[i - 1] };
+                let high = separators.get(i).map(|high| &high[..]).or(high);
                 let (depth, marked) = check(child, low, high, false);
                 assert_eq!(marked, branch.counts[i]);
                 assert!(child.stamp() <= branch.stamps[i], "a stamp above that of the branch");
@@ -238,8 +251,9 @@ fn a_tree_that_is_made_at_once_is_like_any_other() {
         let entry =
             |number: u32| (number.to_be_bytes().to_vec(), (number, number.is_multiple_of(3)));
         let mut model: Model = (0..len).map(entry).collect();
-        let entries = model.iter().map(|(key, (value, mark))| (Key::from(&key[..]), *value, *mark));
-        let mut tree = Tree::of_sorted(entries);
+        let mut builder = Builder::default();
+        model.iter().for_each(|(key, (value, mark))| builder.push(key, *value, *mark));
+        let mut tree = builder.finish().into_tree();
         agree(&tree, &model);
         for number in (0..len).rev().step_by(7) {
             remove(&mut tree, &mut model, &number.to_be_bytes());
@@ -253,7 +267,7 @@ fn a_tree_that_is_made_at_once_is_like_any_other() {
 fn ascending_keys_fill_their_leaves() {
     let mut tree = Tree::new();
     for number in 0..100_000_u32 {
-        tree.insert(Key::from(&number.to_be_bytes()[..]), number, true);
+        put(&mut tree, &number.to_be_bytes(), number);
     }
     let mut leaves = 0;
     let mut nodes = vec![&tree.root];
@@ -270,7 +284,7 @@ fn ascending_keys_fill_their_leaves() {
 fn a_range_that_ends_before_it_begins_is_empty() {
     let mut tree = Tree::new();
     for number in 0..1_000_u32 {
-        tree.insert(Key::from(&number.to_be_bytes()[..]), number, true);
+        put(&mut tree, &number.to_be_bytes(), number);
     }
     let (from, to) = (900_u32.to_be_bytes(), 100_u32.to_be_bytes());
     assert_eq!(tree.range(&from, Some(&to)).count(), 0);
@@ -284,7 +298,7 @@ fn a_search_for_what_is_new_passes_over_what_is_old() {
     let (mut tree, old) = (Tree::new(), 1);
     for number in 0..100_000_u32 {
         let key = number.wrapping_mul(0x9e37_79b1).to_be_bytes();
-        tree.insert(Key::from(&key[..]), old, true);
+        put(&mut tree, &key, old);
     }
     assert!(stamped(&tree, &[], None, 2).is_empty());
     for number in 0..10_u32 {
@@ -294,4 +308,26 @@ fn a_search_for_what_is_new_passes_over_what_is_old() {
     let seen = stamped(&tree, &[], None, 2);
     assert_eq!(seen.iter().filter(|(_, value)| *value == 2).count(), 10);
     assert!(seen.len() <= 10 * LEAF_MAX, "{} entries were looked at", seen.len());
+}
+
+#[test]
+fn runs_that_overlap_or_not_merge_into_one_map() {
+    // The first key, the step and the number of keys of each run.
+    let runs =
+        [(0, 1, 500), (400, 3, 500), (450, 7, 20), (5000, 1, 100), (5099, 1, 100), (0, 1, 0)];
+    let mut model = Model::new();
+    let runs = runs.map(|(first, step, count): (u16, u16, u16)| {
+        let mut builder = Builder::default();
+        for key in (0..count).map(|at| numbered(first + at * step)) {
+            builder.push(&key, 1, true);
+            let (sum, mark) = model.entry(key).or_default();
+            (*sum, *mark) = (*sum + 1, *sum != 1);
+        }
+        builder.finish()
+    });
+    let merged = Run::merge(runs.into(), |sum, more| {
+        *sum += more;
+        *sum != 2
+    });
+    agree(&merged.into_tree(), &model);
 }

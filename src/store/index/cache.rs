@@ -1,0 +1,146 @@
+//! [`Cache`]: the rows that were last written or fetched, in a ring.
+//!
+//! The index entry of a key holds the [`Ticket`] of its row. Evicting a row only removes it from
+//! the front of the ring, without a search in the index; its ticket then finds nothing.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::store::schema::Version;
+
+/// What a slot counts beside its row. Empty slots count too, so that the ring is bounded.
+const SLOT_BYTES: usize = size_of::<Slot>();
+
+/// Slots that one change evicts, because the applier holds a lock meanwhile. It is more than the
+/// change adds, so that the cache shrinks to a lower limit in the course of the next changes.
+const EVICTIONS: usize = 4;
+/// One more for each so many bytes of the change's own row, so that long rows find room among
+/// short ones.
+const EVICTION_BYTES: usize = 32;
+
+/// The number of a slot. Numbers repeat after 2³² rows, so a slot also knows its version.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Ticket(u32);
+
+/// It may exceed the limit of a change for a while, but never `bytes_max` by more than an eighth.
+pub(super) struct Cache {
+    slots: VecDeque<Slot>,
+    /// The ticket of the first slot.
+    first: u32,
+    bytes: usize,
+    pub(super) bytes_max: usize,
+}
+
+struct Slot {
+    version: Version,
+    row: Option<Bytes>,
+}
+
+impl Cache {
+    pub(super) fn new(bytes_max: usize) -> Cache {
+        Cache { slots: VecDeque::new(), first: 0, bytes: 0, bytes_max }
+    }
+
+    fn position(&self, ticket: Ticket, version: Version) -> Option<usize> {
+        let at = ticket.0.wrapping_sub(self.first) as usize;
+        self.slots.get(at).is_some_and(|slot| slot.version == version).then_some(at)
+    }
+
+    /// Returns the row of a version, if it is still here.
+    pub(super) fn get(&self, ticket: Ticket, version: Version) -> Option<&Bytes> {
+        self.slots[self.position(ticket, version)?].row.as_ref()
+    }
+
+    /// Removes and returns the row of a version, if it is still here.
+    pub(super) fn take(&mut self, ticket: Ticket, version: Version) -> Option<Bytes> {
+        let at = self.position(ticket, version)?;
+        self.slots[at].row.take().inspect(|row| self.bytes -= row.len())
+    }
+
+    /// Evicts a few rows while the cache exceeds `limit`, and adds one if there is room.
+    pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> Ticket {
+        let bytes = SLOT_BYTES + row.len();
+        if bytes > self.bytes_max {
+            return Ticket::default();
+        }
+        for _ in 0..EVICTIONS + row.len() / EVICTION_BYTES {
+            if self.bytes + bytes <= limit {
+                break;
+            }
+            let Some(slot) = self.slots.pop_front() else { break };
+            self.first = self.first.wrapping_add(1);
+            self.bytes -= SLOT_BYTES + slot.row.map_or(0, |row| row.len());
+        }
+        let at = u32::try_from(self.slots.len());
+        match at.ok().filter(|_| self.bytes + bytes <= self.bytes_max + self.bytes_max / 8) {
+            None => Ticket::default(),
+            Some(at) => {
+                self.slots.push_back(Slot { version, row: Some(row.clone()) });
+                self.bytes += bytes;
+                Ticket(self.first.wrapping_add(at))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn version(main: i64) -> Version {
+        Version { main, sub: 0, deleted: false }
+    }
+
+    fn full() -> Cache {
+        let mut cache = Cache::new(MIB);
+        for main in 0..40_000 {
+            cache.put(version(main), &"short".into(), MIB);
+        }
+        cache
+    }
+
+    #[test]
+    fn a_ticket_finds_its_row_until_that_is_evicted_also_when_the_numbers_wrap() {
+        let mut cache = Cache { first: u32::MAX - 5, ..Cache::new(MIB) };
+        let row = |main: i64| Bytes::from(main.to_string());
+        let limit = 4 * (SLOT_BYTES + 1);
+        let tickets: Vec<_> =
+            (0..9).map(|main| cache.put(version(main), &row(main), limit)).collect();
+        for (main, ticket) in (0..).zip(&tickets) {
+            assert_eq!(cache.get(*ticket, version(main)).cloned(), (main >= 5).then(|| row(main)));
+            assert_eq!(cache.get(*ticket, version(100)), None);
+        }
+    }
+
+    #[test]
+    fn slots_whose_rows_were_taken_are_evicted_too() {
+        let mut cache = Cache::new(1000);
+        for main in 0..1000 {
+            let ticket = cache.put(version(main), &"row".into(), 1000);
+            assert_eq!(cache.take(ticket, version(main)).unwrap(), "row");
+        }
+        assert!(cache.bytes == cache.slots.len() * SLOT_BYTES && cache.bytes <= 1000);
+    }
+
+    #[test]
+    fn a_lower_limit_is_reached_a_few_rows_at_a_time() {
+        let mut cache = full();
+        while cache.bytes > MIB / 100 {
+            let before = cache.slots.len();
+            cache.put(version(0), &"short".into(), MIB / 100);
+            assert!((1..EVICTIONS).contains(&(before - cache.slots.len())));
+        }
+    }
+
+    #[test]
+    fn long_rows_find_room_among_short_ones() {
+        let (mut cache, long) = (full(), Bytes::from(vec![b'x'; 100_000]));
+        for main in 40_000..40_200 {
+            let ticket = cache.put(version(main), &long, MIB);
+            assert!(cache.get(ticket, version(main)).is_some() && cache.bytes <= MIB);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! [`Chunk`]: collects rows in the order of their revisions, and sorts them by key.
+
+use super::key::KeyIndex;
+use super::keyspace::{Head, row_len};
+use super::sorted_keys::common_length;
+use super::tree::{Builder, Run};
+use crate::store::body::Body;
+use crate::store::schema::Version;
+
+/// Bytes of the keys of a chunk.
+const KEY_BYTES_MAX: usize = 16 << 20;
+/// Bytes of a key that one pass of the sort compares.
+const DIGIT_BYTES: usize = 15;
+
+#[derive(Default)]
+pub(super) struct Chunk {
+    rows: Vec<Row>,
+    /// The keys of all rows, one after the other.
+    keys: Vec<u8>,
+    /// For each row, a part of its key, and its position.
+    order: Vec<((u64, u64), usize)>,
+}
+
+/// What the index keeps of a row, and where its key is in the buffer.
+struct Row {
+    version: Version,
+    head: Head,
+    key: std::ops::Range<usize>,
+}
+
+/// The index of a chunk.
+pub(super) struct Sorted {
+    /// The revision of the first row.
+    pub(super) first: i64,
+    pub(super) run: Run<KeyIndex>,
+    /// About how many of its keys may have rows in other chunks.
+    pub(super) repeats: usize,
+}
+
+impl Chunk {
+    pub(super) fn is_full(&self, rows_max: usize) -> bool {
+        self.rows.len() >= rows_max || self.keys.len() >= KEY_BYTES_MAX
+    }
+
+    pub(super) fn push(&mut self, version: Version, body: &Body<'_>, row: &[u8]) {
+        let &Body { key, create_revision, version: count, lease, .. } = body;
+        let head = Head { create_revision, version: count, lease, row_len: row_len(row) };
+        self.rows.push(Row { version, head, key: self.keys.len()..self.keys.len() + key.len() });
+        self.keys.extend_from_slice(key);
+    }
+
+    /// Returns the index of all rows, and empties the chunk.
+    pub(super) fn take(&mut self) -> Option<Sorted> {
+        let first = self.rows.first()?.version.main;
+        self.sort();
+        let mut builder = Builder::<KeyIndex>::default();
+        for row in self.order.iter().map(|(_, at)| &self.rows[*at]) {
+            let (key, is_alive) = (&self.keys[row.key.clone()], !row.version.deleted);
+            if let Some(index) = builder.last_of(key) {
+                index.push(row.version);
+                index.fill(row.head);
+                builder.mark_last(is_alive);
+            } else {
+                let mut index = KeyIndex::new(row.version);
+                index.fill(row.head);
+                builder.push(key, index, is_alive);
+            }
+        }
+        let run = builder.finish();
+        let repeats = self.rows.drain(..).filter(|row| row.head.version != 1).count();
+        self.keys.clear();
+        Some(Sorted { first, repeats: repeats.min(run.len()), run })
+    }
+
+    /// Orders the rows by key, and then by revision. It compares numbers, not keys: rows that tie
+    /// are sorted again, by the bytes after their common prefix.
+    fn sort(&mut self) {
+        self.order.clear();
+        self.order.extend((0..self.rows.len()).map(|at| ((0, 0), at)));
+        let mut unsorted = vec![(&mut self.order[..], 0)];
+        while let Some((order, depth)) = unsorted.pop() {
+            let rest = |at: usize| &self.keys[self.rows[at].key.clone()][depth..];
+            let common = order.iter().fold(rest(order[0].1), |common, (_, at)| {
+                &common[..common_length(common, rest(*at))]
+            });
+            for (number, at) in &mut *order {
+                *number = digit(&rest(*at)[common.len()..]);
+            }
+            // Stable, and quick for rows that are nearly in order.
+            order.sort_by_key(|(number, _)| *number);
+            let ties = order.chunk_by_mut(|one, other| one.0 == other.0);
+            let goes_on = |tie: &&mut [((u64, u64), usize)]| {
+                tie.len() > 1 && usize::from(tie[0].0.1.to_be_bytes()[7]) > DIGIT_BYTES
+            };
+            unsorted
+                .extend(ties.filter(goes_on).map(|tie| (tie, depth + common.len() + DIGIT_BYTES)));
+        }
+    }
+}
+
+/// Returns the first bytes of a suffix as a number, and in its last byte their length, or one more
+/// if the suffix is longer.
+fn digit(suffix: &[u8]) -> (u64, u64) {
+    let (mut halves, length) = ([[0; 8]; 2], suffix.len().min(DIGIT_BYTES));
+    let bytes = halves.as_flattened_mut();
+    bytes[..length].copy_from_slice(&suffix[..length]);
+    bytes[DIGIT_BYTES] = suffix.len().min(DIGIT_BYTES + 1).to_le_bytes()[0];
+    halves.map(u64::from_be_bytes).into()
+}

@@ -1,0 +1,80 @@
+//! [`Newest`]: finds the revision from which rows fill the cache of a store that is opened. It is
+//! known only after all rows were read.
+
+use std::collections::VecDeque;
+
+/// The most rows of the cache's first content: they cost little beside the scan of all rows.
+const ROWS_MAX: usize = 30_000;
+const GROUP_ROWS: usize = 1000;
+const GROUPS_MAX: usize = ROWS_MAX / GROUP_ROWS;
+
+/// The last groups of rows.
+pub(super) struct Newest {
+    groups: VecDeque<Group>,
+    bytes_max: usize,
+}
+
+/// Consecutive rows, from a revision on.
+struct Group {
+    from: i64,
+    rows: usize,
+    bytes: usize,
+}
+
+impl Newest {
+    /// For a cache of at most so many bytes.
+    pub(super) fn new(bytes_max: usize) -> Newest {
+        Newest { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
+    }
+
+    /// Counts the next row.
+    pub(super) fn push(&mut self, revision: i64, bytes: usize) {
+        let group_bytes = self.bytes_max / GROUPS_MAX;
+        match self.groups.back_mut() {
+            Some(group) if group.rows < GROUP_ROWS && group.bytes + bytes <= group_bytes => {
+                group.rows += 1;
+                group.bytes += bytes;
+            }
+            _ => self.push_group(Group { from: revision, rows: 1, bytes }),
+        }
+    }
+
+    /// Counts the rows of later revisions.
+    pub(super) fn append(&mut self, later: Newest) {
+        later.groups.into_iter().for_each(|group| self.push_group(group));
+    }
+
+    fn push_group(&mut self, group: Group) {
+        self.groups.push_back(group);
+        if self.groups.len() > GROUPS_MAX {
+            self.groups.pop_front();
+        }
+    }
+
+    /// Returns the revision from which on the rows take at most so many bytes.
+    pub(super) fn from(&self, bytes_max: usize) -> Option<i64> {
+        let mut bytes = 0;
+        let fits = |group: &&Group| {
+            bytes += group.bytes;
+            bytes <= bytes_max
+        };
+        self.groups.iter().rev().take_while(fits).last().map(|group| group.from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_rows_are_those_that_fit() {
+        let (mut newest, mut later) = (Newest::new(30_000), Newest::new(30_000));
+        (1..9901).for_each(|revision| newest.push(revision, 100));
+        (9901..10_000).for_each(|revision| later.push(revision, 100));
+        newest.append(later);
+        // Whole groups of ten.
+        assert_eq!(newest.from(30_000), Some(9701));
+        assert_eq!(newest.from(15_000), Some(9851));
+        assert_eq!(newest.from(0), None);
+    }
+}

@@ -1,0 +1,269 @@
+//! [`SortedKeys`]: the keys of one node of the tree, in one buffer, with their common prefix once.
+//!
+//! ```text
+//! bytes   /registry/pods/ api-0 api-1 web-0      the prefix, then each suffix
+//! slots   ("api-", 20) ("api-", 25) ("web-", 30)  the first bytes of a suffix, and its end
+//! ```
+//!
+//! A search compares the prefix once, and then numbers. It reads a suffix only where those tie.
+
+use std::cmp::Ordering;
+
+/// Slots that a full node gains at once. Doubling would leave a third of the memory unused.
+pub(super) const GROWTH: usize = 4;
+
+/// Distinct keys in ascending order. The prefix is common to all, but not always the longest.
+#[derive(Default)]
+pub(super) struct SortedKeys {
+    bytes: Vec<u8>,
+    slots: Vec<Slot>,
+    prefix: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Slot {
+    head: u32,
+    end: u32,
+}
+
+/// A key that is stored in two parts.
+#[derive(Clone, Copy)]
+pub(crate) struct Key<'a> {
+    keys: &'a SortedKeys,
+    at: usize,
+}
+
+impl Key<'_> {
+    /// Copies the key.
+    pub(crate) fn to_vec(self) -> Vec<u8> {
+        [self.keys.prefix(), self.keys.suffix(self.at)].concat()
+    }
+
+    /// Replaces the contents of a buffer with the key.
+    pub(super) fn copy_to(self, buffer: &mut Vec<u8>) {
+        buffer.clear();
+        buffer.extend_from_slice(self.keys.prefix());
+        buffer.extend_from_slice(self.keys.suffix(self.at));
+    }
+}
+
+impl SortedKeys {
+    /// Stores keys that are distinct and ascending, with their longest common prefix.
+    pub(super) fn of<'a>(keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> SortedKeys {
+        let (Some(first), Some(last)) = (keys.clone().next(), keys.clone().next_back()) else {
+            return SortedKeys::default();
+        };
+        let prefix = common_length(first, last);
+        let (count, suffixes) =
+            keys.clone().fold((0, 0), |(count, sum), key| (count + 1, sum + key.len() - prefix));
+        let mut bytes = Vec::with_capacity(prefix + suffixes);
+        bytes.extend_from_slice(&first[..prefix]);
+        let mut slots = Vec::with_capacity(count);
+        for key in keys {
+            bytes.extend_from_slice(&key[prefix..]);
+            slots.push(Slot { head: head(&key[prefix..]), end: short(bytes.len()) });
+        }
+        SortedKeys { bytes, slots, prefix }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn get(&self, at: usize) -> Key<'_> {
+        Key { keys: self, at }
+    }
+
+    fn prefix(&self) -> &[u8] {
+        &self.bytes[..self.prefix]
+    }
+
+    fn start(&self, at: usize) -> usize {
+        if at == 0 { self.prefix } else { self.slots[at - 1].end as usize }
+    }
+
+    fn suffix(&self, at: usize) -> &[u8] {
+        &self.bytes[self.start(at)..self.start(at + 1)]
+    }
+
+    /// Returns the position of a key, or else the one at which it would be inserted.
+    pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        let (begin, suffix) = key.split_at(self.prefix.min(key.len()));
+        match begin.cmp(self.prefix()) {
+            Ordering::Less => return Err(0),
+            Ordering::Greater => return Err(self.len()),
+            Ordering::Equal => {}
+        }
+        let head = head(suffix);
+        // Counted, not searched: the loads do not depend on one another, and no branch is guessed.
+        let (mut low, mut high) =
+            self.slots.iter().fold((0_usize, 0_usize), |(below, up_to), slot| {
+                let other = slot.head;
+                (below + usize::from(other < head), up_to + usize::from(other <= head))
+            });
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.suffix(middle).cmp(suffix) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Greater => high = middle,
+                Ordering::Equal => return Ok(middle),
+            }
+        }
+        Err(low)
+    }
+
+    /// Inserts a key at the position that [`SortedKeys::find`] has returned.
+    pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
+        if self.slots.is_empty() {
+            *self = SortedKeys::of([key].into_iter());
+            return;
+        }
+        if !key.starts_with(self.prefix()) {
+            *self = self.copy(0..self.len(), common_length(self.prefix(), key));
+        }
+        let (suffix, start, end) = (&key[self.prefix..], self.start(at), self.bytes.len());
+        if self.bytes.capacity() - end < suffix.len() {
+            self.bytes.reserve_exact(suffix.len() + (end / 4).min(256));
+        }
+        self.bytes.extend_from_slice(suffix);
+        if start < end {
+            self.bytes.copy_within(start..end, start + suffix.len());
+            self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
+        }
+        if self.slots.len() == self.slots.capacity() {
+            self.slots.reserve_exact(GROWTH);
+        }
+        self.slots.insert(at, Slot { head: head(suffix), end: short(start) });
+        self.slots[at..]
+            .iter_mut()
+            .for_each(|slot| slot.end = short(slot.end as usize + suffix.len()));
+    }
+
+    pub(super) fn remove(&mut self, at: usize) {
+        let (start, end) = (self.start(at), self.start(at + 1));
+        self.bytes.drain(start..end);
+        self.slots.remove(at);
+        self.slots[at..].iter_mut().for_each(|slot| slot.end -= short(end - start));
+        if self.slots.is_empty() {
+            *self = SortedKeys::default();
+        } else if self.bytes.capacity() > 2 * self.bytes.len() + 256 {
+            self.bytes.shrink_to_fit();
+        }
+    }
+
+    /// Keeps the first `at` keys, and returns the others. Each part gets its longest prefix.
+    pub(super) fn split_off(&mut self, at: usize) -> SortedKeys {
+        let right = self.part(at..self.len());
+        *self = self.part(0..at);
+        right
+    }
+
+    /// Adds keys that are all greater.
+    pub(super) fn append(&mut self, right: &SortedKeys) {
+        let mut key = Vec::new();
+        for at in 0..right.len() {
+            right.get(at).copy_to(&mut key);
+            self.insert(self.len(), &key);
+        }
+    }
+
+    fn part(&self, range: std::ops::Range<usize>) -> SortedKeys {
+        if range.is_empty() {
+            return SortedKeys::default();
+        }
+        let more = common_length(self.suffix(range.start), self.suffix(range.end - 1));
+        self.copy(range, self.prefix + more)
+    }
+
+    /// Copies some keys, at least one, with a prefix of another length that is common to them.
+    fn copy(&self, range: std::ops::Range<usize>, prefix: usize) -> SortedKeys {
+        let (kept, moved) = self.prefix().split_at(prefix.min(self.prefix));
+        let skipped = prefix - kept.len();
+        let suffixes = self.start(range.end) - self.start(range.start);
+        let length = prefix + suffixes + range.len() * moved.len() - range.len() * skipped;
+        let mut bytes = Vec::with_capacity(length);
+        bytes.extend_from_slice(kept);
+        bytes.extend_from_slice(&self.suffix(range.start)[..skipped]);
+        let slot = |at| {
+            let start = bytes.len();
+            bytes.extend_from_slice(moved);
+            bytes.extend_from_slice(&self.suffix(at)[skipped..]);
+            Slot { head: head(&bytes[start..]), end: short(bytes.len()) }
+        };
+        let slots = range.map(slot).collect();
+        SortedKeys { bytes, slots, prefix }
+    }
+}
+
+/// Returns the length of the longest common prefix.
+pub(super) fn common_length(one: &[u8], other: &[u8]) -> usize {
+    let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
+    let equal = 8 * words.take_while(|(one, other)| one == other).count();
+    let bytes = one[equal..].iter().zip(&other[equal..]);
+    equal + bytes.take_while(|(one, other)| one == other).count()
+}
+
+fn short(position: usize) -> u32 {
+    u32::try_from(position).expect("the keys of a node, each from one request, fit into 4 GiB")
+}
+
+/// Returns the first bytes as a number. A smaller number means smaller bytes.
+fn head(suffix: &[u8]) -> u32 {
+    match suffix.first_chunk() {
+        Some(bytes) => u32::from_be_bytes(*bytes),
+        None => suffix.iter().zip([24, 16, 8]).map(|(byte, by)| u32::from(*byte) << by).sum(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Keys with long common parts, with zeros, and that are prefixes of one another.
+    fn key() -> impl Strategy<Value = Vec<u8>> {
+        let parts = [&b""[..], b"\0", b"a", b"\xff", b"/registry/", b"\0\0\0\0"];
+        let part = prop::sample::select(parts.to_vec());
+        prop::collection::vec(part, 0..5).prop_map(|parts| parts.concat())
+    }
+
+    fn all(keys: &SortedKeys) -> Vec<Vec<u8>> {
+        (0..keys.len()).map(|at| keys.get(at).to_vec()).collect()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
+
+        #[test]
+        fn keys_are_found_in_order_after_any_changes(
+            steps in prop::collection::vec((key(), 0..4_u8), 1..60),
+        ) {
+            let (mut keys, mut model) = (SortedKeys::default(), BTreeSet::new());
+            for (key, step) in steps {
+                let sorted: Vec<Vec<u8>> = model.iter().cloned().collect();
+                prop_assert_eq!(&all(&keys), &sorted);
+                prop_assert_eq!(keys.find(&key), sorted.binary_search(&key));
+                let built = SortedKeys::of(sorted.iter().map(Vec::as_slice));
+                prop_assert_eq!(built.find(&key), keys.find(&key));
+                match (keys.find(&key), step) {
+                    (Ok(at) | Err(at), 0) => {
+                        let right = keys.split_off(at);
+                        prop_assert_eq!(&all(&right), &sorted[at..]);
+                        keys.append(&right);
+                    }
+                    (Ok(at), _) => {
+                        keys.remove(at);
+                        model.remove(&key);
+                    }
+                    (Err(at), _) => {
+                        keys.insert(at, &key);
+                        model.insert(key);
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Iterates over the entries of a tree, from leaf to leaf.
+
+use super::{Key, Leaf, Node};
+
+/// A walk along the leaves.
+pub(super) struct Range<'a, V> {
+    /// What is still to come right of each branch passed, topmost first.
+    pub(super) above: Vec<&'a [Node<V>]>,
+    pub(super) leaf: &'a Leaf<V>,
+    pub(super) at: usize,
+    /// The place to stop at; it may be just behind the last entry of a leaf.
+    pub(super) end: Option<(&'a Leaf<V>, usize)>,
+}
+
+impl<'a, V> Iterator for Range<'a, V> {
+    type Item = (Key<'a>, &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if self.end.is_some_and(|(leaf, at)| at == self.at && std::ptr::eq(leaf, self.leaf)) {
+                return None;
+            }
+            if let Some(value) = self.leaf.values.get(self.at) {
+                let key = self.leaf.keys.get(self.at);
+                self.at += 1;
+                return Some((key, value));
+            }
+            self.leaf = self.next_leaf()?;
+            self.at = 0;
+        }
+    }
+}
+
+impl<'a, V> Range<'a, V> {
+    fn next_leaf(&mut self) -> Option<&'a Leaf<V>> {
+        let mut node = loop {
+            let siblings = self.above.last_mut()?;
+            if let Some((first, rest)) = siblings.split_first() {
+                *siblings = rest;
+                break first;
+            }
+            self.above.pop();
+        };
+        loop {
+            match node {
+                Node::Leaf(leaf) => return Some(leaf),
+                Node::Branch(branch) => {
+                    self.above.push(&branch.children[1..]);
+                    node = &branch.children[0];
+                }
+            }
+        }
+    }
+}
