@@ -22,6 +22,7 @@ use super::committed::Committed;
 use super::departure::Departure;
 use super::durable_commit::DurableCommit;
 use super::fetch::Fetched;
+use super::follower_reads;
 use super::followers::{Followers, receives_store, stranded};
 use super::log::Log;
 use super::logger::logger;
@@ -210,6 +211,9 @@ impl Core {
         self.followers.on_message(message.from);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
+        }
+        if let Some(answer) = follower_reads::answer(&self.node.raft, &message) {
+            return self.messages.push(answer);
         }
         if self.node.raft.state == StateRole::Leader {
             self.stock_reads.wrap(self.asker, &mut message);

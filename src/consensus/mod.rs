@@ -36,6 +36,7 @@ mod core;
 mod departure;
 mod durable_commit;
 mod fetch;
+mod follower_reads;
 mod followers;
 mod history;
 mod log;

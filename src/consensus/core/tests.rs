@@ -310,3 +310,49 @@ fn leadership_is_not_handed_to_a_member_that_has_just_stopped() {
     (0..10).for_each(|_| core.tick());
     assert_eq!(core.successor(), Some(third), "raft has just begun to count answers anew");
 }
+
+/// A leader of these voters and of learner 9, which has committed an entry of its term.
+fn leader(voters: u64) -> Core {
+    let (mut core, engine) = core(&(1..=voters).map(MemberId).collect::<Vec<_>>(), &[MemberId(9)]);
+    core.node.raft.become_candidate();
+    core.node.raft.become_leader();
+    work(&mut core, &engine);
+    for from in 2..=voters {
+        let acknowledgement = answer(&core, peer::MessageType::MsgAppendResponse, 2, false);
+        core.step(peer::Message { from, ..acknowledgement });
+    }
+    work(&mut core, &engine);
+    core
+}
+
+#[test]
+fn a_read_needs_no_heartbeats_only_if_its_follower_and_the_leader_are_a_quorum() {
+    use peer::MessageType::{MsgHeartbeat, MsgReadIndex, MsgReadIndexResp};
+    let entries = vec![peer::Entry { data: vec![7; 24].into(), ..Default::default() }];
+    let request = peer::Message { r#type: MsgReadIndex.into(), entries, ..heartbeat(0, 0) };
+    let first_reply = |mut core: Core, from| {
+        core.step(peer::Message { from, ..request.clone() });
+        let replies = kinds(&core.turn().messages);
+        replies.into_iter().find(|kind| [MsgHeartbeat, MsgReadIndexResp].contains(kind))
+    };
+    assert_eq!(first_reply(leader(3), 2), Some(MsgReadIndexResp));
+    assert_eq!(first_reply(leader(3), 9), Some(MsgHeartbeat), "a learner has no vote");
+    assert_eq!(first_reply(leader(4), 2), Some(MsgHeartbeat));
+    let mut changing = leader(3);
+    assert!(changing.propose_change(Change::Vote(MemberId(9)), vec![1]));
+    assert_eq!(first_reply(changing, 2), Some(MsgHeartbeat));
+}
+
+#[test]
+fn a_follower_that_has_seen_a_later_term_drops_the_answer_to_its_read() {
+    for (term, is_taken) in [(2, true), (3, false)] {
+        let (mut core, _) = core(&[ME, OTHER, MemberId(3)], &[]);
+        core.step(heartbeat(2, 1));
+        core.read_index(1);
+        let entries = core.turn().messages.pop().unwrap().entries;
+        core.step(peer::Message { from: term, ..heartbeat(term, 1) });
+        let kind = peer::MessageType::MsgReadIndexResp.into();
+        core.step(peer::Message { r#type: kind, entries, index: 1, ..heartbeat(2, 0) });
+        assert_eq!(core.turn().reads.len(), usize::from(is_taken));
+    }
+}
