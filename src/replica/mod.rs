@@ -14,9 +14,10 @@
 //! ```
 //!
 //! `lessor.rs` renews and expires leases, and `checkpoints.rs` records their remaining TTLs.
-//! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` orders
-//! linearizable reads, `watchers/` sends events, and `tokens.rs` holds authentication tokens.
-//! `open.rs` builds all parts from disk. `counters.rs` and `families.rs` hold and register metrics.
+//! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` and
+//! `read_groups.rs` order linearizable reads, `watchers/` sends events, and `tokens.rs` holds
+//! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
+//! `counters.rs` and `families.rs` hold and register metrics.
 //! `compatible.rs` proposes to a cluster with stock etcd, and `etcd/` converts the files of one.
 //!
 //! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
@@ -62,6 +63,7 @@ mod pending;
 mod progress;
 mod proposal_memory;
 mod queue;
+mod read_groups;
 mod reads;
 mod received;
 #[expect(clippy::module_inception, reason = "the handle is what the folder is for")]

@@ -22,6 +22,7 @@ use super::pending::Pending;
 use super::progress::Progress;
 use super::proposal_memory::ProposalMemory;
 use super::queue::Queue;
+use super::read_groups::ReadGroups;
 use super::replica::Replica;
 use super::shared::{OnlyMember, Shared};
 use super::status::Status;
@@ -299,6 +300,7 @@ pub(super) fn open_with_limits(
         proposal_memory: ProposalMemory::new(),
         pending: Pending::new(),
         progress: Progress::new(place.0, place.1),
+        read_groups: ReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
         tokens: Tokens::new(),
         watchers: Watchers::new(reader.clone()),

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::counters::Counters;
@@ -136,7 +138,13 @@ impl Replica {
         }
         let memory =
             shared.proposal_memory.take(cost(&request), shared.timings.request_timeout).await?;
-        match self.submit_with(caller, request, memory)?.await {
+        let delay = shared.inbox.delay_wake();
+        let outcome = self.submit_with(caller, request, memory)?;
+        if let Some(_delay) = delay {
+            // The proposals that have arrived on this thread share one wake-up, and one entry.
+            yield_now().await;
+        }
+        match outcome.await {
             Ok(outcome) => outcome,
             // Its waiter went down with the member.
             Err(_) => Err(Unavailable::Stopped.into()),
@@ -239,9 +247,26 @@ impl Replica {
         if shared.only_member.holds(shared.progress.applied()) {
             return Ok(());
         }
-        let before = shared.status();
+        let Ok(runtime) = Handle::try_current() else { return self.await_read_index().await };
+        let (outcome, sender) = shared.read_groups.join(runtime.id());
+        if let Some(sender) = sender {
+            let (replica, id) = (self.clone(), runtime.id());
+            runtime.spawn(async move {
+                // The reads that have arrived on this thread join meanwhile.
+                yield_now().await;
+                replica.shared.read_groups.close(id);
+                // The callers may have gone.
+                sender.send(replica.await_read_index().await).ok();
+            });
+        }
+        outcome.await
+    }
+
+    /// Asks raft for a read index, and waits until it is applied.
+    async fn await_read_index(&self) -> Result<(), Unavailable> {
+        let before = self.status();
         let Ok(index) = self.read_index().await else { return Err(self.why_not(before)) };
-        self.applied_within(index, shared.timings.request_timeout).await
+        self.applied_within(index, self.shared.timings.request_timeout).await
     }
 
     /// Waits until an entry is applied, for a limited time.

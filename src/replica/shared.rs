@@ -18,6 +18,7 @@ use super::pending::Pending;
 use super::progress::Progress;
 use super::proposal_memory::ProposalMemory;
 use super::queue::Queue;
+use super::read_groups::ReadGroups;
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
@@ -51,6 +52,7 @@ pub(super) struct Shared {
     pub(super) proposal_memory: ProposalMemory,
     pub(super) pending: Pending,
     pub(super) progress: Progress,
+    pub(super) read_groups: ReadGroups,
     pub(super) lessor: Lessor,
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,

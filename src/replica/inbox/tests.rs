@@ -1,0 +1,127 @@
+//! The limits of the inbox, and which thread each input wakes.
+
+use futures::FutureExt as _;
+
+use super::*;
+
+fn proposal(bytes: usize) -> Proposal {
+    Proposal { count: 1, command: vec![0; bytes], is_etcd: false }
+}
+
+#[test]
+fn a_full_inbox_refuses_until_it_is_emptied() {
+    let inbox = Inbox::new(true);
+    assert_eq!(inbox.propose(proposal(PROPOSAL_BYTES_MAX - 10)), Ok(()));
+    assert_eq!(inbox.propose(proposal(11)), Err(Unavailable::Overloaded));
+    assert_eq!(inbox.propose(proposal(10)), Ok(()));
+    assert_eq!(inbox.take_all().len(), 1, "proposals are taken together");
+    assert_eq!(inbox.propose(proposal(11)), Ok(()));
+    inbox.close();
+    assert_eq!(inbox.propose(proposal(1)), Err(Unavailable::Stopped));
+}
+
+#[test]
+fn reads_wait_for_other_inputs_while_a_round_is_in_flight() {
+    let inbox = Inbox::new(true);
+    inbox.let_reads_wait(true);
+    inbox.read(oneshot::channel().0);
+    assert!(inbox.lock().is_quiet(true));
+    inbox.let_reads_wait(false);
+    assert!(!inbox.lock().is_quiet(true));
+}
+
+#[test]
+fn a_turn_of_the_writer_leaves_a_wake_up_to_the_driver() {
+    let inbox = Inbox::new(true);
+    inbox.wake();
+    inbox.take_all();
+    assert!(!inbox.lock().is_quiet(true));
+    inbox.await_inputs(Duration::ZERO);
+    assert!(inbox.lock().is_quiet(true));
+}
+
+#[test]
+fn reads_beyond_the_bound_are_dropped() {
+    let inbox = Inbox::new(false);
+    let reads: Vec<_> = (0..=READS_MAX)
+        .map(|_| {
+            let (tx, rx) = oneshot::channel();
+            inbox.read(tx);
+            rx
+        })
+        .collect();
+    let mut closed = reads
+        .into_iter()
+        .map(|mut read| matches!(read.try_recv(), Err(oneshot::error::TryRecvError::Closed)));
+    assert_eq!(closed.next(), Some(false), "the first one waits");
+    assert_eq!(closed.next_back(), Some(true), "the last one finds no place");
+}
+
+#[test]
+fn the_writer_of_a_leader_is_told_of_proposals() {
+    let inbox = Inbox::new(true);
+    inbox.propose(proposal(1)).unwrap();
+    assert_eq!(inbox.await_writes().map(|writes| writes.len()), Some(0));
+    inbox.end();
+    assert!(inbox.await_writes().is_none(), "the end has come");
+}
+
+fn message(kind: MessageType) -> peer::Message {
+    peer::Message { r#type: kind.into(), ..Default::default() }
+}
+
+#[test]
+fn the_thread_of_the_connections_is_woken_for_what_it_sends_or_answers() {
+    let inbox = Inbox::new(false);
+    let is_woken = || inbox.await_messages().now_or_never().is_some();
+    assert!(!is_woken());
+    assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
+    assert!(is_woken() && !is_woken());
+    inbox.read(oneshot::channel().0);
+    assert!(is_woken());
+    inbox.propose(proposal(1)).unwrap();
+    assert!(is_woken(), "a follower passes it on");
+    inbox.set_leads(true);
+    inbox.propose(proposal(1)).unwrap();
+    assert!(!is_woken(), "the writer of a leader takes it");
+}
+
+#[test]
+fn neither_proposals_nor_other_messages_hold_up_the_other_kind() {
+    use MessageType::{MsgAppendResponse, MsgPropose};
+    for (many, few) in [(MsgPropose, MsgAppendResponse), (MsgAppendResponse, MsgPropose)] {
+        let inbox = Inbox::new(true);
+        assert!(inbox.receive(message(many), MESSAGE_BYTES_MAX + 1).is_none());
+        assert!(inbox.receive(message(many), 1).is_some(), "{many:?}: too much waits");
+        assert!(inbox.receive(message(few), 1).is_none(), "{few:?}");
+        inbox.take_all();
+        assert!(inbox.receive(message(many), 1).is_none());
+    }
+}
+
+#[test]
+fn proposals_of_other_members_are_left_to_a_writer_at_work() {
+    let inbox = Inbox::new(true);
+    assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
+    assert_eq!(inbox.await_writes().map(|writes| writes.len()), Some(0), "the writer works");
+    assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
+    assert_eq!(inbox.take_beside_writer().len(), 1, "the heartbeat alone");
+    assert_eq!(inbox.take_all().len(), 1, "the proposal");
+    inbox.set_leads(false);
+    assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
+    assert_eq!(inbox.take_beside_writer().len(), 1, "a follower takes it at once");
+}
+
+#[test]
+fn a_delayed_wake_up_comes_once_for_all_proposals() {
+    let inbox = Inbox::new(false);
+    let is_woken = || inbox.await_messages().now_or_never().is_some();
+    assert!(!is_woken());
+    let delay = inbox.delay_wake();
+    inbox.propose(proposal(1)).unwrap();
+    assert!(inbox.delay_wake().is_none());
+    inbox.propose(proposal(1)).unwrap();
+    assert!(!is_woken());
+    drop(delay);
+    assert!(is_woken() && !is_woken());
+}
