@@ -73,6 +73,13 @@ impl MessageReader {
             self.message.reserve(self.length().min(RESERVED_BYTES_MAX));
         }
         data.truncate(self.length() - self.message.len());
+        if self.message.len() + data.len() > self.message.capacity() {
+            // In few steps, because each copies the message.
+            let total = (16 * self.message.len()).min(self.length());
+            let mut larger = BytesMut::with_capacity(total.max(self.message.len() + data.len()));
+            larger.extend_from_slice(&self.message);
+            self.message = larger;
+        }
         self.message.extend_from_slice(&data);
         Ok(())
     }
