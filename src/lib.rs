@@ -18,7 +18,7 @@
 //!  4  replica · net       the running member: threads, clock, watchers, leases ·
 //!                         TLS, dialling, HTTP and gRPC clients
 //!  3  consensus · store   raft and its log · the state machine; both are deterministic
-//!  2  engine              sorted rows on disk
+//!  2  engine              sorted rows on disk: RocksDB, and the segments of the raft log
 //!  1  proto · ids ·       generated messages · typed numbers ·
 //!     endpoint ·          the URLs of listeners ·
 //!     small_file          file reads with a size limit
@@ -79,6 +79,7 @@
 //! | an HTTP route | `api/http/router.rs`; for the JSON gateway, `api/gateway/routes.rs` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `store/schema.rs`, `consensus/rows.rs` |
+//! | the files of the raft log | `engine/segments/`; the move from RocksDB: `engine/raft_log.rs` |
 //! | snapshot files, to and from etcd | `store/snapshot/` (`export.rs`, `import.rs`) |
 //! | snapshots between members | `store/snapshot/stream.rs`, `transport/snapshot/` |
 //! | the content of a log entry | `proto/kat/log.proto`, `store/command.rs` |

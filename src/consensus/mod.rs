@@ -58,6 +58,7 @@ pub(crate) use self::history::{History, set_first_boot};
 pub use self::log::Log;
 pub use self::options::Options;
 pub use self::retention::Retention;
+pub(crate) use self::rows::GENERATION_ROW;
 pub use self::rows::{
     Damaged, FAMILIES, Identity, former_clusters, generation, identity, last_entry, rename_cluster,
 };

@@ -28,6 +28,8 @@ use crate::proto::kat::peer;
 pub const FAMILIES: &[&str] = &["entries", "meta"];
 pub(super) const ENTRIES: Family = Family(0);
 pub(super) const META: Family = Family(1);
+/// The row that names the generation of the state engine.
+pub(crate) const GENERATION_ROW: &[u8] = b"state";
 
 /// Why a log cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -129,7 +131,7 @@ pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
 /// # Errors
 /// A row that cannot be read.
 pub fn generation(engine: &dyn Engine) -> Result<u64, Damaged> {
-    Ok(read_number(engine, b"state")?.unwrap_or(0))
+    Ok(read_number(engine, GENERATION_ROW)?.unwrap_or(0))
 }
 
 fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, Damaged> {

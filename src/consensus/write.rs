@@ -5,7 +5,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
 
 use super::codec;
-use super::rows::{ENTRIES, META, pair, size};
+use super::rows::{ENTRIES, GENERATION_ROW, META, pair, size};
 use crate::engine::{Batch, Engine};
 use crate::proto::kat::peer;
 
@@ -71,7 +71,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
     let mut batch = Batch::default();
     let mut persisted = Persisted::default();
     let (mut hard_state, mut cut) = (None, None);
-    let mut value = Vec::new();
+    batch.reserve(writes.iter().map(LogWrite::bytes).sum::<usize>() + 64);
     for write in writes {
         persisted.number = write.number.max(persisted.number);
         persisted.weight += write.weight();
@@ -83,7 +83,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             // none with the new one.
             batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
             batch.put(META, b"cut", &pair(place.0, place.1));
-            batch.put(META, b"state", &generation.to_be_bytes());
+            batch.put(META, GENERATION_ROW, &generation.to_be_bytes());
             persisted.is_restored = true;
             persisted.last = None;
         }
@@ -91,9 +91,8 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> Persisted {
             batch.delete_range(ENTRIES, &first.index.to_be_bytes(), &u64::MAX.to_be_bytes());
         }
         for entry in &write.entries {
-            value.clear();
-            codec::encode_entry(entry, &mut value);
-            batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
+            let key = entry.index.to_be_bytes();
+            batch.put_with(ENTRIES, &key, |value| codec::encode_entry(entry, value));
             persisted.last = Some((entry.index, entry.term));
         }
         if let Some((commit, term)) = write.abandoned {

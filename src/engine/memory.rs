@@ -146,6 +146,19 @@ impl Engine for Memory {
     }
 }
 
+/// Copies the first families of an engine that is not written meanwhile.
+pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Frozen> {
+    let rows = |family: &Family| {
+        let mut rows = BTreeMap::new();
+        engine.scan(*family, &[], None, &mut |key, value| {
+            rows.insert(key.to_vec(), Bytes::copy_from_slice(value));
+            ControlFlow::Continue(())
+        });
+        rows
+    };
+    Box::new(Copied(families.iter().map(rows).collect()))
+}
+
 /// All rows at some moment.
 struct Copied(Rows);
 

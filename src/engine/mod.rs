@@ -2,8 +2,9 @@
 //!
 //! A member has two engines, each in its own directory. The log engine syncs every batch. The
 //! state engine has no write-ahead log, because the raft log serves as one; it becomes durable by
-//! atomic flushes of all its families. The trait has two implementations: [`Rocks`] and, for
-//! tests, [`Memory`], which can simulate a crash.
+//! atomic flushes of all its families. The state engine is [`Rocks`]. The log engine
+//! (`raft_log.rs`) begins on it too, and moves to append-only files (`segments/`). Tests use
+//! [`Memory`], which can simulate a crash.
 //!
 //! - A batch is atomic, and batches take effect in the order in which they are written.
 //! - After a crash an engine is exactly at some batch: at or after the last synced one with a
@@ -14,10 +15,14 @@
 //! `generations.rs` manages the successive state engines of a member, and `wal.rs` removes a torn
 //! write after a power failure. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
 
+mod batch;
 pub mod bolt;
+mod failure;
 mod generations;
 mod memory;
+mod raft_log;
 mod rocks;
+pub(crate) mod segments;
 #[cfg(test)]
 mod tests;
 mod wal;
@@ -26,8 +31,10 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+pub use self::batch::{Batch, Change};
 pub use self::generations::{Generations, MemoryGenerations, RocksGenerations};
 pub use self::memory::Memory;
+pub(crate) use self::raft_log::RaftLog;
 pub use self::rocks::Rocks;
 
 /// One of the families named when the engine was opened, by position.
@@ -110,6 +117,15 @@ pub trait Engine: Send + Sync {
     fn failure(&self) -> Option<String> {
         None
     }
+
+    /// Tells whether [`Engine::upgrade`] has work to do, and the disk space for it.
+    fn can_upgrade(&self) -> bool {
+        false
+    }
+
+    /// Moves the rows into files that earlier releases cannot read. Reads and writes continue
+    /// meanwhile. One thread at a time may call it.
+    fn upgrade(&self) {}
 }
 
 /// An engine as it was at some moment. What is deleted since takes space for as
@@ -120,98 +136,4 @@ pub trait Frozen {
 
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
-}
-
-/// One change of a batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change<'a> {
-    /// Key and value.
-    Put(&'a [u8], &'a [u8]),
-    /// A key to remove, there or not.
-    Delete(&'a [u8]),
-    /// All keys from the first up to, not including, the second.
-    DeleteRange(&'a [u8], &'a [u8]),
-}
-
-/// Changes that take effect together, in order.
-///
-/// All bytes are in one buffer, so that a batch costs two allocations however
-/// many rows it has.
-#[derive(Clone, Debug, Default)]
-pub struct Batch {
-    bytes: Vec<u8>,
-    steps: Vec<Step>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Put,
-    Delete,
-    DeleteRange,
-}
-
-/// Its bytes begin where the step before ends; the first part has `split`.
-#[derive(Clone, Copy, Debug)]
-struct Step {
-    kind: Kind,
-    family: Family,
-    split: usize,
-    end: usize,
-}
-
-impl Batch {
-    /// Removes all keys up to and including `last`.
-    fn deleting_up_to(family: Family, last: &[u8]) -> Batch {
-        let mut batch = Batch::default();
-        batch.delete_range(family, &[], &[last, &[0]].concat());
-        batch
-    }
-
-    /// Sets a key.
-    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.push(Kind::Put, family, key, value);
-    }
-
-    /// Removes a key, there or not.
-    pub fn delete(&mut self, family: Family, key: &[u8]) {
-        self.push(Kind::Delete, family, key, &[]);
-    }
-
-    /// Removes all keys from `from` up to, not including, `to`.
-    pub fn delete_range(&mut self, family: Family, from: &[u8], to: &[u8]) {
-        self.push(Kind::DeleteRange, family, from, to);
-    }
-
-    fn push(&mut self, kind: Kind, family: Family, first: &[u8], second: &[u8]) {
-        self.bytes.extend_from_slice(first);
-        let split = self.bytes.len();
-        self.bytes.extend_from_slice(second);
-        self.steps.push(Step { kind, family, split, end: self.bytes.len() });
-    }
-
-    /// Whether there is nothing to do.
-    pub fn is_empty(&self) -> bool {
-        self.steps.is_empty()
-    }
-
-    /// The bytes of all keys and values.
-    pub fn bytes(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// The changes in order.
-    pub fn changes(&self) -> impl Iterator<Item = (Family, Change<'_>)> {
-        let mut start = 0;
-        self.steps.iter().map(move |step| {
-            let (first, second) =
-                (&self.bytes[start..step.split], &self.bytes[step.split..step.end]);
-            start = step.end;
-            let change = match step.kind {
-                Kind::Put => Change::Put(first, second),
-                Kind::Delete => Change::Delete(first),
-                Kind::DeleteRange => Change::DeleteRange(first, second),
-            };
-            (step.family, change)
-        })
-    }
 }

@@ -3,8 +3,7 @@
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::ops::ControlFlow;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,9 +12,9 @@ use rocksdb::{
     DBRawIterator, DBRecoveryMode, Error, ErrorKind, FlushOptions, LogLevel, ReadOptions, Snapshot,
     WriteBatch, WriteOptions,
 };
-use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 
+use super::failure::{Failure, free_bytes};
 use super::wal::{self, Mark};
 use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit};
 
@@ -49,15 +48,15 @@ pub struct Rocks {
     db: DB,
     families: &'static [&'static str],
     wal: bool,
-    path: String,
+    path: PathBuf,
     buffered: WriteOptions,
     synced: WriteOptions,
     /// The mark of the next batch; for a write-ahead log, whose writers take
     /// turns.
     mark: Mutex<Mark>,
-    failure: OnceLock<String>,
+    failure: Failure,
     /// Held for as long as the engine is open.
-    _lock: File,
+    _lock: Option<File>,
 }
 
 impl Rocks {
@@ -66,19 +65,29 @@ impl Rocks {
     /// # Errors
     /// [`Damage`]; only a write that a power cut left unfinished is removed.
     pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
-        let name = path.display().to_string();
-        let mut folder = DirBuilder::new();
-        folder.recursive(true).mode(0o700);
-        folder.create(path).map_err(|why| Damage::Io(format!("{name}: {why}")))?;
-        // RocksDB takes a lock of its own, but only when it reads the files.
-        let lock = lock(path, &name)?;
+        Rocks::open_locked(path, options, Some(lock(path)?))
+    }
+
+    /// Does the same in a directory that is locked, by `lock` or else by the caller.
+    pub(super) fn open_locked(
+        path: &Path,
+        options: Options,
+        lock: Option<File>,
+    ) -> Result<Rocks, Damage> {
         wal::repair(path)?;
         let db = DB::open_cf_descriptors(&db_options(options.wal), path, descriptors(options))
-            .map_err(|why| damage(&name, &why))?;
+            .map_err(|why| damage(&path.display().to_string(), &why))?;
         Ok(Rocks::new(db, path, options, lock))
     }
 
-    fn new(db: DB, path: &Path, options: Options, lock: File) -> Rocks {
+    /// Deletes all rows of a family with keys of eight bytes, and gives their space back.
+    pub(super) fn clear(&self, family: Family) {
+        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], &[0xff; 8]));
+        self.write_synced(Batch::deleting_up_to(family, &[0xff; 8]));
+        self.compact();
+    }
+
+    fn new(db: DB, path: &Path, options: Options, lock: Option<File>) -> Rocks {
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(!options.wal);
         let mut synced = WriteOptions::default();
@@ -86,7 +95,7 @@ impl Rocks {
         // Opening has brought everything into files that are synced.
         let mark = Mark { key: key(path), synced: db.latest_sequence_number() };
         let Options { families, wal } = options;
-        let (mark, path) = (Mutex::new(mark), path.display().to_string());
+        let (mark, path) = (Mutex::new(mark), path.to_owned());
         Rocks {
             db,
             families,
@@ -95,7 +104,7 @@ impl Rocks {
             buffered,
             synced,
             mark,
-            failure: OnceLock::new(),
+            failure: Failure::default(),
             _lock: lock,
         }
     }
@@ -123,24 +132,9 @@ impl Rocks {
         self.survive(self.db.write_opt(rows, options));
     }
 
-    /// Panics at an error: the contents of a failed disk are unknown, so the member must stop. The
-    /// next start replays the raft log.
     fn survive<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
-            let has = |text| why.as_ref().contains(text);
-            // In the first two cases the disk is sound, and a later start will do.
-            let what = if has("Too many open files") {
-                "no file descriptor left for"
-            } else if has("No space left") || has("Disk quota exceeded") {
-                "disk full:"
-            } else if why.kind() == ErrorKind::Corruption {
-                "damaged data in"
-            } else {
-                "disk failure in"
-            };
-            let text = format!("{what} {}: {why}", self.path);
-            self.failure.get_or_init(|| text.clone());
-            panic!("{text}")
+            self.failure.raise(&self.path, &why, why.kind() == ErrorKind::Corruption)
         })
     }
 
@@ -245,13 +239,11 @@ impl Engine for Rocks {
     }
 
     fn failure(&self) -> Option<String> {
-        self.failure.get().cloned()
+        self.failure.get()
     }
 
     fn free_bytes(&self) -> u64 {
-        // Some file systems, such as ramfs and many of FUSE, report a size of 0: no known limit.
-        let found = statvfs(&*self.path).ok().filter(|found| found.f_blocks > 0);
-        found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
+        free_bytes(&self.path)
     }
 }
 
@@ -330,12 +322,16 @@ fn open_files_max() -> i32 {
     i32::try_from(OPEN_FILES_MAX.min(limit / 8)).expect("it is at most 256")
 }
 
-fn lock(path: &Path, name: &str) -> Result<File, Damage> {
+/// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its
+/// own, but only when it reads the files.
+pub(super) fn lock(path: &Path) -> Result<File, Damage> {
+    let name = path.display().to_string();
     let failed = |why| Damage::Io(format!("{name}: {why}"));
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
     let folder = File::open(path).map_err(failed)?;
     match folder.try_lock() {
         Ok(()) => Ok(folder),
-        Err(TryLockError::WouldBlock) => Err(Damage::Locked(name.to_owned())),
+        Err(TryLockError::WouldBlock) => Err(Damage::Locked(name.clone())),
         Err(TryLockError::Error(why)) => Err(failed(why)),
     }
 }

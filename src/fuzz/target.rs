@@ -1,6 +1,7 @@
 //! [`TARGETS`]: the functions that are fuzzed, with their first inputs.
 
 use super::{bolt, etcd, json, requests};
+use crate::engine::segments;
 
 /// A function that is fuzzed.
 #[derive(Debug)]
@@ -58,6 +59,12 @@ pub const TARGETS: &[Target] = &[
         run: etcd::snapshot,
         seeds: etcd::snapshot_seeds,
         found: include_str!("../../tests/fuzz/corpus/snapshot.hex"),
+    },
+    Target {
+        name: "segment",
+        run: segments::fuzz::run,
+        seeds: segments::fuzz::seeds,
+        found: include_str!("../../tests/fuzz/corpus/segment.hex"),
     },
 ];
 

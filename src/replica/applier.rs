@@ -99,6 +99,7 @@ impl Applier {
     /// Applies entries in order, completes the waiters, publishes events. Entries that a
     /// snapshot has brought are passed over.
     pub fn turn(&mut self, entries: Vec<Committed>) {
+        let format = self.shared.reader.format();
         for entry in entries {
             if entry.index > self.shared.progress.applied() {
                 self.apply(&entry);
@@ -106,6 +107,10 @@ impl Applier {
             self.unflushed += weight(&entry);
             self.unflushed_entries += 1;
             self.shared.progress.settle(weight(&entry));
+        }
+        if self.shared.reader.format() != format {
+            // A flush is due at once: the flusher upgrades the log after it.
+            self.unflushed_entries = self.flush_after.max(1);
         }
     }
 

@@ -12,6 +12,7 @@ use super::inbox::Input;
 use super::shared::Shared;
 use crate::engine::Engine;
 use crate::ids::LogIndex;
+use crate::store::SEGMENTS_FORMAT;
 
 /// The longest that something applied stays undurable: bounds what a restart
 /// replays where writes are rare, at a negligible cost.
@@ -30,14 +31,25 @@ impl Flusher {
         Flusher { shared, log, durable }
     }
 
+    /// Tells whether all members know the newest format of the log, and this one does not have it.
+    /// The store must be durable first: its format makes an earlier release refuse to start.
+    pub(super) fn is_upgrade_due(&self) -> bool {
+        self.shared.reader.format() >= SEGMENTS_FORMAT && self.log.can_upgrade()
+    }
+
     /// Makes everything durable that is applied, if it is not.
     pub(super) fn turn(&mut self) {
         let shared = &self.shared;
+        // Read first: the flush then covers the entry that has set the format.
+        let upgrades = self.is_upgrade_due();
         let applied = shared.progress.applied();
-        if applied > self.durable {
+        if applied > self.durable || upgrades {
             shared.reader.flush();
             self.durable = applied;
             shared.inbox.push(Input::Durable(applied, self.log.free_bytes()));
+        }
+        if upgrades {
+            self.log.upgrade();
         }
         // Readers of a store that was replaced may have ended since.
         shared.generations.retain(shared.generation.load(Ordering::SeqCst));

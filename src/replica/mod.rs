@@ -102,6 +102,7 @@ pub use self::runtime::{Running, start};
 pub(crate) use self::snapshots::import_etcd;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
+pub(crate) use crate::consensus::GENERATION_ROW;
 pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
 };

@@ -320,6 +320,9 @@ async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
 }
 
 fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher {
+    if flusher.is_upgrade_due() {
+        flushes.wake();
+    }
     while flushes.wait(Some(FLUSH_EVERY)) {
         shared.contain(|| flusher.turn());
     }

@@ -102,5 +102,5 @@ pub use outcome::{
 pub use reader::Reader;
 pub use rejection::{Denied, Rejection};
 pub use schema::{ENGINE, FORMAT};
-pub(crate) use schema::{MIGRATED_FORMAT, NATIVE_FORMAT};
+pub(crate) use schema::{MIGRATED_FORMAT, SEGMENTS_FORMAT};
 pub use view::Pace;

@@ -56,13 +56,13 @@ pub(super) const META: Family = Family(5);
 /// The newest format that this version knows. It rises by one with each release that adds a
 /// command or a row. A store has it from when all members of its cluster know it, so that
 /// members can be upgraded one by one, and put back until the last one is upgraded.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 /// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
 /// the row `compatible` until the migration is finished.
 pub(crate) const MIGRATED_FORMAT: u32 = 2;
-/// The newest format that other clusters are raised to. They have no use for
-/// [`MIGRATED_FORMAT`], which would prevent a roll-back.
-pub(crate) const NATIVE_FORMAT: u32 = 1;
+/// The format from which a member keeps its raft log in segments. The rows are those of the formats
+/// before.
+pub(crate) const SEGMENTS_FORMAT: u32 = 3;
 /// The format with which every store begins.
 pub(super) const FIRST_FORMAT: u32 = 1;
 

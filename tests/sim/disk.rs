@@ -2,8 +2,8 @@
 //!
 //! A sync takes its time, and what it writes is there when it ends. When the
 //! power goes, a sync under way may have reached the disk or not, or in part: a
-//! torn write is removed when the log is opened (`engine/wal.rs`), and all behind
-//! it. The caller of that sync gets no answer.
+//! torn write is removed when the log is opened (`engine/segments/recovery.rs`),
+//! with all that follows it. The caller of that sync gets no answer.
 
 use std::sync::Arc;
 use std::time::Duration;

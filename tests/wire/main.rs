@@ -7,6 +7,7 @@
 //! | TLS, certificates, listeners | `tls/` |
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
+//! | power cuts | `power.rs` |
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
@@ -38,6 +39,7 @@ mod metrics;
 mod migration;
 mod network;
 mod pages;
+mod power;
 mod process;
 mod released;
 mod rows;

@@ -15,12 +15,13 @@ use super::origin::Origin;
 use super::{marker, staging, stock, versions};
 use crate::agent::errors::{Kind, Report, damaged, disk, newer};
 use crate::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
-use crate::engine::{self, Damage, Rocks, RocksGenerations};
+use crate::engine::{self, Damage, RaftLog, RocksGenerations};
 use crate::ids::{ClusterId, MemberId};
 use crate::proto::kat::log::{MemberAttributes, MemberUpdate};
 use crate::replica::{
-    Engines, Failure, FoundError, Identity, LOG_FAMILIES, Options, Replica, Running, SystemClock,
-    Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot, start_with_limits,
+    Engines, Failure, FoundError, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica,
+    Running, SystemClock, Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot,
+    start_with_limits,
 };
 use crate::store::etcd::{Limits, begin_compatible};
 use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
@@ -110,7 +111,8 @@ pub(crate) fn etcd_limits(api: &api::Options) -> Limits {
 
 /// Opens the storage engines below a directory, and creates them if they do not exist.
 pub(crate) fn engines(place: &Path) -> Result<Engines, Report> {
-    let log = Rocks::open(&place.join(LOG), LOG_ENGINE).map_err(|why| engine_failure(&why))?;
+    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+    let log = log.map_err(|why| engine_failure(&why))?;
     let states = RocksGenerations::new(place.to_owned(), STATE, store::ENGINE);
     Ok(Engines { log: Arc::new(log), states: Arc::new(states) })
 }

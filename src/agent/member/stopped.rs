@@ -3,7 +3,7 @@
 //! The storage engine writes files when it opens a store, and the operator may want to see the
 //! data directory exactly as it is: before a recovery, or because it is damaged. So the member
 //! is opened in a temporary directory. There, the large files are links, which the engine never
-//! writes to, and the others are copies: the end of the write-ahead log, and lists of files.
+//! writes to, and the others are copies: the end of the raft log, and lists of files.
 //! If the directory has too little space for what the engine writes, one in memory is used.
 //!
 //! - Nothing below the data directory changes, and its lock is not held.
@@ -25,11 +25,12 @@ use super::lock::Lock;
 use super::member::{check_files, engines, unusable};
 use crate::agent::errors::{Kind, Report, damage, damaged, disk};
 use crate::engine::Damage;
+use crate::engine::segments::SEALED;
 use crate::ids::{LogIndex, Term};
 use crate::replica::{Engines, Identity, Options, Stopped, last_log_entry, read_stopped};
 use crate::store::Reader;
 
-/// The end of the names of files that are never changed after they were written.
+/// The extension of RocksDB's tables. Like sealed segments, they never change.
 const TABLE: &str = "sst";
 /// The beginning of the names of files that say what the engine did, and hold no data.
 const ENGINE_LOG: &str = "LOG";
@@ -160,7 +161,7 @@ fn copy_to(parent: &Path, place: &Path) -> io::Result<TempDir> {
             if file.file_name().to_string_lossy().starts_with(ENGINE_LOG) {
                 continue;
             }
-            match path.extension().is_some_and(|end| end == TABLE) {
+            match path.extension().is_some_and(|end| end == TABLE || end == SEALED) {
                 true => symlink(&path, &target)?,
                 false => fs::copy(&path, &target).map(|_| ())?,
             }

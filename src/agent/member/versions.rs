@@ -19,7 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use crate::api::{Transport, Version};
 use crate::proto::kat::log::ClusterVersion;
 use crate::replica::{Failure, Replica, Unavailable};
-use crate::store::{Caller, NATIVE_FORMAT, Request};
+use crate::store::{Caller, FORMAT, Request};
 
 /// How often the raft leader checks the version.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
     let (now, target) = (parsed(reader.cluster_version()), parsed(reader.downgrade()));
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
-    let format = newer_format(reader.format(), NATIVE_FORMAT, &formats);
+    let format = newer_format(reader.format(), FORMAT, &formats);
     let Some(version) = decide(now, target, &versions).or(now.filter(|_| format.is_some())) else {
         return Ok(());
     };

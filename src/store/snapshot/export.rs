@@ -42,8 +42,8 @@ use crate::store::alarm::Alarms;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::members::Members;
 use crate::store::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, format_number, meta,
-    number, pair,
+    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, Version,
+    format_number, meta, number, pair,
 };
 use crate::store::view::Shared;
 
@@ -56,8 +56,10 @@ pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> 
 /// The reader of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipient {
-    /// A restore, or a member of kat.
+    /// A restore, or a member of kat that was taken over.
     Any,
+    /// A member of kat, which must know the format of the cluster.
+    Member,
     /// A member of the cluster's version, which keeps the file as its database. It gets no rows
     /// that it would not update.
     StockMember,
@@ -104,7 +106,7 @@ impl Rows<'_> {
         file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
         file.bucket(b"cluster", |file| {
             write_versions(&members, file)?;
-            if recipient == Recipient::Any { self.format(file) } else { Ok(()) }
+            self.format(recipient, file)
         })?;
         file.bucket(b"key", |file| self.revisions(file))?;
         file.bucket(b"lease", |file| self.leases(file))?;
@@ -152,9 +154,15 @@ impl Rows<'_> {
     }
 
     /// The format, and which version of kat reads it: a version that does not, says so.
-    fn format(self, file: &mut impl Buckets) -> io::Result<()> {
+    fn format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
         let format = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row));
-        let Some(format) = format.filter(|format| *format != FIRST_FORMAT) else { return Ok(()) };
+        let is_named = |format: &u32| match recipient {
+            Recipient::StockMember => false,
+            // A file has no raft log, so earlier releases can restore it.
+            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT),
+            Recipient::Member => *format != FIRST_FORMAT,
+        };
+        let Some(format) = format.filter(is_named) else { return Ok(()) };
         file.put(b"katFormat", &format.to_be_bytes())?;
         file.put(b"katWriter", &self.0.get(META, meta::WRITER).unwrap_or_default())
     }
@@ -209,8 +217,9 @@ impl Rows<'_> {
         file: &mut impl Buckets,
     ) -> io::Result<()> {
         let version = members.version().and_then(|version| release(version.as_bytes()));
-        let reads =
-            |minor| recipient == Recipient::Any || version.is_none_or(|it| it >= (3, minor));
+        let reads = |minor| {
+            recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, minor))
+        };
         let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
         if reads(5) {

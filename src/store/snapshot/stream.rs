@@ -40,7 +40,7 @@ const FRAME_BYTES_MAX: u64 = 256 << 20;
 /// Writes the store as it is now; writes to it go on meanwhile.
 pub(crate) fn write(shared: &Shared, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
-    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer, Recipient::Any))
+    Writer::stream(sink, |writer| Rows(&*frozen).fill(writer, Recipient::Member))
 }
 
 /// Takes the rows of a stream, in order.

@@ -101,16 +101,14 @@ fn a_node_that_crashed_while_it_led_leads_again_at_once() {
     agent.stop();
 }
 
-/// The files of one storage engine with this extension, the largest first.
-fn files(host: &Host, part: &str, ending: &str) -> Vec<PathBuf> {
-    let folder = host.data_dir().join("member").join(part);
-    let mut found: Vec<PathBuf> = fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|it| it == ending))
-        .collect();
-    found.sort_by_key(|path| std::cmp::Reverse(fs::metadata(path).unwrap().len()));
-    found
+/// The file of the raft log that is being written.
+fn last_segment(host: &Host) -> PathBuf {
+    host.data_dir().join("member/log/segment-0000000001.log")
+}
+
+/// The length of a segment without the space that is allocated ahead.
+fn written(segment: &[u8]) -> usize {
+    segment.iter().rposition(|byte| *byte != 0).unwrap() + 1
 }
 
 #[test]
@@ -124,9 +122,9 @@ fn a_damaged_log_is_refused_and_not_repaired() {
         }
     });
     agent.kill();
-    let log = &files(&host, "log", "log")[0];
+    let log = &last_segment(&host);
     let mut bytes = fs::read(log).unwrap();
-    let middle = bytes.len() / 2;
+    let middle = written(&bytes) / 2;
     bytes[middle..middle + 8].iter_mut().for_each(|byte| *byte ^= 0xff);
     fs::write(log, &bytes).unwrap();
 
@@ -150,8 +148,9 @@ fn an_incomplete_last_record_is_dropped() {
     });
     agent.kill();
     // As after a power failure during a write.
-    let log = &files(&host, "log", "log")[0];
+    let log = &last_segment(&host);
     let mut bytes = fs::read(log).unwrap();
+    bytes.truncate(written(&bytes));
     bytes.extend_from_slice(&[0x5a; 5]);
     fs::write(log, &bytes).unwrap();
     let mut agent = host.start("run.log", &["run"]);

@@ -12,8 +12,9 @@ use crate::wait::{block_on, until, until_async};
 fn no_write_fails_while_members_get_another_version() {
     let mut cluster = Cluster::start(Program::Previous, 3, &[]);
     let mut written = Vec::new();
-    let upgrades = (0..3).map(|at| (at, Program::Kat));
-    for (at, program) in upgrades.chain([(0, Program::Previous)]) {
+    let (new, old) = (Program::Kat, Program::Previous);
+    // A member can be rolled back until the last one is upgraded.
+    for (at, program) in [(0, new), (1, new), (0, old), (2, new), (0, new)] {
         // A client of the member that stops has to go to another one.
         let others = followers(&cluster, at);
         written.extend(write_while(&others, || {
@@ -21,8 +22,18 @@ fn no_write_fails_while_members_get_another_version() {
             cluster[at].start_again_as(program);
         }));
     }
+    written.extend(write_while(&[cluster[0].endpoint()], || {
+        let has_moved = |at: usize| cluster[at].whole_log().contains("log_upgraded");
+        until("all logs are in segments", || (0..3).all(has_moved).then_some(()));
+    }));
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
+    }
+    if std::env::var_os("KAT_PREVIOUS").is_some() {
+        cluster[0].spawn_again_as(old);
+        cluster[0].wait_for("was written by kat");
+        assert!(!cluster[0].end().success());
+        cluster[0].start_again_as(new);
     }
     block_on(check_all(&cluster[0].endpoint(), &written));
 }
@@ -32,9 +43,11 @@ fn no_write_fails_while_members_get_another_version() {
 fn snapshots_pass_between_versions_in_both_directions() {
     for [sender, receiver] in [[Program::Previous, Program::Kat], [Program::Kat, Program::Previous]]
     {
-        let cluster = Cluster::start(sender, 1, &[]);
-        let written = write_while(&[cluster[0].endpoint()], || {});
+        let mut cluster = Cluster::start(Program::Previous, 1, &[]);
+        // A member that does not answer keeps the cluster at its format.
         let (id, builder) = cluster.add(true);
+        cluster[0].start_again_as(sender);
+        let written = write_while(&[cluster[0].endpoint()], || {});
         let mut learner = builder.program(receiver).spawn();
         learner.wait_for(READY);
         until("the snapshot is logged", || {

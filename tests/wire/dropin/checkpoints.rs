@@ -5,6 +5,8 @@
 
 use std::time::Instant;
 
+use etcd_client::MemberAddOptions;
+
 use crate::cluster::Cluster;
 use crate::server::{Program, Server, connect};
 use crate::wait::{block_on, until};
@@ -65,7 +67,14 @@ fn a_new_leader_continues_a_lease_unless_it_was_renewed() {
 
 #[test]
 fn a_checkpoint_survives_a_crash_and_is_harmless_after_a_roll_back() {
-    let mut server = Server::kat();
+    let mut server = Server::quiet(Program::Previous).start();
+    // A member that does not answer keeps the store at its format.
+    block_on(async {
+        let learner = Some(MemberAddOptions::new().with_is_learner());
+        let mut client = connect(&server.endpoint()).await;
+        client.member_add(["http://127.0.0.1:1"], learner).await.unwrap();
+    });
+    server.start_again_as(Program::Kat);
     server.start_again_with(&[GATES]);
     let lease = aged_lease(&server);
     server.start_again_with(&[GATES]);

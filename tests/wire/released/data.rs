@@ -3,6 +3,7 @@
 //! Members store their addresses, so these tests use the fixed loopback addresses and ports of
 //! `tests/released/record.sh`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -10,8 +11,10 @@ use serde_json::Value;
 
 use super::{command, kat, printed, recorded};
 use crate::cluster::READY;
+use crate::disk::CrashingDisk;
 use crate::process::{Folder, Process, peer};
 use crate::server::{Program, Server};
+use crate::wait::until;
 
 /// Fields that depend on the member that answers, and on its restarts.
 const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];
@@ -49,13 +52,20 @@ fn check_answers(file: &str, endpoint: &str, ignored: &[&str], is_asked: fn(&str
     assert!(etcdctl(endpoint, "get /large --print-value-only").trim_end() == large.trim_end());
 }
 
-/// Starts a member of `kat-agent etcd` on its recorded directory and address.
-fn member(folder: &Folder, name: &str, number: u8) -> (Process, String) {
+/// Returns the command of a member of `kat-agent etcd` on its recorded directory and address.
+fn member_command(folder: &Folder, name: &str, number: u8) -> Command {
     let url = |port: u16| format!("http://127.73.45.{number}:{port}");
     let mut member = command(kat(), folder, &["etcd", "--name", name, "--data-dir", name]);
     member.args(["--listen-client-urls", &url(7379), "--advertise-client-urls", &url(7379)]);
     member.args(["--listen-peer-urls", &url(7380), "--initial-advertise-peer-urls", &url(7380)]);
-    (Process::start(&mut member, folder.path(&format!("{name}.log"))), url(7379))
+    member
+}
+
+/// Starts that member, and returns its endpoint.
+fn member(folder: &Folder, name: &str, number: u8) -> (Process, String) {
+    let log = folder.path(&format!("{name}.log"));
+    let process = Process::start(&mut member_command(folder, name, number), log);
+    (process, format!("http://127.73.45.{number}:7379"))
 }
 
 #[test]
@@ -160,4 +170,42 @@ fn assert_includes(now: &Value, before: &Value, path: &str) {
         }
         None => assert_eq!(now, before, "{path}"),
     }
+}
+
+#[test]
+fn a_kill_at_any_step_of_the_move_of_the_log_loses_nothing() {
+    let (folder, disk) = (unpacked("member.tar.gz"), CrashingDisk::new());
+    let is_asked = |question: &str| !question.starts_with("member");
+    // The store gets the new format, and the log cannot follow.
+    let obstacle = folder.path("alone/member/log/segment.new");
+    fs::create_dir(&obstacle).unwrap();
+    let (mut process, endpoint) = member(&folder, "alone", 10);
+    process.wait_for("log_upgrade_failed");
+    check_answers("member.txt", &endpoint, &[], is_asked);
+    drop(process);
+    fs::remove_dir(obstacle).unwrap();
+    fs::rename(folder.path("alone"), folder.path("before")).unwrap();
+    let upgrade = |step| {
+        fs::remove_dir_all(folder.path("alone")).ok();
+        printed(Command::new("cp").args(["-a", "before", "alone"]).current_dir(folder.path("")));
+        let mut command = member_command(&folder, "alone", 10);
+        command.envs(disk.variables(step));
+        disk.count();
+        let mut process = Process::start(&mut command, folder.path("crashing.log"));
+        until("the log is moved, or the member is killed", || {
+            (process.has_ended() || process.log().contains("log_upgraded")).then_some(())
+        });
+    };
+    upgrade(0);
+    let (steps, mut outcomes) = (disk.steps().len(), BTreeSet::new());
+    // The steps before are those of every start.
+    for step in steps.saturating_sub(36)..=steps {
+        upgrade(step);
+        let (mut process, _) = member(&folder, "alone", 10);
+        process.wait_for(READY);
+        let is_data = |question: &str| question.starts_with("get") || question.contains("lease");
+        check_answers("member.txt", &endpoint, &[], is_data);
+        outcomes.insert(process.log().contains("log_upgraded"));
+    }
+    assert_eq!(outcomes.len(), 2, "kills came before and after the commit point");
 }

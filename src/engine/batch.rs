@@ -1,0 +1,121 @@
+//! [`Batch`]: changes that an engine takes together.
+
+use super::Family;
+
+/// One change of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change<'a> {
+    /// Key and value.
+    Put(&'a [u8], &'a [u8]),
+    /// A key to remove, there or not.
+    Delete(&'a [u8]),
+    /// All keys from the first up to, not including, the second.
+    DeleteRange(&'a [u8], &'a [u8]),
+}
+
+/// Changes that take effect together, in order.
+///
+/// All bytes are in one buffer, so that a batch costs two allocations however
+/// many rows it has.
+#[derive(Clone, Debug, Default)]
+pub struct Batch {
+    /// The keys, values and bounds of all changes, one after the other.
+    pub(super) bytes: Vec<u8>,
+    steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Put,
+    Delete,
+    DeleteRange,
+}
+
+/// Its bytes begin where the step before ends; the first part has `split`.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    kind: Kind,
+    family: Family,
+    split: usize,
+    end: usize,
+}
+
+impl Batch {
+    /// Removes all keys up to and including `last`.
+    pub(super) fn deleting_up_to(family: Family, last: &[u8]) -> Batch {
+        let mut batch = Batch::default();
+        batch.delete_range(family, &[], &[last, &[0]].concat());
+        batch
+    }
+
+    /// Sets a key.
+    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.push(Kind::Put, family, key, value);
+    }
+
+    /// Sets a key to the value that `write` appends to a buffer. It saves a copy of the value.
+    pub(crate) fn put_with(
+        &mut self,
+        family: Family,
+        key: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.bytes.extend_from_slice(key);
+        let split = self.bytes.len();
+        write(&mut self.bytes);
+        self.steps.push(Step { kind: Kind::Put, family, split, end: self.bytes.len() });
+    }
+
+    /// Makes room for so many more bytes of keys and values.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
+    /// Removes a key, there or not.
+    pub fn delete(&mut self, family: Family, key: &[u8]) {
+        self.push(Kind::Delete, family, key, &[]);
+    }
+
+    /// Removes all keys from `from` up to, not including, `to`.
+    pub fn delete_range(&mut self, family: Family, from: &[u8], to: &[u8]) {
+        self.push(Kind::DeleteRange, family, from, to);
+    }
+
+    fn push(&mut self, kind: Kind, family: Family, first: &[u8], second: &[u8]) {
+        self.bytes.extend_from_slice(first);
+        let split = self.bytes.len();
+        self.bytes.extend_from_slice(second);
+        self.steps.push(Step { kind, family, split, end: self.bytes.len() });
+    }
+
+    /// Whether there is nothing to do.
+    pub fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Returns the number of changes.
+    pub(super) fn len(&self) -> usize {
+        self.steps.len()
+    }
+
+    /// The bytes of all keys and values.
+    pub fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// The changes in order.
+    pub fn changes(&self) -> impl Iterator<Item = (Family, Change<'_>)> {
+        let mut start = 0;
+        self.steps.iter().map(move |step| {
+            let (first, second) =
+                (&self.bytes[start..step.split], &self.bytes[step.split..step.end]);
+            start = step.end;
+            let change = match step.kind {
+                Kind::Put => Change::Put(first, second),
+                Kind::Delete => Change::Delete(first),
+                Kind::DeleteRange => Change::DeleteRange(first, second),
+            };
+            (step.family, change)
+        })
+    }
+}

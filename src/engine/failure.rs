@@ -1,0 +1,43 @@
+//! [`Failure`]: turns the first error of a disk into a panic, and remembers it.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use rustix::fs::statvfs;
+
+/// The text of the first failure of an engine.
+#[derive(Default)]
+pub(super) struct Failure(OnceLock<String>);
+
+impl Failure {
+    /// Panics: the contents of a failed disk are unknown, so the member must stop. The next start
+    /// replays the raft log.
+    pub(super) fn raise(&self, path: &Path, why: &dyn Display, is_damage: bool) -> ! {
+        let why = why.to_string();
+        // In the first two cases the disk is sound, and a later start will do.
+        let what = if why.contains("Too many open files") {
+            "no file descriptor left for"
+        } else if why.contains("No space left") || why.contains("uota exceeded") {
+            "disk full:"
+        } else if is_damage {
+            "damaged data in"
+        } else {
+            "disk failure in"
+        };
+        let text = format!("{what} {}: {why}", path.display());
+        self.0.get_or_init(|| text.clone());
+        panic!("{text}")
+    }
+
+    pub(super) fn get(&self) -> Option<String> {
+        self.0.get().cloned()
+    }
+}
+
+/// Returns the bytes that the file system of a directory has left.
+pub(super) fn free_bytes(path: &Path) -> u64 {
+    // Some file systems, such as ramfs and many of FUSE, report a size of 0: no known limit.
+    let found = statvfs(path).ok().filter(|found| found.f_blocks > 0);
+    found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
+}

@@ -1,0 +1,93 @@
+//! The move of a log from RocksDB to segments, and what an earlier release finds afterwards.
+
+use super::*;
+
+const LOG: Options = Options { families: &["entries", "meta"], wal: true };
+const STORE: &[u8] = b"state";
+
+fn open(path: &Path) -> RaftLog {
+    RaftLog::open(path, LOG, STORE).unwrap()
+}
+
+fn append(log: &RaftLog, indexes: std::ops::Range<u64>) {
+    for index in indexes {
+        let mut batch = Batch::default();
+        batch.put(ENTRIES, &index.to_be_bytes(), &[b'x'; 100_000]);
+        batch.put(META, b"last", &index.to_be_bytes());
+        log.write_synced(batch);
+    }
+}
+
+fn assert_holds(log: &RaftLog, end: u64) {
+    let mut keys = Vec::new();
+    log.freeze().scan(ENTRIES, &[], None, &mut |key, value| {
+        assert_eq!(value, [b'x'; 100_000]);
+        keys.push(u64::from_be_bytes(key.try_into().unwrap()));
+        ControlFlow::Continue(())
+    });
+    assert_eq!(keys, (0..end).collect::<Vec<_>>());
+    assert_eq!(log.get(META, b"last").unwrap(), (end - 1).to_be_bytes()[..]);
+}
+
+fn copy(log: &RaftLog) -> io::Result<Segments> {
+    let Backend::Rocks(rocks) = &*log.backend.read() else { panic!("it was upgraded") };
+    log.copy(rocks)
+}
+
+#[test]
+fn writes_during_the_move_are_kept() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..100);
+    let copied = copy(&log);
+    append(&log, 100..110);
+    log.switch(copied).unwrap();
+    append(&log, 110..120);
+    assert_holds(&log, 120);
+    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Locked(_))));
+    drop(log);
+    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
+    let log = open(folder.path());
+    assert!(!log.can_upgrade());
+    assert_holds(&log, 120);
+}
+
+#[test]
+fn a_copy_that_was_not_committed_is_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..5);
+    drop(copy(&log).unwrap());
+    append(&log, 5..9);
+    drop(log);
+    let log = open(folder.path());
+    assert_holds(&log, 9);
+    assert!(log.can_upgrade() && Segments::open(folder.path()).is_err());
+    log.upgrade();
+    assert_holds(&log, 9);
+}
+
+#[test]
+fn a_log_whose_segments_are_lost_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    open(folder.path()).upgrade();
+    segments::remove_all(folder.path()).unwrap();
+    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Corrupt(_))));
+}
+
+#[test]
+fn an_earlier_release_finds_the_current_store() {
+    let folder = tempfile::tempdir().unwrap();
+    let earlier = || Rocks::open(folder.path(), LOG).unwrap();
+    let log = open(folder.path());
+    log.upgrade();
+    let mut batch = Batch::default();
+    batch.put(META, STORE, b"second");
+    log.write_synced(batch);
+    drop(log);
+    assert_eq!(earlier().get(META, STORE).unwrap(), "second");
+    // As after a crash before the last step of that write.
+    put_synced(&earlier(), STORE, b"");
+    drop(open(folder.path()));
+    assert_eq!(earlier().get(META, STORE).unwrap(), "second");
+}

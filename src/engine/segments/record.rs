@@ -1,0 +1,218 @@
+//! The format of a segment. Numbers are little-endian, and checksums are CRC-32C.
+//!
+//! ```text
+//! preamble  "kat-log1" · number (8) · end of the previous segment (8) · salt (4) · checksum (4)
+//! record    header · table · data · 0xa5
+//! header    "\xa5kat" · rows (4) · bytes of data (4) · synced (4) · oldest (8)
+//!           · checksum of the table (4) · checksum of salt, position and header (4)
+//! table     for each row: kind (1) · family (1) · two lengths (4 each) · checksum of its data (4)
+//! data      for each row: key and value, key, or the two bounds of a range
+//! ```
+//!
+//! `synced` is the position up to which the segment was durable when the record was written, and
+//! `oldest` the number of the first segment that is still needed. No client knows the salt, so no
+//! value can pass for a header.
+
+use std::ops::Range;
+
+use crc32c::{crc32c, crc32c_append};
+
+use crate::engine::{Batch, Change, Family};
+
+const MAGIC: &[u8; 8] = b"kat-log1";
+const TAG: &[u8; 4] = b"\xa5kat";
+/// The last byte of a record. It is not zero, so that a record which ends in zeros is incomplete.
+pub(super) const END: [u8; 1] = [0xa5];
+
+pub(super) const PREAMBLE_BYTES: usize = 32;
+pub(super) const HEADER_BYTES: usize = 32;
+const ROW_BYTES: usize = 14;
+
+const PUT: u8 = 1;
+const DELETE: u8 = 2;
+const DELETE_RANGE: u8 = 3;
+
+/// The family whose rows stay on disk.
+pub(super) const LARGE: Family = Family(0);
+
+/// The beginning of a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Preamble {
+    pub(super) number: u64,
+    /// Where the last record of the previous segment ends.
+    pub(super) previous_end: u64,
+    pub(super) salt: u32,
+}
+
+impl Preamble {
+    pub(super) fn encode(self) -> Vec<u8> {
+        let Preamble { number, previous_end, salt } = self;
+        let fields = [*MAGIC, number.to_le_bytes(), previous_end.to_le_bytes()];
+        let mut bytes = [fields.as_flattened(), &salt.to_le_bytes()].concat();
+        bytes.extend(crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    pub(super) fn decode(segment: &[u8]) -> Option<Preamble> {
+        let bytes = segment.get(..PREAMBLE_BYTES)?;
+        let preamble = Preamble {
+            number: long(bytes, 8),
+            previous_end: long(bytes, 16),
+            salt: word(bytes, 24),
+        };
+        (preamble.encode() == bytes).then_some(preamble)
+    }
+}
+
+/// The fields of a record that describe its segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Marks {
+    pub(super) synced: usize,
+    pub(super) oldest: u64,
+}
+
+/// A valid record.
+pub(super) struct Record<'a> {
+    pub(super) marks: Marks,
+    /// Its position in the segment.
+    pub(super) start: usize,
+    table: &'a [u8],
+    data: &'a [u8],
+}
+
+/// One change of a record.
+pub(super) struct Row<'a> {
+    pub(super) family: Family,
+    pub(super) change: Change<'a>,
+    /// The position of its data in the segment, and their checksum.
+    pub(super) place: Range<usize>,
+    pub(super) checksum: u32,
+}
+
+/// Returns the header and the table for a batch, whose bytes are the data.
+pub(super) fn encode(batch: &Batch, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
+    let mut table = Vec::with_capacity(batch.len() * ROW_BYTES);
+    for (family, change) in batch.changes() {
+        let (kind, first, second) = match change {
+            Change::Put(key, value) => (PUT, key, value),
+            Change::Delete(key) => (DELETE, key, &[][..]),
+            Change::DeleteRange(from, to) => (DELETE_RANGE, from, to),
+        };
+        assert!(is_valid(kind, family, first.len()), "the key of an entry has eight bytes");
+        table.extend([kind, family.0]);
+        let checksum = crc32c_append(crc32c(first), second);
+        table.extend(
+            [short(first.len()), short(second.len()), checksum].map(u32::to_le_bytes).concat(),
+        );
+    }
+    frame(&table, batch.bytes(), marks, salt, start)
+}
+
+/// Puts a header before a table.
+pub(super) fn frame(table: &[u8], data: usize, marks: Marks, salt: u32, start: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + table.len());
+    bytes.extend(TAG);
+    for number in [table.len() / ROW_BYTES, data, marks.synced] {
+        bytes.extend(short(number).to_le_bytes());
+    }
+    bytes.extend(marks.oldest.to_le_bytes());
+    bytes.extend(crc32c(table).to_le_bytes());
+    bytes.extend(header_checksum(&bytes, salt, start).to_le_bytes());
+    bytes.extend(table);
+    bytes
+}
+
+/// Returns the length of the record of a batch.
+pub(super) fn length(batch: &Batch) -> usize {
+    HEADER_BYTES + batch.len() * ROW_BYTES + batch.bytes() + END.len()
+}
+
+/// Returns the marks of the header at a position, if there is a valid one.
+pub(super) fn marks_at(segment: &[u8], salt: u32, start: usize) -> Option<Marks> {
+    let header = segment.get(start..)?.get(..HEADER_BYTES)?;
+    let is_valid =
+        header.starts_with(TAG) && word(header, 28) == header_checksum(&header[..28], salt, start);
+    is_valid.then(|| Marks { synced: word(header, 12) as usize, oldest: long(header, 16) })
+}
+
+impl<'a> Record<'a> {
+    /// Returns the record that [`encode`] has made of a batch.
+    pub(super) fn of(
+        encoded: &'a [u8],
+        batch: &'a Batch,
+        marks: Marks,
+        start: usize,
+    ) -> Record<'a> {
+        Record { marks, start, table: &encoded[HEADER_BYTES..], data: &batch.bytes }
+    }
+
+    /// Reads and checks the record at a position.
+    ///
+    /// # Errors
+    /// The first part of the record that is invalid or beyond the end of the segment.
+    pub(super) fn decode(segment: &'a [u8], salt: u32, start: usize) -> Result<Self, Range<usize>> {
+        let table_at = start + HEADER_BYTES;
+        let marks = marks_at(segment, salt, start).ok_or(start..table_at)?;
+        let data_at = table_at + word(segment, start + 4) as usize * ROW_BYTES;
+        let end_at = data_at + word(segment, start + 8) as usize;
+        let table = segment.get(table_at..data_at);
+        let table = table.filter(|table| crc32c(table) == word(segment, start + 24));
+        let table = table.ok_or(table_at..data_at)?;
+        let mut at = data_at;
+        for row in table.as_chunks::<ROW_BYTES>().0 {
+            let (first, second) = (word(row, 2) as usize, word(row, 6) as usize);
+            let place = at..at + first + second;
+            if place.end > end_at || !is_valid(row[0], Family(row[1]), first) {
+                return Err(table_at..data_at);
+            }
+            at = place.end;
+            segment.get(place.clone()).filter(|data| crc32c(data) == word(row, 10)).ok_or(place)?;
+        }
+        if at != end_at || segment.get(end_at) != END.first() {
+            return Err(end_at..end_at + END.len());
+        }
+        Ok(Record { marks, start, table, data: &segment[data_at..end_at] })
+    }
+
+    /// Returns the position after the record.
+    pub(super) fn end(&self) -> usize {
+        self.start + HEADER_BYTES + self.table.len() + self.data.len() + END.len()
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'a>> {
+        let (mut rest, mut at) = (self.data, self.start + HEADER_BYTES + self.table.len());
+        self.table.as_chunks::<ROW_BYTES>().0.iter().map(move |row| {
+            let (first, after) = rest.split_at(word(row, 2) as usize);
+            let (second, after) = after.split_at(word(row, 6) as usize);
+            let place = at..at + first.len() + second.len();
+            (rest, at) = (after, place.end);
+            let change = match row[0] {
+                PUT => Change::Put(first, second),
+                DELETE => Change::Delete(first),
+                _ => Change::DeleteRange(first, second),
+            };
+            Row { family: Family(row[1]), change, place, checksum: word(row, 10) }
+        })
+    }
+}
+
+fn is_valid(kind: u8, family: Family, key_bytes: usize) -> bool {
+    matches!(kind, DELETE | DELETE_RANGE) || kind == PUT && (family != LARGE || key_bytes == 8)
+}
+
+fn header_checksum(header: &[u8], salt: u32, start: usize) -> u32 {
+    crc32c_append(crc32c_append(salt, &(start as u64).to_le_bytes()), header)
+}
+
+/// Narrows a length or a position.
+pub(super) fn short(number: usize) -> u32 {
+    u32::try_from(number).expect("a batch is far smaller than 4 GiB")
+}
+
+fn word(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
+}
+
+fn long(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(*bytes[at..].first_chunk().expect("the length was checked"))
+}

@@ -1,0 +1,134 @@
+//! Reads the segments of a directory, and tells a torn write from damage.
+//!
+//! A power cut keeps any sectors of what was written since the last sync; the others read as zeros.
+//! The first invalid record of the last segment is judged like this:
+//!
+//! | the invalid part | after it | outcome |
+//! |---|---|---|
+//! | any | a header whose `synced` covers it | it was durable: refused |
+//! | reaches the end of the data, or has a sector of zeros | no such header | cut off |
+//! | any other, such as a flipped bit | no such header | refused |
+//!
+//! Two kinds of damage look like a torn write if no record follows: the last synced record reads as
+//! zeros, or has a flipped bit in a row that also holds a whole sector of zeros.
+//! `consensus/log.rs` then compares the log with the position of the store.
+
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::names::{self, OPEN};
+use super::record::{Marks, PREAMBLE_BYTES, Preamble, Record, marks_at};
+use super::rows::Rows;
+use crate::engine::Damage;
+
+const SECTOR: usize = 512;
+
+/// What the segments of a directory hold.
+pub(super) struct Recovered {
+    pub(super) rows: Rows,
+    /// The last segment, and its bytes.
+    pub(super) last: Read,
+    pub(super) bytes: Vec<u8>,
+    /// Earlier segments that are needed, and still have the name of an open one.
+    pub(super) unsealed: Vec<u64>,
+}
+
+/// What one segment holds beside its rows.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) preamble: Preamble,
+    /// Those of the last valid record.
+    pub(super) marks: Marks,
+    /// The position after that record.
+    pub(super) end: usize,
+    /// Whether a torn write follows.
+    pub(super) is_torn: bool,
+}
+
+/// Reads all segments that are needed, and changes nothing.
+///
+/// # Errors
+/// A segment is missing or damaged, or the disk refuses.
+pub(super) fn recover(directory: &Path) -> Result<Recovered, Damage> {
+    let io = |path: &Path, why| Damage::Io(format!("{}: {why}", path.display()));
+    let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
+    let missing = |number| corrupt(&names::path(directory, number, "*"), "the file is missing");
+    let is_open = |path: &PathBuf| path.extension().is_some_and(|it| it == OPEN);
+    let files = names::list(directory).map_err(|why| io(directory, why))?;
+    let (number, path) =
+        files.last().ok_or_else(|| corrupt(directory, "all segments are missing"))?;
+    if !is_open(path) {
+        return Err(missing(number.saturating_add(1)));
+    }
+    let bytes = fs::read(path).map_err(|why| io(path, why))?;
+    let last = read(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
+    let (mut rows, mut unsealed, mut before) = (Rows::default(), Vec::new(), None::<(Read, &Path)>);
+    for wanted in last.marks.oldest.min(*number)..=*number {
+        let found = files.binary_search_by_key(&wanted, |(number, _)| *number);
+        let path = &files[found.map_err(|_at| missing(wanted))?].1;
+        let earlier = (wanted < *number).then(|| fs::read(path)).transpose();
+        let earlier = earlier.map_err(|why| io(path, why))?;
+        let segment = read(earlier.as_ref().unwrap_or(&bytes), wanted, &mut |record| {
+            rows.apply(wanted, record);
+        });
+        let segment = segment.map_err(|why| corrupt(path, &why))?;
+        if let Some((Read { end, .. }, path)) = before
+            && end as u64 != segment.preamble.previous_end
+        {
+            return Err(corrupt(path, &format!("synced data is damaged at byte {end}")));
+        }
+        unsealed.extend((wanted < *number && is_open(path)).then_some(wanted));
+        before = Some((segment, path));
+    }
+    Ok(Recovered { rows, last, bytes, unsealed })
+}
+
+/// Visits the valid records of a segment.
+///
+/// # Errors
+/// The damage, in words.
+pub(super) fn read(
+    bytes: &[u8],
+    number: u64,
+    visit: &mut dyn FnMut(&Record<'_>),
+) -> Result<Read, String> {
+    let preamble = Preamble::decode(bytes).filter(|preamble| preamble.number == number);
+    let preamble = preamble.ok_or("synced data is damaged at byte 0")?;
+    let (mut end, mut marks) = (PREAMBLE_BYTES, None);
+    let invalid = loop {
+        match Record::decode(bytes, preamble.salt, end) {
+            Ok(record) => {
+                visit(&record);
+                (end, marks) = (record.end(), Some(record.marks));
+            }
+            Err(invalid) => break invalid,
+        }
+    };
+    let written = end + written_length(&bytes[end..]);
+    let covers = |at| marks_at(bytes, preamble.salt, at).is_some_and(|later| later.synced > end);
+    // A damaged header hides where the next record begins, so every position is tried.
+    let Some(marks) = marks.filter(|_| !(end..written).any(covers)) else {
+        return Err(format!("synced data is damaged at byte {end}"));
+    };
+    if invalid.end <= written && !has_hole(bytes, end, &invalid) {
+        return Err(format!("a record is damaged at byte {end}"));
+    }
+    Ok(Read { preamble, marks, end, is_torn: written > end })
+}
+
+/// Returns the length without the zeros at the end.
+fn written_length(bytes: &[u8]) -> usize {
+    let zeros = bytes.rchunks_exact(SECTOR).take_while(|sector| **sector == [0; SECTOR]).count();
+    let rest = &bytes[..bytes.len() - zeros * SECTOR];
+    rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+}
+
+/// Tells whether a part of a record touches a sector in which nothing of that record, or of a later
+/// one, was written.
+fn has_hole(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
+    (part.start / SECTOR..part.end.div_ceil(SECTOR)).any(|sector| {
+        let (start, end) = (record.max(sector * SECTOR), bytes.len().min((sector + 1) * SECTOR));
+        bytes[start..end].iter().all(|byte| *byte == 0)
+    })
+}

@@ -1,0 +1,131 @@
+//! [`Rows`]: the rows that the records of all segments amount to, as memory holds them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::record::{LARGE, Record, Row, short};
+use crate::engine::{Batch, Change, Family};
+
+/// Bytes of neighbouring rows that are read from a file at once.
+const SPAN_BYTES_MAX: u32 = 256 << 10;
+
+#[derive(Default)]
+pub(super) struct Rows {
+    /// The rows of the first family, in ascending order.
+    large: VecDeque<Place>,
+    small: BTreeMap<(Family, Vec<u8>), Bytes>,
+    /// How often rows of the first family were replaced or deleted.
+    pub(super) rewrites: u64,
+}
+
+/// Where the key and the value of a row are on disk.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) key: [u8; 8],
+    pub(super) segment: u64,
+    pub(super) start: u32,
+    pub(super) end: u32,
+    pub(super) checksum: u32,
+}
+
+impl Rows {
+    /// Applies a record of a segment.
+    pub(super) fn apply(&mut self, segment: u64, record: &Record<'_>) {
+        for row in record.rows() {
+            if row.family == LARGE {
+                self.apply_large(segment, &row);
+                continue;
+            }
+            match row.change {
+                Change::Put(key, value) => {
+                    self.small.insert((row.family, key.to_vec()), Bytes::copy_from_slice(value));
+                }
+                Change::Delete(key) => drop(self.small.remove(&(row.family, key.to_vec()))),
+                Change::DeleteRange(from, to) => self
+                    .small
+                    .retain(|(of, key), _| *of != row.family || !(from..to).contains(&&key[..])),
+            }
+        }
+    }
+
+    fn apply_large(&mut self, segment: u64, row: &Row<'_>) {
+        let replaced = match row.change {
+            Change::Put(key, _) | Change::Delete(key) => self.before(key)..self.up_to(key),
+            Change::DeleteRange(from, to) => self.within(from, Some(to)),
+        };
+        self.rewrites += u64::from(!replaced.is_empty());
+        self.large.drain(replaced.clone());
+        if let Change::Put(key, _) = row.change {
+            let key = key.try_into().expect("the record was checked");
+            let (start, end) = (short(row.place.start), short(row.place.end));
+            let place = Place { key, segment, start, end, checksum: row.checksum };
+            self.large.insert(replaced.start, place);
+        }
+    }
+
+    fn before(&self, key: &[u8]) -> usize {
+        self.large.partition_point(|place| place.key[..] < *key)
+    }
+
+    fn up_to(&self, key: &[u8]) -> usize {
+        self.large.partition_point(|place| place.key[..] <= *key)
+    }
+
+    fn within(&self, from: &[u8], to: Option<&[u8]>) -> Range<usize> {
+        let start = self.before(from);
+        start..to.map_or(self.large.len(), |to| self.before(to)).max(start)
+    }
+
+    /// Forgets the rows of the first family up to and including a key.
+    pub(super) fn discard(&mut self, last: &[u8]) {
+        self.large.drain(..self.up_to(last));
+        if self.large.capacity() > 4 * self.large.len() + 1024 {
+            self.large.shrink_to(2 * self.large.len());
+        }
+    }
+
+    /// Returns the number of the oldest segment that holds a row of the first family.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.large.iter().map(|place| place.segment).min()
+    }
+
+    /// Returns the first rows of a range that follow one another in one file, at least one if the
+    /// range has any.
+    pub(super) fn span(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Place> {
+        let mut span: Vec<Place> = Vec::new();
+        for place in self.large.range(self.within(from, to)) {
+            let follows = span.first().zip(span.last()).is_none_or(|(first, last)| {
+                place.segment == first.segment
+                    && place.start >= last.end
+                    && place.end - first.start <= SPAN_BYTES_MAX
+            });
+            if !follows {
+                break;
+            }
+            span.push(*place);
+        }
+        span
+    }
+
+    /// Returns the rows of another family in a range.
+    pub(super) fn small(
+        &self,
+        of: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Vec<(Vec<u8>, Bytes)> {
+        let rows = self.small.range((of, from.to_vec())..);
+        rows.take_while(|((family, key), _)| *family == of && to.is_none_or(|to| key[..] < *to))
+            .map(|((_, key), value)| (key.clone(), value.clone()))
+            .collect()
+    }
+
+    /// Returns the head of a new segment.
+    pub(super) fn head(&self) -> Batch {
+        let mut batch = Batch::default();
+        self.small.iter().for_each(|((family, key), value)| batch.put(*family, key, value));
+        batch
+    }
+}
