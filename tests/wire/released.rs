@@ -22,10 +22,13 @@ use crate::process::Folder;
 const RELEASE: &str = "fe73450";
 /// The first commit with format 2, which only a member that was taken over has.
 const FORMAT_2: &str = "05773b7";
+/// The first commit with format 3, whose raft log is in segments.
+const FORMAT_3: &str = "29311de";
 
-/// The path of a file that a release has left.
+/// The path of a file that a release has left: `COMMIT/NAME`, or `NAME` for its first commit.
 fn recorded(name: &str) -> PathBuf {
-    let commit = if name.starts_with("migrated") { FORMAT_2 } else { RELEASE };
+    let first = if name.starts_with("migrated") { FORMAT_2 } else { RELEASE };
+    let (commit, name) = name.split_once('/').unwrap_or((first, name));
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join(name)
 }
 

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{command, kat, printed, recorded};
+use super::{FORMAT_3, command, kat, printed, recorded};
 use crate::cluster::READY;
 use crate::disk::CrashingDisk;
 use crate::process::{Folder, Process, peer};
@@ -102,6 +102,19 @@ fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
     }
     let back = printed(&mut command(kat(), &folder, &["migrate", "back", "--data-dir=migrated"]));
     assert!(back.contains("Start etcd 3.5"), "{back}");
+}
+
+#[test]
+fn a_killed_member_of_format_3_serves_all_its_data() {
+    let folder = unpacked(&format!("{FORMAT_3}/member.tar.gz"));
+    assert!(folder.path("alone/member/log/segment-0000000001.log").exists());
+    for _ in 0..2 {
+        // Another test has the recorded address, so the list of members differs.
+        let (mut process, endpoint) = member(&folder, "alone", 11);
+        process.wait_for(READY);
+        let is_asked = |question: &str| !question.starts_with("member");
+        check_answers(&format!("{FORMAT_3}/member.txt"), &endpoint, &[], is_asked);
+    }
 }
 
 #[test]
