@@ -17,6 +17,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -154,20 +155,20 @@ struct Waiting {
     writes: Vec<LogWrite>,
     /// Whether the writer is at work; it takes proposals when it comes back.
     is_writing: bool,
-    /// Whether a [`DelayedWake`] exists.
-    is_wake_delayed: bool,
+    /// The threads that have a [`DelayedWake`]. One that is blocked must not delay the others.
+    delaying: Vec<ThreadId>,
     is_woken: bool,
     is_closed: bool,
     has_ended: bool,
 }
 
 /// Wakes the thread that takes proposals when it is dropped.
-pub(super) struct DelayedWake<'a>(&'a Inbox);
+pub(super) struct DelayedWake(Inbox, ThreadId);
 
-impl Drop for DelayedWake<'_> {
+impl Drop for DelayedWake {
     fn drop(&mut self) {
         let mut waiting = self.0.lock();
-        waiting.is_wake_delayed = false;
+        waiting.delaying.retain(|thread| *thread != self.1);
         if waiting.has_proposals() {
             self.0.tell_of_proposal(waiting);
         }
@@ -300,16 +301,20 @@ impl Inbox {
         }
         waiting.proposal_bytes += proposal.command.len();
         waiting.proposals.push(proposal);
-        if !waiting.is_wake_delayed {
+        if !waiting.delaying.contains(&thread::current().id()) {
             self.tell_of_proposal(waiting);
         }
         Ok(())
     }
 
-    /// Lets proposals wake no thread until the result is dropped; `None` if another caller has.
-    pub(super) fn delay_wake(&self) -> Option<DelayedWake<'_>> {
-        let was_delayed = std::mem::replace(&mut self.lock().is_wake_delayed, true);
-        (!was_delayed).then(|| DelayedWake(self))
+    /// Lets the proposals of this thread wake no other until the result is dropped; `None` if they
+    /// are delayed already.
+    pub(super) fn delay_wake(&self) -> Option<DelayedWake> {
+        let (thread, mut waiting) = (thread::current().id(), self.lock());
+        (!waiting.delaying.contains(&thread)).then(|| {
+            waiting.delaying.push(thread);
+            DelayedWake(self.clone(), thread)
+        })
     }
 
     /// Tells the one that takes a proposal, unless it gathers with others. To notify a condition

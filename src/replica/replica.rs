@@ -138,13 +138,17 @@ impl Replica {
         }
         let memory =
             shared.proposal_memory.take(cost(&request), shared.timings.request_timeout).await?;
-        let delay = shared.inbox.delay_wake();
-        let outcome = self.submit_with(caller, request, memory)?;
-        if let Some(_delay) = delay {
-            // The proposals that have arrived on this thread share one wake-up, and one entry.
-            yield_now().await;
+        if let Ok(runtime) = Handle::try_current()
+            && let Some(delay) = shared.inbox.delay_wake()
+        {
+            // The proposals that have arrived on this thread share one wake-up, and one entry. It
+            // takes a task: this future may belong to a client that has stopped reading.
+            runtime.spawn(async move {
+                yield_now().await;
+                drop(delay);
+            });
         }
-        match outcome.await {
+        match self.submit_with(caller, request, memory)?.await {
             Ok(outcome) => outcome,
             // Its waiter went down with the member.
             Err(_) => Err(Unavailable::Stopped.into()),

@@ -125,3 +125,13 @@ fn a_delayed_wake_up_comes_once_for_all_proposals() {
     drop(delay);
     assert!(is_woken() && !is_woken());
 }
+
+#[test]
+fn a_delay_on_one_thread_does_not_hold_back_the_proposals_of_another() {
+    let inbox = Inbox::new(false);
+    let is_woken = || inbox.await_messages().now_or_never().is_some();
+    assert!(!is_woken());
+    let _blocked = inbox.delay_wake();
+    thread::scope(|scope| scope.spawn(|| inbox.propose(proposal(1)).unwrap()).join().unwrap());
+    assert!(is_woken());
+}
