@@ -35,6 +35,8 @@ pub(super) struct Sorted {
     pub(super) run: Run<KeyIndex>,
     /// About how many of its keys may have rows in other chunks.
     pub(super) repeats: usize,
+    /// The most memory that an average entry takes.
+    pub(super) entry_bytes: usize,
 }
 
 impl Chunk {
@@ -67,9 +69,10 @@ impl Chunk {
             }
         }
         let run = builder.finish();
+        let entry_bytes = size_of::<KeyIndex>() + self.keys.len() / self.rows.len();
         let repeats = self.rows.drain(..).filter(|row| row.head.version != 1).count();
         self.keys.clear();
-        Some(Sorted { first, repeats: repeats.min(run.len()), run })
+        Some(Sorted { first, repeats: repeats.min(run.len()), entry_bytes, run })
     }
 
     /// Orders the rows by key, and then by revision. It compares numbers, not keys: rows that tie

@@ -119,11 +119,16 @@ impl KeyIndex {
         let latest = other.latest();
         let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
         let older = &mut self.rare.get_or_insert_default().older;
-        versions.reserve_exact(1 + older.len());
+        let is_in_order = older.first().is_none_or(|first| latest < *first);
+        // A long history is merged many times, so it grows by doubling.
+        if versions.len() < 1024 {
+            versions.reserve_exact(1 + older.len());
+        }
         versions.push(latest);
         versions.append(older);
-        // Usually they are in order already.
-        versions.sort();
+        if !is_in_order {
+            versions.sort();
+        }
         *older = versions;
     }
 

@@ -38,15 +38,15 @@ struct Sizes {
     part_bytes: u64,
     /// Rows that are sorted at once.
     chunk_rows: usize,
-    /// Repeated keys at which the runs are first merged. A key is in every run that has one of its
-    /// versions, so without such merges a long history would take several times the memory.
+    /// Bytes of repeated keys at which the runs are first merged. A key is in every run that has
+    /// one of its versions, so without such merges a long history would take many times the memory.
     merge_at: usize,
     /// Entries of each range of the last merge.
     range_entries: usize,
 }
 
 const SIZES: Sizes =
-    Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 2 << 20, range_entries: 1 << 18 };
+    Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 128 << 20, range_entries: 1 << 18 };
 /// More parts than threads, because revisions differ in their number of rows.
 const PARTS_MAX: u64 = 32;
 /// Leaves for each key of the sample that divides the last merge.
@@ -75,7 +75,7 @@ struct Load<'a> {
 /// The runs that wait for a merge, each with its first revision.
 struct Runs {
     waiting: Vec<(i64, Run<KeyIndex>)>,
-    /// Their entries whose key may be in another run too.
+    /// The bytes of their entries whose key may be in another run too.
     repeats: usize,
     merge_at: usize,
 }
@@ -207,16 +207,16 @@ impl Load<'_> {
 
 /// Sorts a chunk into a run, and merges all runs if they may repeat too many keys.
 fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
-    let Some(Sorted { first, run, repeats }) = chunk.take() else { return };
+    let Some(Sorted { first, run, repeats, entry_bytes }) = chunk.take() else { return };
     let mut locked = runs.lock();
     locked.waiting.push((first, run));
-    locked.repeats += repeats;
+    locked.repeats += repeats * entry_bytes;
     if locked.repeats >= locked.merge_at {
         let waiting = locked.take();
         drop(locked);
         let merged = merge(waiting);
         let mut locked = runs.lock();
-        locked.merge_at = locked.merge_at.max(2 * merged.len());
+        locked.merge_at = locked.merge_at.max(2 * merged.len() * entry_bytes);
         locked.waiting.push((0, merged));
     }
 }
@@ -307,10 +307,24 @@ mod tests {
             merge_at,
             range_entries: 7,
         };
-        for sizes in [SIZES, small(1, 1, 1), small(9000, 10, 100), small(1, 100, usize::MAX)] {
+        for sizes in [SIZES, small(1, 1, 1), small(9000, 10, 9000), small(1, 100, usize::MAX)] {
             let load = Load { engine: &engine, revision: 1000, cache_bytes: 0, sizes };
             let loaded = load.run(&mut Leases::default(), |worker| worker()).unwrap();
             assert_eq!(contents(&loaded), contents(&written));
+        }
+    }
+
+    #[test]
+    fn the_versions_of_a_long_key_do_not_each_keep_a_copy_of_it() {
+        let runs = Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: 1 << 20 });
+        let (mut keyspace, key) = (Keyspace::new(1, 0), Bytes::from(vec![b'k'; 256 << 10]));
+        let mut chunk = Chunk::default();
+        for main in 2..40 {
+            let version = Version { main, sub: 0, deleted: false };
+            let row = keyspace.put(version, &key, Bytes::new(), 0).body;
+            chunk.push(version, &Body::parse(&row).unwrap(), &row);
+            add_run(&mut chunk, &runs);
+            assert!(runs.lock().waiting.len() <= 5, "revision {main}");
         }
     }
 
