@@ -12,7 +12,7 @@
 //! the format there, and refuses to start. It also deletes the stores that the row does not name,
 //! so the row is kept up to date, and is invalid while it changes.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -29,6 +29,8 @@ const META: Family = Family(1);
 
 /// The row of RocksDB which says that the log is in segments.
 const MOVED: &[u8] = b"moved_to_segments";
+/// A file that exists only while the segments are an unfinished copy.
+const COPYING: &str = "segment.copying";
 
 /// Bytes of rows that are copied in one batch.
 const COPIED_BYTES: usize = 1 << 20;
@@ -65,18 +67,28 @@ impl RaftLog {
         store_row: &'static [u8],
     ) -> Result<RaftLog, Damage> {
         let lock = rocks::lock(path)?;
-        let rocks = Rocks::open_locked(path, options, None)?;
+        let rocks = match Rocks::open_locked(path, options, None) {
+            // An abandoned copy may hold the space that RocksDB needs to open.
+            Err(Damage::Io(_)) if path.join(COPYING).exists() && remove_copy(path).is_ok() => {
+                Rocks::open_locked(path, options, None)
+            }
+            opened => opened,
+        }?;
         let backend = if rocks.get(META, MOVED).is_some() {
             let segments = Segments::open(path)?;
             let store = get(&segments, META, store_row).map_err(|why| unreadable(path, &why))?;
-            if let Some(store) = store.filter(|it| rocks.get(META, store_row).as_ref() != Some(it))
-            {
-                put_synced(&rocks, store_row, &store);
+            if rocks.get(META, store_row) != store {
+                let mut batch = Batch::default();
+                match store {
+                    Some(store) => batch.put(META, store_row, &store),
+                    None => batch.delete(META, store_row),
+                }
+                rocks.write_synced(batch);
             }
             delete_entries(&rocks);
             Backend::Segments(Box::new(segments))
         } else {
-            segments::remove_all(path).map_err(|why| unreadable(path, &why))?;
+            remove_copy(path).map_err(|why| unreadable(path, &why))?;
             Backend::Rocks(Box::new(rocks))
         };
         Ok(RaftLog {
@@ -145,6 +157,8 @@ impl RaftLog {
             *writing = Some(Vec::new());
             rocks.freeze()
         };
+        remove_copy(&self.path)?;
+        File::create(self.path.join(COPYING))?;
         let segments = Segments::create(&self.path)?;
         let (mut batch, mut written) = (Batch::default(), Ok(()));
         for family in [META, ENTRIES] {
@@ -165,6 +179,8 @@ impl RaftLog {
         let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
         collected.iter().try_for_each(|batch| segments.write(batch, false))?;
         segments.sync()?;
+        fs::remove_file(self.path.join(COPYING))?;
+        File::open(&self.path)?.sync_all()?;
         if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
             put_synced(rocks, MOVED, b"");
         }
@@ -273,7 +289,7 @@ impl Engine for RaftLog {
         match self.switch(copy) {
             Ok(()) => tracing::info!(event = "log_upgraded", "moved the raft log to segment files"),
             Err(error) => {
-                segments::remove_all(&self.path).ok();
+                remove_copy(&self.path).ok();
                 let text = "cannot move the raft log to segment files; it will be tried again";
                 tracing::warn!(event = "log_upgrade_failed", %error, "{text}");
             }
@@ -288,6 +304,13 @@ fn get(segments: &Segments, family: Family, key: &[u8]) -> io::Result<Option<Byt
         ControlFlow::Break(())
     })?;
     Ok(found)
+}
+
+/// Deletes segments that have not become the log.
+fn remove_copy(path: &Path) -> io::Result<()> {
+    segments::remove_all(path)?;
+    fs::remove_file(path.join(COPYING)).ok();
+    Ok(())
 }
 
 fn put_synced(rocks: &Rocks, key: &[u8], value: &[u8]) {

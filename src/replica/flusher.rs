@@ -34,7 +34,7 @@ impl Flusher {
     /// Tells whether all members know the newest format of the log, and this one does not have it.
     /// The store must be durable first: its format makes an earlier release refuse to start.
     pub(super) fn is_upgrade_due(&self) -> bool {
-        self.shared.reader.format() >= SEGMENTS_FORMAT && self.log.can_upgrade()
+        self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
     }
 
     /// Makes everything durable that is applied, if it is not.

@@ -21,7 +21,7 @@ use super::read::range_stream::RangeStream;
 use super::read::weight::Weight;
 use super::read::{hash, history};
 use super::rejection::Rejection;
-use super::schema::signed;
+use super::schema::{META, format_number, meta, signed};
 use super::snapshot::export;
 use super::txn::Decided;
 use super::view::{Current, Pace, Shared, View};
@@ -289,6 +289,11 @@ impl Reader {
     /// The newest format of entries and rows that all members know.
     pub fn format(&self) -> u32 {
         self.shared().state.read().members.format()
+    }
+
+    /// The format in the rows, which lags [`Reader::format`] while an entry is applied.
+    pub(crate) fn written_format(&self) -> Option<u32> {
+        self.shared().engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
     }
 
     /// Active alarms, by type (CORRUPT first, then NOSPACE) and member.

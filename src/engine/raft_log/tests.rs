@@ -68,6 +68,32 @@ fn a_copy_that_was_not_committed_is_deleted() {
 }
 
 #[test]
+fn a_second_copy_keeps_no_segment_of_the_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..5);
+    fs::write(folder.path().join("segment-0000000003.log"), "abandoned").unwrap();
+    log.upgrade();
+    drop(log);
+    assert_holds(&open(folder.path()), 5);
+}
+
+#[test]
+fn an_abandoned_copy_is_deleted_if_rocksdb_cannot_write() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..5);
+    drop((copy(&log), log));
+    // In place of a full disk: RocksDB cannot create its lock file.
+    let obstacle = folder.path().join("LOCK");
+    fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
+    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Io(_))));
+    assert!(Segments::open(folder.path()).is_err());
+    fs::remove_dir(obstacle).unwrap();
+    assert_holds(&open(folder.path()), 5);
+}
+
+#[test]
 fn a_log_whose_segments_are_lost_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     open(folder.path()).upgrade();
@@ -79,8 +105,12 @@ fn a_log_whose_segments_are_lost_is_refused() {
 fn an_earlier_release_finds_the_current_store() {
     let folder = tempfile::tempdir().unwrap();
     let earlier = || Rocks::open(folder.path(), LOG).unwrap();
+    open(folder.path()).upgrade();
+    // As after a crash before the first store was named.
+    put_synced(&earlier(), STORE, b"");
+    drop(open(folder.path()));
+    assert_eq!(earlier().get(META, STORE), None);
     let log = open(folder.path());
-    log.upgrade();
     let mut batch = Batch::default();
     batch.put(META, STORE, b"second");
     log.write_synced(batch);

@@ -212,7 +212,7 @@ fn a_kill_at_any_step_of_the_move_of_the_log_loses_nothing() {
     upgrade(0);
     let (steps, mut outcomes) = (disk.steps().len(), BTreeSet::new());
     // The steps before are those of every start.
-    for step in steps.saturating_sub(36)..=steps {
+    for step in steps.saturating_sub(40)..=steps {
         upgrade(step);
         let (mut process, _) = member(&folder, "alone", 10);
         process.wait_for(READY);
