@@ -251,7 +251,17 @@ impl Replica {
         if shared.only_member.holds(shared.progress.applied()) {
             return Ok(());
         }
-        let Ok(runtime) = Handle::try_current() else { return self.await_read_index().await };
+        self.await_read_index().await
+    }
+
+    /// Does the same as [`Replica::linearize`] once for all reads that have arrived on this thread.
+    /// It spawns a task, so the caller's runtime must be running.
+    pub(crate) async fn linearize_in_group(&self) -> Result<(), Unavailable> {
+        let shared = &self.shared;
+        if shared.only_member.holds(shared.progress.applied()) {
+            return Ok(());
+        }
+        let runtime = Handle::current();
         let (outcome, sender) = shared.read_groups.join(runtime.id());
         if let Some(sender) = sender {
             let (replica, id) = (self.clone(), runtime.id());

@@ -63,7 +63,7 @@ impl KvService {
     }
 
     async fn linearize_unless(&self, is_serializable: bool) -> Result<(), Unavailable> {
-        if is_serializable { Ok(()) } else { self.member.replica.linearize().await }
+        if is_serializable { Ok(()) } else { self.member.replica.linearize_in_group().await }
     }
 
     /// Whether a range is so small that reading it at once is faster than using another
