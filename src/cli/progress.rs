@@ -40,7 +40,7 @@ pub(super) async fn run<T: Send + 'static>(
             exit = either(&mut interrupt, &mut terminate) => {
                 if ended_by.replace(exit).is_some() {
                     line.clear();
-                    std::process::exit(exit.into());
+                    signal_hook::low_level::exit(exit.into());
                 }
                 progress.stop();
             }
@@ -75,7 +75,7 @@ pub(super) async fn read_line() -> String {
     });
     tokio::select! {
         line = read => line.unwrap_or_default(),
-        _ = tokio::signal::ctrl_c() => std::process::exit(INTERRUPTED.into()),
+        _ = tokio::signal::ctrl_c() => signal_hook::low_level::exit(INTERRUPTED.into()),
     }
 }
 

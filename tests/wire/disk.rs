@@ -15,7 +15,7 @@ use crate::wait::until;
 const FOREIGN: &str = "foreign";
 
 /// The name of a compiled library in its folder.
-const LIBRARY: &str = "disk.so";
+pub(crate) const LIBRARY: &str = "disk.so";
 /// The file in which a crashing disk records steps.
 const STEPS: &str = "steps";
 
@@ -161,7 +161,8 @@ impl CrashingDisk {
     }
 }
 
-fn compile(source: &str) -> Folder {
+/// Compiles a C file of the project into [`LIBRARY`] in a new folder.
+pub(crate) fn compile(source: &str) -> Folder {
     let (folder, source) = (Folder::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
     let mut compiler = Command::new("cc");
     compiler

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use crate::disk::{LIBRARY, compile};
 use crate::process::Folder;
 use crate::server::{Program, Server};
 
@@ -101,4 +102,13 @@ fn invalid_files_end_with_1() {
     ] {
         check(&["--config-file=etcd.conf.yml"], &[], file, 1);
     }
+}
+
+#[test]
+fn a_member_exits_without_running_static_destructors() {
+    let library = compile("tests/wire/aborting_destructor.c");
+    let path = library.path(LIBRARY).display().to_string();
+    let builder = Server::quiet(Program::Kat).variables(&[("LD_PRELOAD", &path)]);
+    builder.start().stop();
+    assert_eq!(builder.flags(&["--no-such-flag"]).refused().0, 2);
 }
