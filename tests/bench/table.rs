@@ -97,11 +97,12 @@ pub(crate) fn spread(values: &[f64]) -> String {
     format!("{} [{} {}]", short(middle), short(least), short(most))
 }
 
-/// The median, of an even count the lower of the two in the middle.
+/// The median: of an even count, the mean of the two values in the middle.
 pub(crate) fn middle(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len().saturating_sub(1) / 2).copied()
+    let lower = *sorted.get(sorted.len().checked_sub(1)? / 2)?;
+    Some(lower.midpoint(*sorted.get(sorted.len() / 2)?))
 }
 
 /// Three digits are more than the machine's noise allows.
