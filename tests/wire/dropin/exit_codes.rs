@@ -2,6 +2,7 @@
 //! text of the error may differ.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
 
 use crate::disk::{LIBRARY, compile};
 use crate::process::Folder;
@@ -109,6 +110,6 @@ fn a_member_exits_without_running_static_destructors() {
     let library = compile("tests/wire/aborting_destructor.c");
     let path = library.path(LIBRARY).display().to_string();
     let builder = Server::quiet(Program::Kat).variables(&[("LD_PRELOAD", &path)]);
-    builder.start().stop();
+    assert_eq!(builder.start().terminate().signal(), Some(15), "as etcd ends");
     assert_eq!(builder.flags(&["--no-such-flag"]).refused().0, 2);
 }
