@@ -4,7 +4,7 @@
 //! It speaks only what these loads need: unary calls with small responses, on a plain connection.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -135,7 +135,11 @@ impl Connection {
             }
             self.stream.write_all(&self.unsent)?;
             self.unsent.clear();
-            let more = self.stream.read(&mut received[length..])?;
+            let more = match self.stream.read(&mut received[length..]) {
+                // The kernel does not restart a read with a timeout after a signal or a pause.
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                more => more?,
+            };
             ensure!(more > 0, "the server closed the connection");
             let taken = self.take_frames(&received[..length + more])?;
             received.copy_within(taken..length + more, 0);
