@@ -37,6 +37,9 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 /// The list of files, which grows with every flush; beyond this size it begins
 /// anew. RocksDB's own limit is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// Table files reach the disk 1 MiB at a time, each piece after the one before. A file that is
+/// written out at once fills the disk's queue, and the syncs of the raft log wait behind it.
+const PACED_WRITEBACK: &str = "bytes_per_sync=1048576;strict_bytes_per_sync=true";
 
 /// An engine with more than this in its files discards whole files only. A range tombstone for the
 /// oldest rows is flushed with the newest ones, so that their file overlaps all others, and
@@ -75,7 +78,8 @@ impl Rocks {
         lock: Option<File>,
     ) -> Result<Rocks, Damage> {
         wal::repair(path)?;
-        let db = DB::open_cf_descriptors(&db_options(options.wal), path, descriptors(options))
+        let db = db_options(options.wal)
+            .and_then(|tuning| DB::open_cf_descriptors(&tuning, path, descriptors(options)))
             .map_err(|why| damage(&path.display().to_string(), &why))?;
         Ok(Rocks::new(db, path, options, lock))
     }
@@ -281,8 +285,9 @@ fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamilyDescriptor>
     families.map(move |family| ColumnFamilyDescriptor::new(*family, family_options(options.wal)))
 }
 
-fn db_options(wal: bool) -> rocksdb::Options {
-    let mut options = rocksdb::Options::default();
+fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
+    // The crate has no setter for `strict_bytes_per_sync`.
+    let mut options = rocksdb::Options::default().get_options_from_string(PACED_WRITEBACK)?;
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
@@ -300,7 +305,7 @@ fn db_options(wal: bool) -> rocksdb::Options {
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
     options.set_log_level(LogLevel::Warn);
-    options
+    Ok(options)
 }
 
 fn family_options(wal: bool) -> rocksdb::Options {
