@@ -111,9 +111,10 @@ fn a_member_that_missed_a_second_beginning_of_its_cluster_exits() {
 
 #[test]
 fn a_removed_member_with_the_last_copy_begins_a_new_cluster() {
-    let mut cluster = Cluster::start(Program::Kat, 3, &["--strict-reconfig-check=false"]);
+    let mut cluster = Cluster::start(Program::Kat, 2, &["--strict-reconfig-check=false"]);
     put(&cluster[0], "k", "v");
-    // The leader is sure to have applied its own removal.
+    // Of two members, both have the removal in their logs. Of three, two can commit it and refuse
+    // the third before that one has it on its disk.
     let leader = cluster.leader();
     let id = cluster.ids()[leader];
     block_on(async { connect(&cluster[leader].endpoint()).await.member_remove(id).await.ok() });

@@ -162,7 +162,11 @@ fn v2_data_is_refused_in_the_wal_and_in_a_snapshot() {
 
 #[test]
 fn a_newer_version_an_alarm_and_a_downgrade_are_refused() {
-    let etcd = stopped(Program::Etcd);
+    let running = start_alone(Program::Etcd, &[]);
+    fill(&running);
+    // etcd records the version of its storage some time after its start.
+    until("etcd has a storage version", || running.http_get("/version")?.find(r#""storage":"3.7"#));
+    let etcd = stop(running);
     let intact = copy(&etcd, "intact");
     replace_in_database(&etcd, "3.7.0", "3.8.0");
     assert_takeover_refused(&etcd, "is not supported");
