@@ -14,9 +14,12 @@ use super::Host;
 use super::joining::{B, C, node};
 use super::quorum::lose_quorum;
 use crate::cluster::Cluster;
+use crate::disk::SlowDisk;
 use crate::process::free_ports;
 use crate::server::{PEER, Program};
-use crate::wait::until;
+use crate::wait::{block_on, until};
+
+const SLOW_DISK: &str = "!  the disk of node-a is slow";
 
 /// What `kat-agent status` prints, and its exit code.
 fn status(host: &Host, arguments: &[&str]) -> (i32, String) {
@@ -63,7 +66,10 @@ fn a_healthy_node_shows_its_cluster() {
     let (exit, text) = status(&host, &[]);
     let first = "OK: 1 of 1 voters up, tolerates 0 more failures\nKAT Leader   node-a  (for ";
     assert!(exit == 0 && text.starts_with("Cluster  home (uid ") && text.contains(first), "{text}");
-    assert!(text.contains("node-a*  voter  up ") && !text.contains("\n!"), "{text}");
+    assert!(text.contains("node-a*  voter  up "), "{text}");
+    // Other tests write to the same disk, so it may really be slow.
+    let mut problems = text.lines().filter(|line| line.starts_with('!'));
+    assert!(problems.all(|line| line.starts_with(SLOW_DISK)), "{text}");
     assert_eq!(status(&host, &["--check"]), (0, text.lines().next().unwrap().to_owned() + "\n"));
     let json = facts(&host);
     assert_eq!((&json["agent"], &json["health"]), (&"running".into(), &"ok".into()), "{json}");
@@ -72,6 +78,20 @@ fn a_healthy_node_shows_its_cluster() {
     assert!(shown.starts_with("HTTP/1.1 200") && shown.contains("\"tolerates\":0"), "{shown}");
     assert!(page(metrics, "a.example").starts_with("HTTP/1.1 421"));
     agent.stop();
+}
+
+#[test]
+fn a_slow_disk_is_reported_and_the_cluster_stays_healthy() {
+    let (host, disk) = (Host::new("home"), SlowDisk::new());
+    let mut init = host.command(&["init", "--node-name", "node-a"]);
+    let mut agent = host.start_command("init.log", init.envs(disk.variables("slow")));
+    agent.wait_for("Became leader: node-a");
+    fs::write(host.path("slow"), "").unwrap();
+    block_on(async { host.client().await.put("k", "v", None).await.unwrap() });
+    let (exit, text) = status(&host, &[]);
+    assert!(exit == 0 && text.contains("OK: 1 of 1") && text.contains(SLOW_DISK), "{text}");
+    assert_eq!(status(&host, &["--check"]).0, 0);
+    agent.kill();
 }
 
 #[test]
