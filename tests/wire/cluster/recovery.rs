@@ -134,6 +134,37 @@ fn a_removed_member_with_the_last_copy_begins_a_new_cluster() {
 }
 
 #[test]
+fn a_member_removed_from_three_begins_a_new_cluster_whether_or_not_it_logged_its_removal() {
+    for was_down in [false, true] {
+        let mut cluster = Cluster::start(Program::Kat, 3, &["--strict-reconfig-check=false"]);
+        put(&cluster[0], "k", "v");
+        let leader = cluster.leader();
+        let removed = if was_down { (leader + 1) % 3 } else { leader };
+        let id = cluster.ids()[removed];
+        assert_eq!(get(&cluster[removed], "k"), "v");
+        if was_down {
+            cluster[removed].terminate();
+        }
+        block_on(async { connect(&cluster[leader].endpoint()).await.member_remove(id).await.ok() });
+        if was_down {
+            cluster[removed].spawn_again_with(&[]);
+        }
+        assert_eq!(cluster[removed].end().code(), Some(0), "{}", cluster[removed].log());
+        let mut last = cluster.remove(removed);
+        cluster.clear();
+
+        last.start_again_with(&[FORCE]);
+        assert_eq!(get(&last, "k"), "v");
+        put(&last, "other", "1");
+        let list = block_on(async { connect(&last.endpoint()).await.member_list().await.unwrap() });
+        let [only] = list.members() else { panic!("{list:?}") };
+        let has_logged_removal = last.log().contains("it continues with a new id");
+        assert_eq!(only.id() != id, has_logged_removal, "{}", last.log());
+        assert!(!(was_down && has_logged_removal), "{}", last.log());
+    }
+}
+
+#[test]
 fn the_first_proposal_of_a_new_member_reaches_the_leader() {
     let mut cluster = Cluster::start(Program::Kat, 1, &["--max-learners=4"]);
     for _ in 0..4 {
