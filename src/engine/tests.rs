@@ -277,3 +277,18 @@ fn a_second_opener_is_told_that_the_engine_is_in_use() {
     let _first = Rocks::open(folder.path(), LOG).unwrap();
     assert!(matches!(Rocks::open(folder.path(), LOG), Err(super::Damage::Locked(_))));
 }
+
+/// The setting is passed as text, so the compiler does not check it.
+#[test]
+fn table_files_are_written_to_disk_in_pieces() {
+    let folder = tempfile::tempdir().unwrap();
+    let _engine = Rocks::open(folder.path(), STATE).unwrap();
+    let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap());
+    let recorded: String = files
+        .filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-"))
+        .map(|file| std::fs::read_to_string(file.path()).unwrap())
+        .collect();
+    for setting in [" bytes_per_sync=1048576\n", " strict_bytes_per_sync=true\n"] {
+        assert!(recorded.contains(setting), "{setting} in {recorded}");
+    }
+}
