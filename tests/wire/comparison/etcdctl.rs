@@ -113,6 +113,7 @@ impl Wire {
         printed = printed.replace(&endpoint, "ENDPOINT");
         printed = printed.replace(endpoint.trim_start_matches("http://"), "ENDPOINT");
         printed = reorder_members(&printed).unwrap_or(printed);
+        printed = printed.split_inclusive('\n').map(without_traces_of_ids).collect();
         for name in PRIVATE {
             printed = hide_number(&printed, name);
         }
@@ -144,6 +145,19 @@ fn reorder_members(printed: &str) -> Option<String> {
     members.is_sorted_by_key(id).then_some(())?;
     members.sort_by_key(|member| member.split_once(',').map(|(_, rest)| rest));
     Some(printed.replace(list, &members.join("},{")))
+}
+
+/// Removes what the id of a new member does to a line of text: `etcdctl` pads it to 16 digits, and
+/// lists the initial cluster in the order of the ids.
+fn without_traces_of_ids(line: &str) -> String {
+    if let Some(rest) = line.strip_prefix("Member ") {
+        return format!("Member {}", rest.trim_start_matches(' '));
+    }
+    let list = line.strip_prefix("ETCD_INITIAL_CLUSTER=\"").and_then(|it| it.strip_suffix("\"\n"));
+    let Some(list) = list else { return line.to_owned() };
+    let mut members: Vec<_> = list.split(',').collect();
+    members.sort_unstable();
+    line.replace(list, &members.join(","))
 }
 
 /// Keys with several versions.
