@@ -24,7 +24,7 @@ fn as_text(bytes: &[u8]) -> Option<String> {
             Value::Number(value) => write!(text, "{number}: {value} ").expect("text"),
             Value::Bytes(bytes) => {
                 let inner = as_text(bytes).filter(|_| !bytes.is_empty());
-                let inner = inner.unwrap_or_else(|| format!("{:?}", bytes.escape_ascii()));
+                let inner = inner.unwrap_or_else(|| format!("\"{}\"", bytes.escape_ascii()));
                 write!(text, "{number}: {{ {inner} }} ").expect("text");
             }
         }
