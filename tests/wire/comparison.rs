@@ -6,6 +6,9 @@
 //! sizes on disk and ids that a server draws at random; cluster and member ids follow from
 //! the flags, so they must be equal.
 //!
+//! Stock etcd has races that change an answer now and then. So after a difference it runs the
+//! script again, and all of kat's answers must equal those of one run. kat runs it only once.
+//!
 //! A failed test prints the requests before the first difference, and both answers.
 //! `KAT_TALK=1` prints all answers of stock etcd.
 
@@ -59,6 +62,7 @@ mod watches;
 mod wire;
 mod writes;
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -68,8 +72,11 @@ use super::server::{Program, Server};
 use super::wait::{POLL_INTERVAL, block_on, until};
 use wire::{Exchange, SCRIPT_ERROR, Wire};
 
-/// How long one comparison may take.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// How long one comparison may take. The longest start a thousand processes, on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(280);
+
+/// How often stock etcd runs a script again after a difference.
+const STOCK_RERUNS: usize = 2;
 
 /// Differences that are printed; later ones usually follow from the first.
 const PRINTED_MAX: usize = 5;
@@ -103,25 +110,50 @@ fn with_one(server: Server, script: impl AsyncFnOnce(&mut Wire)) {
 fn compare(other: Program, flags: &[&str], script: &impl AsyncFn(&mut Wire)) {
     let stock = Server::etcd_with(flags);
     let ours = Server::quiet(other).flags(flags).start();
-    let (stock, ours, in_time) = block_on(async {
+    let (mut stock, ours, in_time) = block_on(async {
         let (mut stock, mut ours) = (Wire::new(stock), Wire::new(ours));
         let scripts = async { tokio::join!(script(&mut stock), script(&mut ours)) };
         let in_time = timeout(TIMEOUT, scripts).await.is_ok();
         (stock.exchanges, ours.exchanges, in_time)
     });
+    for _ in 0..STOCK_RERUNS {
+        if in_time && !other.is_stock() && stock != ours {
+            with_one(Server::etcd_with(flags), async |wire: &mut Wire| {
+                script(wire).await;
+                stock = std::mem::take(&mut wire.exchanges);
+            });
+        }
+    }
     if std::env::var_os("KAT_TALK").is_some() {
         print(&stock);
     }
     let error = stock.iter().find(|exchange| exchange.answered.contains(SCRIPT_ERROR));
     assert!(error.is_none(), "the script expects what stock etcd does not send: {error:?}");
-    if let Some(report) = differences(&stock, &ours) {
-        panic!("{report}");
-    }
-    assert!(
-        in_time,
-        "the script did not end; its last request was {}",
-        stock[stock.len() - 1].asked
-    );
+    let report = differences(&stock, &ours).unwrap_or_default();
+    let last = stock.last().map(|exchange| &exchange.asked);
+    assert!(in_time, "the script did not end; etcd's last request was {last:?}\n{report}");
+    assert!(report.is_empty(), "{report}");
+}
+
+/// Compares with a script in which one program gives an unusual answer in its first run.
+fn compare_with_one_deviation(deviating: Program) {
+    let is_first = Cell::new(true);
+    compare(Program::Kat, &[], &async |wire: &mut Wire| {
+        let deviates = wire.server.program() == deviating && is_first.replace(false);
+        wire.write("a request", if deviates { "unusual" } else { "usual" });
+    });
+    assert!(!is_first.get());
+}
+
+#[test]
+fn an_unusual_answer_of_stock_etcd_is_no_difference() {
+    compare_with_one_deviation(Program::Etcd);
+}
+
+#[test]
+#[should_panic(expected = "1 of 1 answers differ")]
+fn an_unusual_answer_of_kat_is_a_difference() {
+    compare_with_one_deviation(Program::Kat);
 }
 
 #[allow(clippy::print_stdout, reason = "KAT_TALK asks for it")]

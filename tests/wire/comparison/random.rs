@@ -6,7 +6,8 @@
 //!
 //! No answer depends on timing: before a request whose answer could, the test waits until
 //! both servers have sent all events. So a difference that does not appear again is a
-//! difference too.
+//! difference too, unless it is stock etcd that answers otherwise then. etcd has races: it
+//! may send the first events of a watcher before it has noted that they need `prev_kv`.
 //!
 //! `KAT_SEED` is the first seed, `KAT_SEQUENCES` the number of sequences. A sequence that
 //! makes a difference is run again with fewer and fewer steps, until each step matters.
@@ -74,17 +75,29 @@ impl Pair {
         Pair { stock, ours, runtime }
     }
 
+    /// The answers of stock etcd and of the other server to a sequence.
+    fn answers(&mut self, sequence: &Sequence) -> (Vec<Exchange>, Vec<Exchange>) {
+        self.runtime
+            .block_on(async { tokio::join!(self.stock.run(sequence), self.ours.run(sequence)) })
+    }
+
     /// Runs a sequence with both; an answer that etcd does not send is a difference too.
     fn run(&mut self, sequence: &Sequence) -> Option<Difference> {
-        let (stock, ours) = self
-            .runtime
-            .block_on(async { tokio::join!(self.stock.run(sequence), self.ours.run(sequence)) });
+        let (stock, ours) = self.answers(sequence);
         let is_missing = stock.iter().any(|exchange| exchange.answered.contains(TIMED_OUT));
         (is_missing || stock != ours).then_some(Difference { stock, ours })
     }
 }
 
 impl Difference {
+    /// Whether stock etcd, in another run of these sequences, answers the last one as the other
+    /// server has.
+    fn is_of_stock(&self, start: Start, run: &[Sequence]) -> bool {
+        let mut pair = Pair::new(start);
+        let again = run.iter().fold(Vec::new(), |_, sequence| pair.answers(sequence).0);
+        again == self.ours && !again.iter().any(|exchange| exchange.answered.contains(TIMED_OUT))
+    }
+
     /// The requests up to the first difference, and both answers.
     fn report(&self) -> String {
         let nothing = Exchange { asked: "(nothing)".into(), answered: "(nothing)".into() };
@@ -215,6 +228,9 @@ impl Search {
     /// Looks for the shortest sequence that makes the same difference.
     fn shrink(&self, run: Vec<Sequence>, seen: &Difference) {
         let seed = run[run.len() - 1].seed;
+        if seen.is_of_stock(self.start, &run) {
+            return print(&format!("stock etcd varies with seed {seed}\n{}", seen.report()));
+        }
         if self.is_reported {
             print(&format!("looking for the cause of a difference\n{}", seen.report()));
         }
@@ -261,6 +277,19 @@ fn random_requests_make_no_difference_between_stock_etcds() {
     if is_slow() {
         run(|| (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into()), SEQUENCES);
     }
+}
+
+#[test]
+fn a_difference_that_does_not_appear_again_is_traced_to_its_server() {
+    let start: Start = || (Server::etcd_with(&QUICK).into(), Server::kat_with(&QUICK).into());
+    // Too few steps for a race of stock etcd to be likely.
+    let run = [Sequence::new(0, 3), Sequence::new(1, 3)];
+    let mut pair = Pair::new(start);
+    let usual = run.iter().fold(Vec::new(), |_, sequence| pair.answers(sequence).1);
+    let mut unusual = usual.clone();
+    unusual[0].answered += "unusual";
+    assert!(Difference { stock: unusual.clone(), ours: usual.clone() }.is_of_stock(start, &run));
+    assert!(!Difference { stock: usual, ours: unusual }.is_of_stock(start, &run));
 }
 
 #[test]
