@@ -2,7 +2,6 @@
 //! programs that processes need.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 use super::wait::until;
 
@@ -173,12 +173,24 @@ pub(crate) fn peer(name: &str) -> PathBuf {
 /// below the ports of outgoing connections, which could take them before a server does.
 pub(crate) fn free_ports<const N: usize>() -> [u16; N] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     // Other test runs on this machine begin elsewhere.
     let begin = std::process::id().wrapping_mul(PORTS_STEP);
     let mut ports = std::iter::repeat_with(|| begin.wrapping_add(NEXT.fetch_add(1, Relaxed)))
         .take(usize::from(PORTS_COUNT))
         .map(|number| PORTS_FIRST + u16::try_from(number % u32::from(PORTS_COUNT)).unwrap())
-        .filter(is_free);
+        .filter(|port| is_free(*port));
     [(); N].map(|()| ports.next().expect("a port is free"))
+}
+
+/// Whether a server could listen on a port. The probe does not listen: a child that another thread
+/// is starting holds a copy of every socket until its `exec`, and would keep the server out.
+fn is_free(port: u16) -> bool {
+    let probe = TcpSocket::new_v4().expect("a socket can be made");
+    probe.set_reuseaddr(true).expect("a socket takes the option");
+    probe.bind(([127, 0, 0, 1], port).into()).is_ok()
+}
+
+/// Waits until no starting child holds a copy of a listener that the test has closed.
+pub(crate) fn await_free(port: u16) {
+    until("the port is free", || is_free(port).then_some(()));
 }

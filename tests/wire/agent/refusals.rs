@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{Host, block_on, write_record};
+use crate::process::await_free;
 
 /// Everything below a folder, by name.
 fn listing(folder: &Path) -> Vec<String> {
@@ -159,6 +160,7 @@ fn a_taken_port_is_named_with_its_holder() {
     assert!(said.contains(&std::process::id().to_string()), "{said}");
     assert!(!host.data_dir().exists(), "nothing was begun");
     drop(taken);
+    await_free(host.client_port);
     host.init().stop();
 }
 

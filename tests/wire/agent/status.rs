@@ -15,7 +15,7 @@ use super::joining::{B, C, node};
 use super::quorum::lose_quorum;
 use crate::cluster::Cluster;
 use crate::disk::SlowDisk;
-use crate::process::free_ports;
+use crate::process::{await_free, free_ports};
 use crate::server::{PEER, Program};
 use crate::wait::{block_on, until};
 
@@ -130,6 +130,7 @@ fn the_cause_is_found_in_the_directory() {
     let remedy = format!("kill {}", std::process::id());
     assert!(exit == 3 && text.contains("in use by process") && text.contains(&remedy), "{text}");
     drop(taken);
+    await_free(host.client_port);
     assert!(facts(&host)["cause"].is_null());
 
     let whole = contents(&host.data_dir());

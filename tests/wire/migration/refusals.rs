@@ -21,6 +21,7 @@ use super::members::{add_learner, await_metric, id, member, serve, start_alone};
 use super::state::{State, enable_auth, fill};
 use super::wal::Wal;
 use crate::disk::SmallDisk;
+use crate::process::await_free;
 use crate::server::{Builder, PEER, Program, Server};
 use crate::wait::{POLL_INTERVAL, until};
 
@@ -217,6 +218,7 @@ fn a_running_member_of_an_older_release_is_refused() {
         assert_takeover_refused(etcd, "is not supported");
         drop(listener);
         thread.join().unwrap();
+        await_free(learner.port(PEER));
     };
     let [running] = running;
     let etcd = stop(running);
