@@ -118,7 +118,8 @@ fn the_way_back_can_be_killed_at_each_step() {
         let go_back = |step| {
             restore(&member, &before);
             let mut back = Migrate::back(&member);
-            back.command.envs(disk.variables(step));
+            // A killed command leaves its temporary directory, which goes with the member's folder.
+            back.command.envs(disk.variables(step)).env("TMPDIR", member.path(""));
             disk.count();
             let outcome = back.run();
             let is_killed = outcome.status.signal() == Some(Signal::KILL.as_raw());
