@@ -47,6 +47,24 @@ fn backups(disk: &SmallDisk) -> Vec<PathBuf> {
     found
 }
 
+/// Takes the reserve of node C and most of its disk until the status warns, and frees the space.
+fn await_warning_of_no_room(host: &Host, disk: &SmallDisk) {
+    let mut taken = Vec::new();
+    until("the status warns of a disk without room for a snapshot", || {
+        let found = status(host);
+        let warns = found.to_string().contains("cannot catch up after an outage");
+        // A flush can make the disk short. That hides the warning until much space is free.
+        if warns || facts(&found, C.0)["disk"]["isShort"] == true {
+            taken.drain(..).for_each(|file| drop(fs::remove_file(file)));
+        } else {
+            // Removing the reserve would free enough space for the node to make a new one.
+            taken.extend([disk.fill_up_to(44 << 20), disk.path("former-reserve")]);
+            fs::rename(disk.path("etcd/reserve"), disk.path("former-reserve")).ok();
+        }
+        warns.then_some(())
+    });
+}
+
 #[test]
 fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     let host = Host::for_nodes("home");
@@ -74,13 +92,7 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     };
     put("full");
     until("the follower has the store", || has("full"));
-    until("the status warns of a disk without room for a snapshot", || {
-        // Without the reserve, and with too much left for the disk to count as short.
-        fs::remove_file(disk.path("etcd/reserve")).ok();
-        disk.fill_up_to(44 << 20);
-        status(&host).to_string().contains("cannot catch up after an outage").then_some(())
-    });
-    disk.make_room();
+    await_warning_of_no_room(&host, disk);
     follower.stop();
     must(&host.output(&["snapshot", "save", "--data-dir", &data_dir]));
     let newest = backups(disk).pop().unwrap();
