@@ -9,9 +9,13 @@ mod rust;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use super::server::Server;
-use super::wait::until;
+use super::wait::within;
+
+/// How long a program may take for its start and all its checks, on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A program that uses a client library.
 struct Program {
@@ -83,7 +87,8 @@ fn drive(program: &Program) {
         let what = format!("{} with {server_name}", program.name);
         let log = installed.join(format!("log-{what}").replace(' ', "-"));
         let mut running = Running::start(program, &installed, &server.endpoint(), log);
-        let status = until(&what, || running.child.try_wait().expect("a child can be asked"));
+        let status =
+            within(TIMEOUT, &what, || running.child.try_wait().expect("a child can be asked"));
         assert!(status.success(), "{what} ended with {status}");
         let said = running.said();
         let passed = said.lines().filter(|line| line.starts_with("ok: ")).count();

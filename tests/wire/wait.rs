@@ -14,13 +14,18 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until `look` returns a value, and fails the test when that takes too long.
-pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
+    within(TIMEOUT, what, look)
+}
+
+/// [`until`] for a condition that takes many steps.
+pub(crate) fn within<T>(limit: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(begin.elapsed() < TIMEOUT, "timed out: {what}");
+        assert!(begin.elapsed() < limit, "timed out: {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
