@@ -63,6 +63,7 @@ mod wire;
 mod writes;
 
 use std::cell::Cell;
+use std::panic::catch_unwind;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -151,9 +152,10 @@ fn an_unusual_answer_of_stock_etcd_is_no_difference() {
 }
 
 #[test]
-#[should_panic(expected = "1 of 1 answers differ")]
 fn an_unusual_answer_of_kat_is_a_difference() {
-    compare_with_one_deviation(Program::Kat);
+    let failure = catch_unwind(|| compare_with_one_deviation(Program::Kat)).unwrap_err();
+    let report = failure.downcast::<String>().unwrap();
+    assert!(report.starts_with("1 of 1 answers differ"), "{report}");
 }
 
 #[allow(clippy::print_stdout, reason = "KAT_TALK asks for it")]
