@@ -12,6 +12,7 @@
 
 use std::net::IpAddr;
 
+use super::Config;
 use super::address::{AUTO, Address};
 use super::interfaces::{self, is_here};
 use crate::endpoint::Endpoint;
@@ -33,12 +34,19 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// Begins with the value of `advertiseAddress`, and the address of the previous start.
-    pub(crate) fn new(field: &str, last: Option<IpAddr>) -> Tracker {
+    /// Begins with the address of this start, and that of the previous one. Call it before the
+    /// store is opened: the network can change meanwhile.
+    pub(crate) fn new(config: &Config, last: Option<IpAddr>) -> Tracker {
+        let (field, now) = (&config.spec.advertise_address, config.address.ip);
         let (is_auto, fixed) = (field == AUTO, field.parse().ok());
         // The network may come up after the node, which has then started on another address.
         let lost = fixed.or(last.filter(|_| is_auto)).filter(|ip| !is_here(*ip));
-        Tracker { is_auto, fixed, lost, seen: None, misses: 0 }
+        let mut tracker = Tracker { is_auto, fixed, lost, seen: None, misses: 0 };
+        // If the address is gone at the first check, its interface cannot be found any more.
+        if is_here(now) {
+            tracker.see(now);
+        }
+        tracker
     }
 
     /// Returns the address to which the node should move now, if any. `others` are the URLs of

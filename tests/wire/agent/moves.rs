@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -136,11 +137,17 @@ fn running_nodes_follow_their_addresses() {
     let mut first = site.start(0, "init");
     first.wait_for("Became leader");
 
-    // A link that is down for a while does not send the node to another interface.
+    // A link that is down for a while does not send the node to another interface, also right
+    // after its start.
     site.ip(0, "-4 address flush dev eth0");
     let lost = format!("listens on {}, which its machine does not have", site.address(0));
     until("the status names the lost address", || {
         site.said(0, "status").contains(&lost).then_some(())
+    });
+    let noticed = Instant::now();
+    until("the node has checked its address several times", || {
+        assert!(!first.log().contains("address_changed"), "{}", first.log());
+        (noticed.elapsed() > Duration::from_secs(3)).then_some(())
     });
     assert_eq!(site.agent(0, "status --check").status.code(), Some(20));
     site.assign(0, 6);

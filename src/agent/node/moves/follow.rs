@@ -4,7 +4,6 @@
 //! the start stay open: they work again if their address comes back.
 
 use std::future::pending;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,15 +25,13 @@ use crate::ids::MemberId;
 /// How often the node checks its address.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows the address of the machine until the task is dropped. `last` is the address with which
-/// the node ran before this start. `tls` is that of the first listeners: it enforces revocations,
-/// and reads a renewed certificate by itself.
+/// Follows the address of the machine until the task is dropped. `tls` is that of the first
+/// listeners: it enforces revocations, and reads a renewed certificate by itself.
 pub(in crate::agent::node) async fn run(
     local: NodeContext,
-    last: Option<IpAddr>,
+    mut tracker: Tracker,
     tls: Option<NodeTls>,
 ) {
-    let mut tracker = Tracker::new(&local.config.spec.advertise_address, last);
     let mut served = None;
     loop {
         served = tokio::select! {

@@ -18,7 +18,9 @@ use tokio::time::timeout;
 
 use super::web_routes::web_routes;
 use super::{fence, tasks};
-use crate::agent::config::{Config, Difference, Effect, Inputs, Spec, Stored, differences};
+use crate::agent::config::{
+    Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences,
+};
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
 use crate::agent::member::{Checks, Listeners, Lock, Member, Services, Upkeep, transport};
@@ -109,6 +111,7 @@ impl Node {
         let begin = Instant::now();
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
         lineage::check_not_replaced(&paths.data_dir)?;
+        let tracker = Tracker::new(&config, inputs.last_address);
         let tls = certificates::prepare(&config, &paths, &record);
         let member = open(&config, &paths, tls.as_ref()).await?;
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
@@ -144,7 +147,7 @@ impl Node {
         }
         services.serve(&member, clients);
         let environment = inputs.environment.clone();
-        let follow = moves::follow(local.clone(), inputs.last_address, tls);
+        let follow = moves::follow(local.clone(), tracker, tls);
         let mut background = tasks::start(&local, inputs);
         background.spawn(follow);
         for listener in for_new_nodes {
