@@ -68,7 +68,9 @@ fn read(answer: &str) -> Page {
 
 /// Starts stock etcd and kat with the same flags.
 fn both(flags: &[&str]) -> [Server; 2] {
-    [Server::etcd_with(flags), Server::kat_with(flags)]
+    let servers = [Server::etcd_with(flags), Server::kat_with(flags)];
+    servers.iter().for_each(Server::await_versions);
+    servers
 }
 
 /// Sends the same request to both; the answers must be equal.

@@ -425,6 +425,20 @@ impl Server {
         health.contains(r#""health":"true""#) || health.contains("ALARM UNKNOWN") && is_ready()
     }
 
+    /// Waits until the server knows the versions of its cluster and its storage. Stock etcd
+    /// learns them some time after a start, and until then assumes a storage of version 3.5.
+    pub(crate) fn await_versions(&self) {
+        until("the server knows its versions", || {
+            let versions = self.http_get("/version")?;
+            if versions.contains(r#""etcdcluster":"3.5."#) {
+                // A cluster of 3.5 has no storage version.
+                return Some(());
+            }
+            let storage = versions.split_once(r#""storage":"3."#)?.1;
+            (!storage.starts_with('5')).then_some(())
+        });
+    }
+
     /// Gets a page over plain HTTP; `None` if the server does not answer.
     pub(crate) fn http_get(&self, path: &str) -> Option<String> {
         let mut stream = self.http_begin(&format!("GET {path}"), "", "")?;

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Server, until};
+use super::Server;
 
 /// How long a response on a watch stream may take, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,7 +126,7 @@ macro_rules! calls {
 
 impl Wire {
     pub(super) fn new(server: Server) -> Wire {
-        settle(&server);
+        server.await_versions();
         let endpoint = Endpoint::from_shared(server.endpoint()).expect("the endpoint is a URL");
         let channel = endpoint.connect_lazy();
         let mut flags = vec![format!("--endpoints={}", server.endpoint())];
@@ -443,7 +443,7 @@ impl Wire {
     pub(super) fn crash_and_add(&mut self, arguments: &[&str]) {
         self.server.kill();
         self.server.start_again_with(arguments);
-        settle(&self.server);
+        self.server.await_versions();
         let endpoint = Endpoint::from_shared(self.server.endpoint()).expect("as before");
         self.channel = endpoint.connect_lazy();
     }
@@ -470,20 +470,6 @@ impl Wire {
         let answer = answer.expect("a member list").into_inner();
         answer.header.expect("every answer has a header").member_id
     }
-}
-
-/// Waits until the server knows the versions of its cluster and its storage. Stock etcd
-/// learns them some time after a start, and until then assumes a storage of version 3.5.
-fn settle(server: &Server) {
-    until("the server knows its versions", || {
-        let versions = server.http_get("/version")?;
-        if versions.contains(r#""etcdcluster":"3.5."#) {
-            // A cluster of 3.5 has no storage version.
-            return Some(());
-        }
-        let storage = versions.split_once(r#""storage":"3."#)?.1;
-        (!storage.starts_with('5')).then_some(())
-    });
 }
 
 fn event_size(event: &kat::proto::mvccpb::Event) -> usize {
