@@ -325,9 +325,12 @@ async fn checking_paths_and_methods(wire: &mut Wire) {
     // The election has no leader, so the deadline ends the call.
     let headers = "Grpc-Timeout: 300m\r\n";
     let mut answer = begin(wire, "POST /v3/election/observe", headers, r#"{"name":"YQ=="}"#);
-    // In etcd the gateway and the gRPC server each have a timer, and the first sets the text.
-    let reset = "stream terminated by RST_STREAM with error code: CANCEL";
-    let rest = answer.rest().replace(reset, "context deadline exceeded");
+    let mut rest = answer.rest();
+    if wire.server.program().is_stock() {
+        // The gateway and the gRPC server each have a timer, and the first sets the text.
+        let reset = "stream terminated by RST_STREAM with error code: CANCEL";
+        rest = rest.replace(reset, "context deadline exceeded");
+    }
     wire.write("observe until the deadline", format!("{}\n{rest}", answer.head));
 }
 

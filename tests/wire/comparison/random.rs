@@ -91,9 +91,12 @@ impl Pair {
 
 impl Difference {
     /// Whether stock etcd, in another run of these sequences, answers the last one as the other
-    /// server has.
+    /// server has. Between two stock etcds every difference counts.
     fn is_of_stock(&self, start: Start, run: &[Sequence]) -> bool {
         let mut pair = Pair::new(start);
+        if pair.ours.wire.server.program().is_stock() {
+            return false;
+        }
         let again = run.iter().fold(Vec::new(), |_, sequence| pair.answers(sequence).0);
         again == self.ours && !again.iter().any(|exchange| exchange.answered.contains(TIMED_OUT))
     }
@@ -289,6 +292,9 @@ fn a_difference_that_does_not_appear_again_is_traced_to_its_server() {
     let mut unusual = usual.clone();
     unusual[0].answered += "unusual";
     assert!(Difference { stock: unusual.clone(), ours: usual.clone() }.is_of_stock(start, &run));
+    let both_stock: Start = || (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into());
+    let difference = Difference { stock: unusual.clone(), ours: usual.clone() };
+    assert!(!difference.is_of_stock(both_stock, &run));
     assert!(!Difference { stock: usual, ours: unusual }.is_of_stock(start, &run));
 }
 
