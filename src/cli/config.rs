@@ -14,7 +14,8 @@ use super::apply::apply;
 use super::global::{Format, Global, escaped};
 
 use crate::agent::config::{
-    Config, ConfigSource, EXAMPLE, Inputs, Invalid, Kind, Override, Problem, Purpose, load, schema,
+    Config, ConfigSource, Difference, EXAMPLE, Inputs, Invalid, Kind, Override, Problem, Purpose,
+    load, schema,
 };
 use crate::agent::{Paths, choose_paths, remember};
 
@@ -82,6 +83,9 @@ pub(super) enum ConfigCommand {
         /// Print the origin of each value: flag, env, file, store or default
         #[arg(long)]
         show_origin: bool,
+        /// Ignore what the node of this machine has stored, as a new node would
+        #[arg(long)]
+        file_only: bool,
         /// Override a field, as `init` does
         #[arg(long, value_name = "FIELD=VALUE")]
         set: Vec<String>,
@@ -109,7 +113,10 @@ pub(super) struct Output {
 pub(super) fn run(args: &ConfigArgs, global: &Global) -> ExitCode {
     let inputs = global.inputs();
     // An error in the file is reported by the command itself.
-    let inputs = remember(inputs.clone()).unwrap_or(inputs);
+    let inputs = match args.command {
+        ConfigCommand::Print { file_only: true, .. } => inputs,
+        _ => remember(inputs.clone()).unwrap_or(inputs),
+    };
     let Output { out, err, exit } = output(args, &inputs, global.format());
     let written = io::stdout().write_all(escaped(&out).as_bytes());
     let reported = io::stderr().write_all(escaped(&err).as_bytes());
@@ -122,7 +129,7 @@ pub(super) fn run(args: &ConfigArgs, global: &Global) -> ExitCode {
 fn output(args: &ConfigArgs, inputs: &Inputs, format: Format) -> Output {
     let result = match &args.command {
         ConfigCommand::Validate { file } => validate(file.as_deref(), inputs, format),
-        ConfigCommand::Print { show_origin, set, port_offset } => {
+        ConfigCommand::Print { show_origin, set, port_offset, .. } => {
             let inputs = Inputs { port_offset: *port_offset, ..inputs.clone() };
             print(*show_origin, set, inputs, format)
         }
@@ -185,8 +192,27 @@ fn print(
         Format::Json => config.json(show_origin, &derived),
         Format::Text => config.yaml(show_origin, &derived),
     };
-    let err = config.notes.iter().map(|note| format!("{note}\n")).collect();
-    Ok(Output { out, err, exit: 0 })
+    let notes = config.notes.iter().cloned().chain(stored_note(&config, &paths));
+    Ok(Output { out, err: notes.map(|note| format!("{note}\n")).collect(), exit: 0 })
+}
+
+/// Says that values come from the node of this machine, where a reader expects those of a file.
+fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
+    let is_given = config.source.is_some() || !config.differences.is_empty();
+    if !is_given || !config.is_of_node() {
+        return None;
+    }
+    let mut note = format!(
+        "note: these are the values of the node in {}, not those of the file alone: its cluster \
+         {} has stored the fields that all nodes share",
+        paths.data_dir.display(),
+        config.name,
+    );
+    for Difference { field, file, stored } in &config.differences {
+        note += &format!("\n  {field}: {stored} is in effect, not {file}");
+    }
+    note += "\n  kat-agent config print --file-only   ignores the node";
+    Some(note)
 }
 
 /// The paths that are not configured, with their defaults.

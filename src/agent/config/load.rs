@@ -229,6 +229,11 @@ impl Config {
         self.origins.contains_key(field)
     }
 
+    /// Returns whether an existing node has contributed values.
+    pub(crate) fn is_of_node(&self) -> bool {
+        matches!(self.origins.get("metadata.name"), Some(Origin::Store))
+    }
+
     /// Returns the node's fields that the operator set, for `kat-state.json`.
     pub fn remembered(&self) -> Map<String, Json> {
         let given =
