@@ -10,4 +10,4 @@ mod client;
 mod server;
 
 pub(super) use client::Admin;
-pub(super) use server::{Refusal, listener};
+pub(super) use server::{Refusal, link, listener};

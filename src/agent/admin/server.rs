@@ -1,8 +1,10 @@
 //! The node's side of the admin socket.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, absolute};
 
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
@@ -40,4 +42,20 @@ pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
         Ok(listener)
     };
     bind().map_err(|why| disk("create", &path, &why))
+}
+
+/// Makes `path` a further name of the socket of a data directory. It is a symbolic link, so the
+/// permissions of that directory apply. Only a link through which no node answers is replaced.
+pub(crate) fn link(data_dir: &Path, path: &Path) -> io::Result<()> {
+    let socket = absolute(data_dir.join(SOCKET))?;
+    if fs::canonicalize(path).is_ok_and(|found| fs::canonicalize(&socket).ok() == Some(found)) {
+        return Ok(());
+    }
+    let is_link = fs::read_link(path).is_ok_and(|target| target.ends_with(SOCKET));
+    if is_link && UnixStream::connect(path).is_err() {
+        fs::remove_file(path)?;
+    }
+    // `/run` is empty after a reboot.
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    symlink(socket, path)
 }

@@ -47,8 +47,8 @@ fn a_snapshot_can_be_saved_with_the_output_of_env() {
             "eval \"$(kat-agent env --data-dir '{data}'{all})\" && etcdctl snapshot save a{}.db",
             all.len()
         );
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", &line]).env_clear().current_dir(host.path(""));
+        let mut command = host.folder.command("/bin/sh");
+        command.args(["-c", &line]);
         let output = command.env("PATH", std::env::join_paths(&folders).unwrap()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
@@ -89,4 +89,48 @@ fn a_bare_command_shows_help_with_examples() {
     assert_eq!(output.status.code(), Some(2));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(text.contains("Examples:") && text.contains("init"), "{text}");
+}
+
+#[test]
+fn config_print_says_which_values_are_not_those_of_the_file() {
+    let host = Host::new("home");
+    host.init().stop();
+    let text = std::fs::read_to_string(host.path("cluster.kat")).unwrap();
+    let text = text.replace("name: home", "name: shop").replace("Seconds: 5", "Seconds: 9");
+    std::fs::write(host.path("other.kat"), text).unwrap();
+    let print = ["config", "print", "--config", "other.kat"];
+    assert!(said(&host, &print).contains("leaderLeaseTTLSeconds: 5\n"));
+    let (exit, note) = host.refused(&print);
+    assert!(exit == 0 && note.contains("not those of the file"), "{note}");
+    assert!(note.contains("leaderLeaseTTLSeconds: 5 is in effect, not 9"), "{note}");
+    let alone = [&print[..], &["--file-only"]].concat();
+    let text = said(&host, &alone);
+    assert!(text.contains("name: shop") && text.contains("leaderLeaseTTLSeconds: 9\n"), "{text}");
+    assert_eq!(host.refused(&alone), (0, String::new()));
+}
+
+#[test]
+fn kat_socket_is_a_further_path_of_the_admin_socket() {
+    let host = Host::new("home");
+    let path = host.path("sockets/admin");
+    let start = |words: &[&str]| {
+        let mut agent = host.start_command("log", host.command(words).env("KAT_SOCKET", &path));
+        agent.wait_for("Became leader: node-a");
+        agent
+    };
+    let version = || {
+        let mut curl = Command::new("curl");
+        curl.args(["-s", "-m", "20", "--noproxy", "*", "--unix-socket", "sockets/admin"]);
+        let output = curl.arg("http://localhost/version").current_dir(host.path("")).output();
+        String::from_utf8_lossy(&output.unwrap().stdout).contains("\"kat\"").then_some(())
+    };
+    // The second start finds what a crash has left.
+    for words in [&["init", "--node-name", "node-a"][..], &["run"]] {
+        let _agent = start(words);
+        crate::wait::until("the socket answers", version);
+    }
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, "precious").unwrap();
+    start(&["run"]).wait_for("KAT_SOCKET has no effect");
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
 }

@@ -14,7 +14,7 @@ use rustix::fs::{Access, access};
 
 use crate::agent::config::{Config, Invalid, Kind, Problem, Purpose, Spec, are_nested};
 use crate::agent::errors::{Failure, disk};
-use crate::agent::member::{NODE_RECORD, PKI};
+use crate::agent::member::{NODE_RECORD, PKI, SOCKET};
 use crate::agent::process::is_of_service;
 
 /// What a user does who may not use the directories of the system.
@@ -33,7 +33,7 @@ pub struct Paths {
     pub volume_base_path: PathBuf,
     /// The instance id, locks and detached log of this node.
     pub agent_dir: PathBuf,
-    /// The admin socket.
+    /// The admin socket in the data directory, or the link to it that `KAT_SOCKET` asks for.
     pub socket: PathBuf,
     /// Why the user's directories are used, for `event=xdg_paths`, if they are.
     pub xdg_reason: Option<String>,
@@ -46,7 +46,9 @@ struct Defaults {
     backup_path: PathBuf,
     volume_base_path: PathBuf,
     agent_dir: PathBuf,
-    socket: PathBuf,
+    /// Nothing is written there. It still counts for the choice between the system's paths and the
+    /// user's, so that commands find the nodes that earlier releases have placed.
+    runtime_dir: Option<PathBuf>,
 }
 
 /// The configured paths. Those that are `None` get their default.
@@ -192,7 +194,7 @@ impl Defaults {
             volume_base_path: kat.join("volumes"),
             // Not beside the store, which may have a disk of its own.
             agent_dir: kat.join("agents").join(node),
-            socket: run.unwrap_or_else(|| "/run/kat-agent".into()).join("agent.sock"),
+            runtime_dir: Some(run.unwrap_or_else(|| "/run/kat-agent".into())),
         }
     }
 
@@ -208,13 +210,12 @@ impl Defaults {
             Some(state) => state.join("kat").join(node),
             None => data.join("agents").join(node),
         };
-        let socket = absolute("XDG_RUNTIME_DIR").unwrap_or_else(|| data.clone());
         Some(Self {
             data_dir: data.join("etcd"),
             backup_path: data.join("backups"),
             volume_base_path: data.join("volumes"),
             agent_dir,
-            socket: socket.join("kat-agent.sock"),
+            runtime_dir: None,
         })
     }
 
@@ -230,11 +231,11 @@ impl Configured<'_> {
         Paths {
             // They are those of one node, and several may run on this machine.
             pki_dir: or(self.pki_dir, data_dir.join(PKI)),
+            socket: self.socket.unwrap_or_else(|| data_dir.join(SOCKET)),
             data_dir,
             backup_path: or(self.backup_path, defaults.backup_path),
             volume_base_path: or(self.volume_base_path, defaults.volume_base_path),
             agent_dir: defaults.agent_dir,
-            socket: self.socket.unwrap_or(defaults.socket),
             xdg_reason,
         }
     }
@@ -265,7 +266,7 @@ impl Configured<'_> {
             (self.backup_path.is_none(), Some(&defaults.backup_path)),
             (self.volume_base_path.is_none(), Some(&defaults.volume_base_path)),
             (true, Some(&defaults.agent_dir)),
-            (self.socket.is_none(), defaults.socket.parent()),
+            (self.socket.is_none(), defaults.runtime_dir.as_deref()),
         ];
         unset.into_iter().filter(|(is_unset, _)| *is_unset).find_map(|(_, path)| unwritable(path?))
     }

@@ -5,7 +5,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::admin::listener;
+use crate::agent::admin::{link, listener};
 use crate::agent::node::access;
 use crate::agent::node::apply;
 use crate::agent::node::backup;
@@ -30,6 +30,10 @@ async fn version() -> Json<Value> {
 pub(crate) async fn serve(local: NodeContext) {
     match listener(&local.paths.data_dir) {
         Ok(listener) => {
+            if let Err(why) = link(&local.paths.data_dir, &local.paths.socket) {
+                let (path, why) = (local.paths.socket.display().to_string(), why.to_string());
+                tracing::warn!(event = "no_socket_link", path, why, "KAT_SOCKET has no effect");
+            }
             let routes = routes().with_state(local);
             // Some responses take long, such as a snapshot.
             serve_calls(listener, routes, CancellationToken::new()).await;

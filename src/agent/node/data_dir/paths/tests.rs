@@ -54,7 +54,9 @@ impl Machine {
             purpose,
             node_name: Some("node-a".to_owned()),
             flags: is_init.then_some(name).into_iter().chain(sets).collect(),
-            environment: [("XDG_CONFIG_HOME".to_owned(), here)].into(),
+            environment: ["XDG_CONFIG_HOME", "CONFIGURATION_DIRECTORY"]
+                .map(|name| (name.to_owned(), here.clone()))
+                .into(),
             ..Inputs::default()
         };
         load(&inputs).unwrap()
@@ -85,7 +87,7 @@ const SYSTEM: [&str; 6] = [
     "sys/kat-agent/etcd/pki",
     "sys/kat/volumes",
     "sys/kat/agents/node-a",
-    "sys/run/agent.sock",
+    "sys/kat-agent/etcd/agent.sock",
 ];
 
 const OWN: [&str; 6] = [
@@ -94,7 +96,7 @@ const OWN: [&str; 6] = [
     "home/.local/share/kat/etcd/pki",
     "home/.local/share/kat/volumes",
     "home/.local/state/kat/node-a",
-    "home/.local/share/kat/kat-agent.sock",
+    "home/.local/share/kat/etcd/agent.sock",
 ];
 
 #[test]
@@ -123,7 +125,7 @@ fn xdg_variables_set_the_directories_of_the_user() {
     machine.make_state_unwritable();
     machine.set("XDG_DATA_HOME", "data");
     machine.set("XDG_STATE_HOME", "state");
-    machine.set("XDG_RUNTIME_DIR", "run");
+    machine.set("KAT_SOCKET", "run/kat-agent.sock");
     let chosen = machine.chosen(Purpose::Init, &[]);
     assert_eq!(chosen[0], "data/kat/etcd");
     assert_eq!(chosen[4..], ["state/kat/node-a", "run/kat-agent.sock"]);
