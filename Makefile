@@ -15,8 +15,8 @@ export ROCKSDB_STATIC := 1
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release. With KAT_SLOW=1, the tests upgrade clusters from its program.
-RELEASE := fe73450
+# The last release, 0.2.0. With KAT_SLOW=1, the tests upgrade clusters from its program.
+RELEASE := 6331b73
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 
 help:

@@ -1,11 +1,13 @@
 #!/bin/bash
 # Records what a release stores, and what it answers on that data, for tests/wire/released/.
 #
-#     tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT [migrated]
+#     SLOT=N tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT [migrated]
 #
 # KAT_AGENT is the program of the release, PEERS the directory of `make peers`. The script needs
 # root: it runs in namespaces of its own, so that no path or name of this machine is recorded. With
 # `migrated` it records only the member that was taken over, for a format that no other one has.
+# Each release has a SLOT of its own, from 0 to 9. It selects the addresses and ports, so that the
+# tests of all releases can run at the same time.
 #
 # Every member is restarted once, which flushes its store, and is killed after further writes,
 # which are then in the raft log only. The keys in agent.tar.gz protect nothing but this test.
@@ -14,6 +16,7 @@ set -eu
 kat=$(realpath "$1") peers=$(realpath "$2")
 mkdir -p "$3" && out=$(realpath "$3")
 hostname node-a && ip link set lo up && mount -t tmpfs tmpfs /mnt && cd /mnt
+net=127.73.$((45 + SLOT)) port=$((7470 + 10 * SLOT))
 pids=()
 trap 'kill -KILL "${pids[@]}" 2>/dev/null || true' EXIT
 
@@ -71,16 +74,16 @@ ask_all() {
 
 # Members of `kat-agent etcd`. The test starts them with the same flags.
 member() {
-	local name=$1 host=127.73.45.$2
+	local name=$1 host=$net.$2
 	start "${program[@]}" --name "$name" --data-dir "$name" --bcrypt-cost 4 "${@:3}" \
 		--listen-client-urls "http://$host:7379" --advertise-client-urls "http://$host:7379" \
 		--listen-peer-urls "http://$host:7380" --initial-advertise-peer-urls "http://$host:7380"
 }
 
 # A member that was taken over from etcd 3.5, with etcd's entries in its log.
-endpoint=http://127.73.45.8:7379
+endpoint=http://$net.8:7379
 program=("$peers/etcd-3.5")
-member migrated 8 --initial-cluster migrated=http://127.73.45.8:7380
+member migrated 8 --initial-cluster migrated=http://$net.8:7380
 await && write_before_restart && stop KILL
 program=("$kat" etcd)
 member migrated 8 && await && write_before_kill && ctl auth enable >/dev/null
@@ -96,16 +99,16 @@ cat >cluster.kat <<-END
 	  name: released
 	spec:
 	  advertiseAddress: 127.0.0.1
-	  agentPort: 7473
-	  apiPort: 7472
-	  etcdClientPort: 7470
-	  etcdPeerPort: 7471
+	  agentPort: $((port + 3))
+	  apiPort: $((port + 2))
+	  etcdClientPort: $port
+	  etcdPeerPort: $((port + 1))
 	  leaderLeaseTTLSeconds: 5
 	  storeCompactionHours: 0
 	  backupRetention: {keep: 3, daily: 2, weekly: 1}
-	  telemetry: {metricsListen: "http://127.0.0.1:7474"}
+	  telemetry: {metricsListen: "http://127.0.0.1:$((port + 4))"}
 END
-endpoint=http://127.0.0.1:7470
+endpoint=http://127.0.0.1:$port
 node=(STATE_DIRECTORY=/mnt/kat-agent:/mnt/kat RUNTIME_DIRECTORY=/mnt/run "$kat")
 start "${node[@]}" init --config cluster.kat && await && write_before_restart && stop TERM
 start "${node[@]}" run && await && write_before_kill
@@ -122,18 +125,18 @@ print(json.dumps({part: config[part] for part in ("metadata", "spec")}, indent=2
 done
 
 # A member of `kat-agent etcd`.
-endpoint=http://127.73.45.9:7379
-member alone 9 --initial-cluster alone=http://127.73.45.9:7380
+endpoint=http://$net.9:7379
+member alone 9 --initial-cluster alone=http://$net.9:7380
 await && write_before_restart && stop TERM
 member alone 9 && await && write_before_kill && ctl auth enable >/dev/null
 ask_all >"$out/member.txt"
 stop KILL && pack member.tar.gz alone
 
 # The third member misses the last writes.
-endpoint=http://127.73.45.1:7379
-all=m1=http://127.73.45.1:7380,m2=http://127.73.45.2:7380,m3=http://127.73.45.3:7380
+endpoint=http://$net.1:7379
+all=m1=http://$net.1:7380,m2=http://$net.2:7380,m3=http://$net.3:7380
 for n in 1 2 3; do member m$n $n --initial-cluster $all; done
-for n in 3 2 1; do endpoint=http://127.73.45.$n:7379 && await; done
+for n in 3 2 1; do endpoint=http://$net.$n:7379 && await; done
 write_before_restart && stop TERM
 for n in 1 2; do member m$n $n; done
 await && write_before_kill && ask_all >"$out/three.txt"

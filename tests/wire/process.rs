@@ -1,6 +1,7 @@
 //! A process that a test starts, with its log, and the folders, ports and stock
 //! programs that processes need.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -36,6 +37,24 @@ impl Folder {
     pub(crate) fn path(&self, below: &str) -> PathBuf {
         self.0.path().join(below)
     }
+
+    /// A command that runs in this folder, and finds no node or configuration of this machine.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        confine(&mut command, self.0.path()).current_dir(self.path("")).stdin(Stdio::null());
+        command
+    }
+}
+
+/// Clears the environment of a command, and moves every default path of `kat-agent` below `root`.
+pub(crate) fn confine<'a>(command: &'a mut Command, root: &Path) -> &'a mut Command {
+    let state = format!("{}:{}", root.join("kat-agent").display(), root.join("kat").display());
+    command
+        .env_clear()
+        .env("HOME", root.join("home"))
+        .env("STATE_DIRECTORY", state)
+        .env("RUNTIME_DIRECTORY", root.join("run"))
+        .env("CONFIGURATION_DIRECTORY", root.join("etc"))
 }
 
 /// A running process, which is killed with the value, and the log that it writes to

@@ -1,7 +1,7 @@
 //! The two promises of a release: its programs keep working, and its data keeps opening.
 //!
-//! `tests/released/COMMIT/` holds what a release wrote and answered. Those files never change. A
-//! release with a new format adds a directory, with `tests/released/record.sh`.
+//! `tests/released/COMMIT/` holds what a release wrote and answered. Those files never change. Each
+//! release and each new format adds a directory, with `tests/released/record.sh`.
 //!
 //! - `data.rs` opens the data directories, the snapshot and the `cluster.kat` of each release.
 //! - `interface.rs` checks that no command, flag, field, code, route or metric is gone.
@@ -14,36 +14,41 @@ mod interface;
 mod items;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use crate::process::Folder;
 
-/// The commit of the release that the tests check.
-const RELEASE: &str = "fe73450";
-/// The first commit with format 2, which only a member that was taken over has.
-const FORMAT_2: &str = "05773b7";
-/// The first commit with format 3, whose raft log is in segments.
-const FORMAT_3: &str = "29311de";
+/// What a release, or the first commit with a format, has left in `tests/released/`.
+#[derive(Clone, Copy)]
+struct Release {
+    commit: &'static str,
+    /// Selects its addresses and ports, as in `record.sh`.
+    slot: u16,
+}
 
-/// The path of a file that a release has left: `COMMIT/NAME`, or `NAME` for its first commit.
-fn recorded(name: &str) -> PathBuf {
-    let first = if name.starts_with("migrated") { FORMAT_2 } else { RELEASE };
-    let (commit, name) = name.split_once('/').unwrap_or((first, name));
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit).join(name)
+const FIRST: Release = Release { commit: "fe73450", slot: 0 };
+const V0_2_0: Release = Release { commit: "6331b73", slot: 1 };
+const RELEASES: [Release; 2] = [FIRST, V0_2_0];
+/// The first commit with format 2, which only a member that was taken over has.
+const FORMAT_2: Release = Release { commit: "05773b7", slot: 0 };
+/// The first commit with format 3, whose raft log is in segments.
+const FORMAT_3: Release = Release { commit: "29311de", slot: 0 };
+
+impl Release {
+    fn file(self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(self.commit).join(name)
+    }
+
+    /// A URL of its member with this number.
+    fn url(self, number: u8, port: u16) -> String {
+        format!("http://127.73.{}.{number}:{port}", 45 + self.slot)
+    }
 }
 
 /// A command of a `kat-agent` that finds no files but those of a folder.
 fn command(program: &Path, folder: &Folder, arguments: &[&str]) -> Command {
-    let state = format!("{}:{}", folder.path("kat-agent").display(), folder.path("kat").display());
-    let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .env_clear()
-        .env("HOME", folder.path("home"))
-        .env("STATE_DIRECTORY", state)
-        .env("RUNTIME_DIRECTORY", folder.path("run"))
-        .current_dir(folder.path(""))
-        .stdin(Stdio::null());
+    let mut command = folder.command(program);
+    command.args(arguments);
     command
 }
 

@@ -13,7 +13,6 @@ fn no_write_fails_while_members_get_another_version() {
     let mut cluster = Cluster::start(Program::Previous, 3, &[]);
     let mut written = Vec::new();
     let (new, old) = (Program::Kat, Program::Previous);
-    // A member can be rolled back until the last one is upgraded.
     for (at, program) in [(0, new), (1, new), (0, old), (2, new), (0, new)] {
         // A client of the member that stops has to go to another one.
         let others = followers(&cluster, at);
@@ -29,12 +28,9 @@ fn no_write_fails_while_members_get_another_version() {
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
     }
-    if std::env::var_os("KAT_PREVIOUS").is_some() {
-        cluster[0].spawn_again_as(old);
-        cluster[0].wait_for("was written by kat");
-        assert!(!cluster[0].end().success());
-        cluster[0].start_again_as(new);
-    }
+    // The last release knows every format, so the way back stays open.
+    cluster[0].terminate();
+    cluster[0].start_again_as(old);
     block_on(check_all(&cluster[0].endpoint(), &written));
 }
 

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
-use super::{FORMAT_3, command, kat, printed, recorded};
+use super::{FIRST, FORMAT_2, FORMAT_3, RELEASES, Release, V0_2_0, command, kat, printed};
 use crate::cluster::READY;
 use crate::disk::CrashingDisk;
 use crate::process::{Folder, Process, peer};
@@ -19,11 +20,13 @@ use crate::wait::until;
 /// Fields that depend on the member that answers, and on its restarts.
 const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];
 
-fn unpacked(archive: &str) -> Folder {
+fn unpacked(release: Release, archive: &str) -> Folder {
     let folder = Folder::new();
     let mut tar = Command::new("tar");
     printed(
-        tar.args(["--no-same-owner", "-xzf"]).arg(recorded(archive)).current_dir(folder.path("")),
+        tar.args(["--no-same-owner", "-xzf"])
+            .arg(release.file(archive))
+            .current_dir(folder.path("")),
     );
     folder
 }
@@ -35,16 +38,16 @@ fn etcdctl(endpoint: &str, arguments: &str) -> String {
 }
 
 /// Repeats the recorded commands that `is_asked` selects. Fields in `ignored` may differ.
-fn check_answers(file: &str, endpoint: &str, ignored: &[&str], is_asked: fn(&str) -> bool) {
+fn check_answers(file: &Path, endpoint: &str, ignored: &[&str], is_asked: fn(&str) -> bool) {
     let stable = |text: &str| -> Vec<String> {
         let is_field = |line: &str, name: &&str| line.starts_with(&format!("\"{name}\" "));
         let varies = |line: &str| VARYING.iter().chain(ignored).any(|name| is_field(line, name));
         text.lines().filter(|line| !line.is_empty() && !varies(line)).map(str::to_owned).collect()
     };
-    let text = format!("\n{}", fs::read_to_string(recorded(file)).unwrap());
+    let text = format!("\n{}", fs::read_to_string(file).unwrap());
     let parts = text.split("\n$ ").skip(1).map(|part| part.split_once('\n').unwrap());
     let asked: Vec<_> = parts.filter(|(question, _)| is_asked(question)).collect();
-    assert!(asked.len() > 5, "{file} has too few commands");
+    assert!(asked.len() > 5, "{} has too few commands", file.display());
     for (question, answer) in asked {
         assert_eq!(stable(&etcdctl(endpoint, question)), stable(answer), "{endpoint}: {question}");
     }
@@ -53,8 +56,8 @@ fn check_answers(file: &str, endpoint: &str, ignored: &[&str], is_asked: fn(&str
 }
 
 /// Returns the command of a member of `kat-agent etcd` on its recorded directory and address.
-fn member_command(folder: &Folder, name: &str, number: u8) -> Command {
-    let url = |port: u16| format!("http://127.73.45.{number}:{port}");
+fn member_command(release: Release, folder: &Folder, name: &str, number: u8) -> Command {
+    let url = |port: u16| release.url(number, port);
     let mut member = command(kat(), folder, &["etcd", "--name", name, "--data-dir", name]);
     member.args(["--listen-client-urls", &url(7379), "--advertise-client-urls", &url(7379)]);
     member.args(["--listen-peer-urls", &url(7380), "--initial-advertise-peer-urls", &url(7380)]);
@@ -62,90 +65,110 @@ fn member_command(folder: &Folder, name: &str, number: u8) -> Command {
 }
 
 /// Starts that member, and returns its endpoint.
-fn member(folder: &Folder, name: &str, number: u8) -> (Process, String) {
+fn member(release: Release, folder: &Folder, name: &str, number: u8) -> (Process, String) {
     let log = folder.path(&format!("{name}.log"));
-    let process = Process::start(&mut member_command(folder, name, number), log);
-    (process, format!("http://127.73.45.{number}:7379"))
+    let process = Process::start(&mut member_command(release, folder, name, number), log);
+    (process, release.url(number, 7379))
 }
 
 #[test]
-fn a_killed_node_of_the_release_runs_with_all_its_data() {
-    let folder = unpacked("agent.tar.gz");
-    let backups = printed(&mut command(kat(), &folder, &["snapshot", "list", "--json"]));
-    assert!(backups.contains(".db\""), "{backups}");
-    // The second start opens what the first one has left.
-    for _ in 0..2 {
-        let mut node = Process::start(&mut command(kat(), &folder, &["run"]), folder.path("log"));
-        node.wait_for("Became leader: node-a");
-        check_answers("agent.txt", "http://127.0.0.1:7470", &[], |_| true);
-        node.stop();
+fn a_killed_node_of_a_release_runs_with_all_its_data() {
+    for release in RELEASES {
+        let folder = unpacked(release, "agent.tar.gz");
+        let backups = printed(&mut command(kat(), &folder, &["snapshot", "list", "--json"]));
+        assert!(backups.contains(".db\""), "{backups}");
+        // The second start opens what the first one has left.
+        for _ in 0..2 {
+            let mut node =
+                Process::start(&mut command(kat(), &folder, &["run"]), folder.path("log"));
+            node.wait_for("Became leader: node-a");
+            check_answers(
+                &release.file("agent.txt"),
+                &format!("http://127.0.0.1:{}", 7470 + 10 * release.slot),
+                &[],
+                |_| true,
+            );
+            node.stop();
+        }
     }
 }
 
 #[test]
-fn a_killed_member_of_the_release_serves_all_its_data() {
-    let folder = unpacked("member.tar.gz");
-    for _ in 0..2 {
-        let (mut process, endpoint) = member(&folder, "alone", 9);
-        process.wait_for(READY);
-        check_answers("member.txt", &endpoint, &[], |_| true);
+fn a_killed_member_of_a_release_serves_all_its_data() {
+    for release in RELEASES {
+        let folder = unpacked(release, "member.tar.gz");
+        for _ in 0..2 {
+            let (mut process, endpoint) = member(release, &folder, "alone", 9);
+            process.wait_for(READY);
+            check_answers(&release.file("member.txt"), &endpoint, &[], |_| true);
+        }
     }
 }
 
 #[test]
 fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
-    let folder = unpacked("migrated.tar.gz");
-    for _ in 0..2 {
-        let (mut process, endpoint) = member(&folder, "migrated", 8);
-        process.wait_for(READY);
-        check_answers("migrated.txt", &endpoint, &[], |_| true);
+    for release in [FORMAT_2, V0_2_0] {
+        let folder = unpacked(release, "migrated.tar.gz");
+        for _ in 0..2 {
+            let (mut process, endpoint) = member(release, &folder, "migrated", 8);
+            process.wait_for(READY);
+            check_answers(&release.file("migrated.txt"), &endpoint, &[], |_| true);
+        }
+        let back =
+            printed(&mut command(kat(), &folder, &["migrate", "back", "--data-dir=migrated"]));
+        assert!(back.contains("Start etcd 3.5"), "{back}");
     }
-    let back = printed(&mut command(kat(), &folder, &["migrate", "back", "--data-dir=migrated"]));
-    assert!(back.contains("Start etcd 3.5"), "{back}");
 }
 
 #[test]
 fn a_killed_member_of_format_3_serves_all_its_data() {
-    let folder = unpacked(&format!("{FORMAT_3}/member.tar.gz"));
+    let folder = unpacked(FORMAT_3, "member.tar.gz");
     assert!(folder.path("alone/member/log/segment-0000000001.log").exists());
     for _ in 0..2 {
         // Another test has the recorded address, so the list of members differs.
-        let (mut process, endpoint) = member(&folder, "alone", 11);
+        let (mut process, endpoint) = member(FORMAT_3, &folder, "alone", 11);
         process.wait_for(READY);
         let is_asked = |question: &str| !question.starts_with("member");
-        check_answers(&format!("{FORMAT_3}/member.txt"), &endpoint, &[], is_asked);
+        check_answers(&FORMAT_3.file("member.txt"), &endpoint, &[], is_asked);
     }
 }
 
 #[test]
-fn three_killed_members_of_the_release_agree_on_all_their_data() {
-    let folder = unpacked("three.tar.gz");
-    let mut members = [1, 2, 3].map(|number| member(&folder, &format!("m{number}"), number));
-    for (process, endpoint) in &mut members {
-        process.wait_for(READY);
-        check_answers("three.txt", endpoint, &[], |_| true);
+fn three_killed_members_of_a_release_agree_on_all_their_data() {
+    for release in RELEASES {
+        let folder = unpacked(release, "three.tar.gz");
+        let mut members =
+            [1, 2, 3].map(|number| member(release, &folder, &format!("m{number}"), number));
+        for (process, endpoint) in &mut members {
+            process.wait_for(READY);
+            check_answers(&release.file("three.txt"), endpoint, &[], |_| true);
+        }
+        assert_eq!(etcdctl(&members[2].1, "put after upgrade"), "OK\n");
     }
-    assert_eq!(etcdctl(&members[2].1, "put after upgrade"), "OK\n");
 }
 
 #[test]
-fn a_node_is_restored_from_a_snapshot_of_the_release() {
-    let folder = unpacked("snapshot.tar.gz");
-    let restore = ["snapshot", "restore", "snapshot.db", "--confirm", "released"];
-    printed(&mut command(kat(), &folder, &restore));
-    // The node would listen on the ports of the test above: its store is served elsewhere.
-    let saved = ["snapshot", "save", "again.db"];
-    printed(&mut command(kat(), &folder, &saved));
-    let server = serve_snapshot(&folder, "again.db");
-    // A restore begins a new cluster, without history.
-    let is_current = |question: &str| !question.contains("--rev") && is_of_data(question);
-    check_answers("agent.txt", &server.endpoint(), &["ClusterID"], is_current);
+fn a_node_is_restored_from_a_snapshot_of_a_release() {
+    for release in RELEASES {
+        let folder = unpacked(release, "snapshot.tar.gz");
+        let restore = ["snapshot", "restore", "snapshot.db", "--confirm", "released"];
+        printed(&mut command(kat(), &folder, &restore));
+        // The node would listen on the ports of the test above: its store is served elsewhere.
+        let saved = ["snapshot", "save", "again.db"];
+        printed(&mut command(kat(), &folder, &saved));
+        let server = serve_snapshot(&folder, "again.db");
+        // A restore begins a new cluster, without history.
+        let is_current = |question: &str| !question.contains("--rev") && is_of_data(question);
+        check_answers(&release.file("agent.txt"), &server.endpoint(), &["ClusterID"], is_current);
+    }
 }
 
 #[test]
-fn a_snapshot_of_the_release_keeps_its_history() {
-    let server = serve_snapshot(&unpacked("snapshot.tar.gz"), "snapshot.db");
-    check_answers("agent.txt", &server.endpoint(), &["ClusterID"], is_of_data);
+fn a_snapshot_of_a_release_keeps_its_history() {
+    for release in RELEASES {
+        let server = serve_snapshot(&unpacked(release, "snapshot.tar.gz"), "snapshot.db");
+        check_answers(&release.file("agent.txt"), &server.endpoint(), &["ClusterID"], is_of_data);
+    }
 }
 
 fn is_of_data(question: &str) -> bool {
@@ -161,15 +184,17 @@ fn serve_snapshot(folder: &Folder, file: &str) -> Server {
 }
 
 #[test]
-fn the_configuration_files_of_the_release_mean_the_same() {
-    let folder = Folder::new();
-    for name in ["cluster", "example"] {
-        let file = recorded(&format!("{name}.kat"));
-        let print = ["config", "print", "--json", "--config", file.to_str().unwrap()];
-        let now: Value =
-            serde_json::from_str(&printed(&mut command(kat(), &folder, &print))).unwrap();
-        let before = fs::read(recorded(&format!("{name}.json"))).unwrap();
-        assert_includes(&now, &serde_json::from_slice(&before).unwrap(), name);
+fn the_configuration_files_of_a_release_mean_the_same() {
+    for release in RELEASES {
+        let folder = Folder::new();
+        for name in ["cluster", "example"] {
+            let file = release.file(&format!("{name}.kat"));
+            let print = ["config", "print", "--json", "--config", file.to_str().unwrap()];
+            let now: Value =
+                serde_json::from_str(&printed(&mut command(kat(), &folder, &print))).unwrap();
+            let before = fs::read(release.file(&format!("{name}.json"))).unwrap();
+            assert_includes(&now, &serde_json::from_slice(&before).unwrap(), name);
+        }
     }
 }
 
@@ -187,21 +212,21 @@ fn assert_includes(now: &Value, before: &Value, path: &str) {
 
 #[test]
 fn a_kill_at_any_step_of_the_move_of_the_log_loses_nothing() {
-    let (folder, disk) = (unpacked("member.tar.gz"), CrashingDisk::new());
+    let (folder, disk) = (unpacked(FIRST, "member.tar.gz"), CrashingDisk::new());
     let is_asked = |question: &str| !question.starts_with("member");
     // The store gets the new format, and the log cannot follow.
     let obstacle = folder.path("alone/member/log/segment.new");
     fs::create_dir(&obstacle).unwrap();
-    let (mut process, endpoint) = member(&folder, "alone", 10);
+    let (mut process, endpoint) = member(FIRST, &folder, "alone", 10);
     process.wait_for("log_upgrade_failed");
-    check_answers("member.txt", &endpoint, &[], is_asked);
+    check_answers(&FIRST.file("member.txt"), &endpoint, &[], is_asked);
     drop(process);
     fs::remove_dir(obstacle).unwrap();
     fs::rename(folder.path("alone"), folder.path("before")).unwrap();
     let upgrade = |step| {
         fs::remove_dir_all(folder.path("alone")).ok();
         printed(Command::new("cp").args(["-a", "before", "alone"]).current_dir(folder.path("")));
-        let mut command = member_command(&folder, "alone", 10);
+        let mut command = member_command(FIRST, &folder, "alone", 10);
         command.envs(disk.variables(step));
         disk.count();
         let mut process = Process::start(&mut command, folder.path("crashing.log"));
@@ -214,10 +239,10 @@ fn a_kill_at_any_step_of_the_move_of_the_log_loses_nothing() {
     // The steps before are those of every start.
     for step in steps.saturating_sub(40)..=steps {
         upgrade(step);
-        let (mut process, _) = member(&folder, "alone", 10);
+        let (mut process, _) = member(FIRST, &folder, "alone", 10);
         process.wait_for(READY);
         let is_data = |question: &str| question.starts_with("get") || question.contains("lease");
-        check_answers("member.txt", &endpoint, &[], is_data);
+        check_answers(&FIRST.file("member.txt"), &endpoint, &[], is_data);
         outcomes.insert(process.log().contains("log_upgraded"));
     }
     assert_eq!(outcomes.len(), 2, "kills came before and after the commit point");

@@ -1,6 +1,6 @@
 //! Checks that the program has every command, flag, field, code, route and metric of a release.
 //!
-//! `interface.txt` of the release has one of them on each line. `KAT_RECORD=FILE` writes those of
+//! `interface.txt` of a release has one of them on each line. `KAT_RECORD=FILE` writes those of
 //! the program that `KAT_PREVIOUS` names, or of this one, to a new file; routes are listed by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,14 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{command, kat, printed, recorded};
+use super::{RELEASES, command, kat, printed};
 use crate::process::{Folder, Process, free_ports};
 use crate::wait::until;
 
 type Lines = BTreeSet<String>;
 
 /// Commands whose JSON is recorded. They run in this order, beside a running node.
-const BESIDE_NODE: [&str; 11] = [
+const BESIDE_NODE: [&str; 12] = [
     "version",
     "snapshot save one.db",
     "snapshot list",
@@ -26,6 +26,7 @@ const BESIDE_NODE: [&str; 11] = [
     "token create",
     "token list",
     "cert alice",
+    "cert list",
     "config validate cluster.kat",
     "config apply cluster.kat --dry-run",
     "member remove unknown --dry-run",
@@ -175,7 +176,9 @@ impl Subject {
 fn add_fields(path: &str, json: &Value, found: &mut Lines) {
     match json {
         Value::Object(fields) => {
-            for (name, value) in fields {
+            // The id of a member is data, also where it is a key.
+            let is_id = |name: &str| name.len() > 10 && u64::from_str_radix(name, 16).is_ok();
+            for (name, value) in fields.iter().filter(|(name, _)| !is_id(name)) {
                 found.insert(format!("{path}.{name}"));
                 add_fields(&format!("{path}.{name}"), value, found);
             }
@@ -208,9 +211,10 @@ fn add_tables(path: &Path, found: &mut Lines) {
 }
 
 #[test]
-fn the_interface_of_the_release_only_grows() {
-    let before = fs::read_to_string(recorded("interface.txt")).unwrap();
-    let routes: Vec<_> = before.lines().filter(|line| line.starts_with("route ")).collect();
+fn the_interface_of_every_release_only_grows() {
+    let texts = RELEASES.map(|release| fs::read_to_string(release.file("interface.txt")).unwrap());
+    let before: BTreeSet<_> = texts.iter().flat_map(|text| text.lines()).collect();
+    let routes: Vec<_> = before.iter().copied().filter(|line| line.starts_with("route ")).collect();
     let record = std::env::var_os("KAT_RECORD");
     let previous = record.as_ref().and(std::env::var_os("KAT_PREVIOUS"));
     let subject = Subject::new(previous.map_or_else(|| kat().to_owned(), PathBuf::from));
@@ -219,6 +223,6 @@ fn the_interface_of_the_release_only_grows() {
     if let Some(file) = record {
         fs::write(file, now.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     }
-    let gone: Vec<_> = before.lines().filter(|line| !now.contains(*line)).collect();
+    let gone: Vec<_> = before.into_iter().filter(|line| !now.contains(*line)).collect();
     assert!(gone.is_empty(), "a release had these:\n{}", gone.join("\n"));
 }

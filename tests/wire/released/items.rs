@@ -1,4 +1,4 @@
-//! The public items of release fe73450. This file compiles only while each has its path.
+//! The public items of all releases. This file compiles only while each has its path.
 
 #![allow(unused_imports, reason = "the imports are the test")]
 
@@ -102,6 +102,14 @@ mod store {
         TokenChange, VisitKey, Weight, append_command, begin_entry, cost, examine_snapshot,
         is_known_entry, rename_cluster, verify_snapshot,
     };
+}
+
+mod since_0_2_0 {
+    use ::kat::agent::{AuthorityFacts, Checks, Fault, JoinProgress, OnJoinProgress};
+    use ::kat::api::AgentClient;
+    use ::kat::embed::{Builder, Failure, Report, Server, Tls};
+    use ::kat::replica::etcd::in_memory;
+    use ::kat::state::{LeaseId, Revision};
 }
 
 #[test]
