@@ -36,7 +36,7 @@ mod unattended;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use etcd_client::{Client, GetOptions};
 use serde_json::Value;
@@ -46,6 +46,9 @@ use super::server::{connect, value};
 use super::wait::{block_on, until};
 
 const UID: &str = "/kat/config/cluster_uid";
+/// The variables that move every default path of a node.
+const DIRECTORIES: [&str; 4] =
+    ["STATE_DIRECTORY", "RUNTIME_DIRECTORY", "CONFIGURATION_DIRECTORY", "HOME"];
 
 /// The folder in which agents run, and the client port of the first of them.
 struct Host {
@@ -93,16 +96,8 @@ impl Host {
 
     /// A command of `kat-agent` that finds no files but those of this folder.
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
-        let state = format!("{}:{}", self.path("kat-agent").display(), self.path("kat").display());
-        command
-            .args(arguments)
-            .env_clear()
-            .env("HOME", self.path("home"))
-            .env("STATE_DIRECTORY", state)
-            .env("RUNTIME_DIRECTORY", self.path("run"))
-            .current_dir(self.path(""))
-            .stdin(Stdio::null());
+        let mut command = self.folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.args(arguments);
         command
     }
 

@@ -36,15 +36,15 @@ const PRINTED_LINES: usize = 80;
 const PRINTED_COLUMNS: usize = 700;
 
 /// The flags of a server, but for those that a test gives itself. Cluster and member
-/// ids follow from the advertised URLs, so all servers have the same; no client
-/// connects to these URLs.
+/// ids follow from the advertised URLs, so all servers have the same. No server
+/// listens on those ports, so a member or a client that dials them reaches no real node.
 const DEFAULTS: [&str; 6] = [
     "--name=wire",
     "--data-dir=data",
     "--listen-client-urls=CLIENT_URL",
-    "--advertise-client-urls=http://127.0.0.1:2379",
+    "--advertise-client-urls=http://127.0.0.1:379",
     "--listen-peer-urls=PEER_URL",
-    "--initial-advertise-peer-urls=http://127.0.0.1:2380",
+    "--initial-advertise-peer-urls=http://127.0.0.1:380",
 ];
 
 /// The programs that are compared.

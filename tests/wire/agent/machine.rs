@@ -52,7 +52,7 @@ impl Machine {
         machine.install(Path::new(env!("CARGO_BIN_EXE_kat-agent")), "kat-agent");
         machine.install(&peer("etcdctl"), "etcdctl");
         // In the layer of the new machine only: nodes of the one below are not its own.
-        machine.run("rm -rf /var/lib/kat /var/lib/kat-agent");
+        machine.run("rm -rf /var/lib/kat /var/lib/kat-agent /etc/kat .config/kat .local/*/kat");
         machine
     }
 

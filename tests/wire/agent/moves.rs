@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
-use super::{Host, Process, block_on, until};
+use super::{DIRECTORIES, Host, Process, block_on, until};
 use crate::disk::SmallDisk;
 use crate::network::{Network, PROGRAMS};
 use crate::process::peer;
@@ -48,8 +48,8 @@ impl Site {
         let mut command = self.network.hosts()[at].command(program);
         let state = self.host.path(NAMES[at]);
         command.args(line.split_whitespace()).env_clear().env("PATH", PROGRAMS);
-        command.env("STATE_DIRECTORY", &state).env("RUNTIME_DIRECTORY", &state);
-        command.env("HOME", &state).env("KAT_NODE_NAME", NAMES[at]);
+        command.envs(DIRECTORIES.map(|name| (name, &state)));
+        command.env("KAT_NODE_NAME", NAMES[at]);
         command.current_dir(self.host.path(""));
         command
     }

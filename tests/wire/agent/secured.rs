@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use super::access::must;
-use super::{Host, Process, until};
+use super::{DIRECTORIES, Host, Process, until};
 use crate::network::{self, Network, PROGRAMS};
 use crate::process::peer;
 
@@ -47,8 +47,8 @@ impl Node<'_> {
         let mut command = self.at.command(program);
         let state = self.host.path(self.name);
         command.args(arguments).env_clear().env("PATH", PROGRAMS);
-        command.env("STATE_DIRECTORY", &state).env("RUNTIME_DIRECTORY", &state);
-        command.env("HOME", &state).current_dir(self.host.path(""));
+        command.envs(DIRECTORIES.map(|name| (name, &state)));
+        command.current_dir(self.host.path(""));
         command
     }
 

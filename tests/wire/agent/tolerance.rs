@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use super::access::must;
 use super::invariant::{Running, check_invariant};
 use super::joining::{B, C, node};
-use super::{Host, Process, until};
+use super::{DIRECTORIES, Host, Process, until};
 use crate::disk::{SlowDisk, SmallDisk};
 use crate::network::{Network, PROGRAMS};
 use crate::process::peer;
@@ -157,7 +157,7 @@ fn voters_that_cannot_reach_each_other_count_as_one() {
     let command = |at: usize, program: &Path, words: &[&str]| -> Command {
         let (mut command, state) = (network.hosts()[at].command(program), host.path(names[at]));
         command.args(words).env_clear().env("PATH", PROGRAMS).current_dir(host.path(""));
-        command.envs(["STATE_DIRECTORY", "RUNTIME_DIRECTORY", "HOME"].map(|name| (name, &state)));
+        command.envs(DIRECTORIES.map(|name| (name, &state)));
         command.env("ETCDCTL_ENDPOINTS", host.endpoint());
         command
     };

@@ -302,7 +302,7 @@ async fn txns_and_leases(wire: &mut Wire) {
 async fn membership(wire: &mut Wire) {
     let own = wire.member_id().await;
     members::add(wire, &["nonsense"], false).await;
-    members::add(wire, &["http://127.0.0.1:2380"], false).await;
+    members::add(wire, &["http://127.0.0.1:380"], false).await;
     members::remove(wire, "itself", own).await;
     members::promote(wire, "itself", own).await;
     members::promote(wire, "unknown", 7).await;

@@ -39,9 +39,9 @@ const RESTORED: [&str; 6] = [
     "--name",
     "wire",
     "--initial-cluster",
-    "wire=http://127.0.0.1:2380",
+    "wire=http://127.0.0.1:380",
     "--initial-advertise-peer-urls",
-    "http://127.0.0.1:2380",
+    "http://127.0.0.1:380",
 ];
 
 /// A process that is killed with the value.
@@ -531,7 +531,7 @@ async fn changing_members(wire: &mut Wire) {
         "member list -w fields",
         "member add new --peer-urls=nonsense",
         "member add new --peer-urls=http://127.0.0.1:1/path",
-        "member add new --peer-urls=http://127.0.0.1:2380",
+        "member add new --peer-urls=http://127.0.0.1:380",
         "member add new",
         "endpoint status -w json",
     ] {

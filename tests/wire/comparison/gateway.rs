@@ -477,7 +477,7 @@ async fn changing_members_and_versions(wire: &mut Wire) {
         &[
             ("cluster/member/add", "{}"),
             ("cluster/member/add", r#"{"peerURLs":["nonsense"],"isLearner":true}"#),
-            ("cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:2380"]}"#),
+            ("cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:380"]}"#),
             ("cluster/member/update", &moved),
             ("cluster/member/update", r#"{"ID":"7"}"#),
             ("cluster/member/promote", r#"{"ID":"7"}"#),

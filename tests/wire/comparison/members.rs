@@ -125,8 +125,8 @@ async fn refusing_changes(wire: &mut Wire) {
         &["ftp://127.0.0.1:1"],
         &["http://127.0.0.1"],
         &["http://127.0.0.1:1/path"],
-        &["http://127.0.0.1:2380"],
-        &["http://127.0.0.1:1", "http://127.0.0.1:2380"],
+        &["http://127.0.0.1:380"],
+        &["http://127.0.0.1:1", "http://127.0.0.1:380"],
     ] {
         add(wire, urls, false).await;
         add(wire, urls, true).await;
@@ -165,7 +165,7 @@ async fn joining_a_learner(wire: &mut Wire) {
     wire.crash();
     list(wire, true).await;
     // Not before a crash: after it, the effect of the refused change on etcd varies.
-    update(wire, "the learner", learner, "http://127.0.0.1:2380").await;
+    update(wire, "the learner", learner, "http://127.0.0.1:380").await;
     list(wire, true).await;
     remove(wire, "the learner", learner).await;
     remove(wire, "the learner", learner).await;
@@ -440,12 +440,12 @@ async fn asking_as_a_user(wire: &mut Wire) {
         if user != "unknown" {
             wire.log_in(user, password).await;
         }
-        for url in ["nonsense", "http://127.0.0.1:2380"] {
+        for url in ["nonsense", "http://127.0.0.1:380"] {
             let peer_ur_ls = vec![url.to_owned()];
             wire.member_add(MemberAddRequest { peer_ur_ls, is_learner: true }).await;
         }
         for id in [7, own] {
-            let peer_ur_ls = vec!["http://127.0.0.1:2381".to_owned()];
+            let peer_ur_ls = vec!["http://127.0.0.1:381".to_owned()];
             wire.member_update(MemberUpdateRequest { id, peer_ur_ls }).await;
             wire.member_promote(MemberPromoteRequest { id }).await;
             wire.member_remove(MemberRemoveRequest { id }).await;

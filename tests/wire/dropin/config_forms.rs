@@ -1,7 +1,6 @@
 //! Configuration files as editors, Windows and Helm write them, and files that are too large.
 
 use std::fs;
-use std::process::Command;
 
 use serde_json::Value;
 
@@ -114,9 +113,8 @@ fn a_file_that_would_be_misread_is_refused_with_the_cause() {
 }
 
 fn agent(folder: &Folder, arguments: &str) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
-    command.args(arguments.split(' ')).current_dir(folder.path("")).env_clear();
-    let output = command.env("HOME", folder.path("")).output().unwrap();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    let output = command.args(arguments.split(' ')).output().unwrap();
     let said = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8_lossy(&said).into_owned())
 }

@@ -17,8 +17,8 @@ fn both(flags: &[&str]) -> [Server; 2] {
             "--advertise-client-urls=CLIENT_URL",
             "--listen-peer-urls=PEER_URL",
             // The ids follow from it, and the sizes of answers from the ids.
-            "--initial-advertise-peer-urls=http://127.0.0.1:2380",
-            "--initial-cluster=logs=http://127.0.0.1:2380",
+            "--initial-advertise-peer-urls=http://127.0.0.1:380",
+            "--initial-cluster=logs=http://127.0.0.1:380",
         ];
         let builder = Server::builder(program).no_defaults().flags(&own).flags(flags);
         builder.ready_when(READY).start()

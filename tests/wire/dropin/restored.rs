@@ -31,8 +31,8 @@ fn a_directory_that_etcdutl_has_restored_is_taken_over() {
 
     let builder = kat(&[]);
     let data = builder.path("data").display().to_string();
-    let name = "--initial-cluster=wire=http://127.0.0.1:2380";
-    let url = "--initial-advertise-peer-urls=http://127.0.0.1:2380";
+    let name = "--initial-cluster=wire=http://127.0.0.1:380";
+    let url = "--initial-advertise-peer-urls=http://127.0.0.1:380";
     let mut arguments = vec!["snapshot", "restore", &file, "--data-dir", &data];
     arguments.extend(["--name=wire", name, url, "--bump-revision=1000", "--mark-compacted"]);
     run("etcdutl", &arguments);

@@ -6,7 +6,7 @@ use std::process::Command;
 use etcd_client::{Client, ConnectOptions};
 
 use super::kat;
-use crate::process::Process;
+use crate::process::{Process, confine};
 use crate::server::connect;
 use crate::wait::block_on;
 
@@ -63,7 +63,7 @@ fn a_password_file_is_read_however_it_is_saved_or_its_flaw_is_named() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
         command.args(["run", "--user=root", "--password-file=password", "--node-name=a"]);
         command.args(["--advertise-address=127.0.0.1", "--endpoints", endpoint]);
-        command.current_dir(server.path("")).env_clear().env("HOME", server.path(""));
+        confine(&mut command, &server.path("")).current_dir(server.path(""));
         let mut agent = Process::start(&mut command, server.path("agent.log"));
         agent.end();
         assert!(!agent.log().contains(SECRET), "{}", agent.log());

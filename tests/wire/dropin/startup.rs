@@ -221,12 +221,12 @@ fn flags_of_a_new_cluster_are_ignored_later() {
         let builder = usual(program, &["--name=first"]);
         let urls = |flags: [&str; 3]| member(&builder.clone().flags(&flags).start()).1;
         let first = urls([
-            "--initial-advertise-peer-urls=http://127.0.0.1:2380",
-            "--initial-cluster=first=http://127.0.0.1:2380",
+            "--initial-advertise-peer-urls=http://127.0.0.1:380",
+            "--initial-cluster=first=http://127.0.0.1:380",
             "--initial-cluster-state=new",
         ]);
         let later = urls([
-            "--initial-advertise-peer-urls=http://127.0.0.1:2381",
+            "--initial-advertise-peer-urls=http://127.0.0.1:381",
             "--initial-cluster=other=http://127.0.0.1:1,another=http://127.0.0.1:2",
             "--initial-cluster-state=existing",
         ]);

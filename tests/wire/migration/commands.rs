@@ -11,7 +11,7 @@ use super::files::{DIRECTORIES, imported, unchanged_by};
 use super::members::await_metric;
 use crate::cluster::READY;
 use crate::network::PROGRAMS;
-use crate::process::Process;
+use crate::process::{Process, confine};
 use crate::server::{Builder, CLIENT, EXTRA, Program, Server};
 use crate::wait::until;
 
@@ -38,7 +38,8 @@ impl Migrate {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
         command.args(["migrate", subcommand]);
         command.args(flags.iter().filter_map(|it| Some(format!("--{it}={}", member.value(it)?))));
-        command.env_clear().env("PATH", PROGRAMS).current_dir(member.path("")).stdin(Stdio::null());
+        confine(&mut command, &member.path("")).env("PATH", PROGRAMS);
+        command.current_dir(member.path("")).stdin(Stdio::null());
         Migrate { member: member.clone(), command }
     }
 

@@ -101,14 +101,8 @@ impl OpenSsl {
 
     /// A command of `kat-agent` that finds no files but those of this folder.
     pub(super) fn agent(&self, line: &str) -> Process {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
-        command
-            .args(line.split_whitespace())
-            .env_clear()
-            .env("HOME", self.folder.path("home"))
-            .env("STATE_DIRECTORY", self.folder.path("state"))
-            .current_dir(self.folder.path(""))
-            .stdin(Stdio::null());
+        let mut command = self.folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.args(line.split_whitespace());
         let log = tempfile::NamedTempFile::new_in(self.folder.path("")).unwrap();
         Process::start(&mut command, log.keep().unwrap().1)
     }
