@@ -430,6 +430,7 @@ impl Core {
         if index <= cut {
             return;
         }
+        self.durable.seed(index, cut, |earlier| self.node.store().term(earlier).ok());
         // Asked for now, while the entry is in memory.
         let term = self.node.store().term(index).expect("what is applied is in the log");
         self.durable.push((index, term), bytes);

@@ -53,6 +53,18 @@ impl Durable {
         Durable { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
     }
 
+    /// Precedes the first place, at `index`, with the one before the entries that stay. A restart
+    /// forgets all places, so the log of a member that restarts often would never be cut.
+    pub(super) fn seed(&mut self, index: u64, cut: u64, term_of: impl FnOnce(u64) -> Option<u64>) {
+        let earlier = index.saturating_sub(self.retention.entries.max(1));
+        if self.places.is_empty()
+            && earlier > cut
+            && let Some(term) = term_of(earlier)
+        {
+            self.places.push_back(((earlier, term), self.cut_bytes));
+        }
+    }
+
     /// The store is durable up to a place.
     pub(super) fn push(&mut self, place: Place, appended: u64) {
         self.places.push_back((place, appended));
@@ -194,5 +206,20 @@ mod tests {
         assert_eq!(places.take_cut(1, Some(5), 201 * MIB, false, 100 * MIB), Some((200, 1)));
         places.push((220, 1), 202 * MIB);
         assert_eq!(places.take_cut(200, Some(5), 202 * MIB, false, 100 * MIB), None);
+    }
+
+    #[test]
+    fn the_log_of_a_member_that_restarts_before_each_flush_stays_short() {
+        for slowest in [None, Some(u64::MAX)] {
+            let mut cut = 1;
+            for index in (10..2000).step_by(10) {
+                let mut places = durable(&[], 1);
+                places.seed(index, cut, |_| Some(1));
+                places.push((index, 1), index - cut);
+                let place = places.take_cut(cut, slowest, index - cut, false, u64::MAX);
+                cut = place.map_or(cut, |(index, _)| index);
+                assert!(index - cut <= 100 && (cut == 1 || index - cut >= 50), "{cut}..{index}");
+            }
+        }
     }
 }

@@ -20,6 +20,7 @@ pub mod bolt;
 mod failure;
 mod generations;
 mod memory;
+mod merge;
 mod raft_log;
 mod rocks;
 pub(crate) mod segments;
@@ -96,6 +97,12 @@ pub trait Engine: Send + Sync {
 
     /// Gives the space of deleted rows back to the file system.
     fn compact(&self);
+
+    /// Merges some of the small files that flushes have left (`merge.rs`), which takes a moment.
+    /// Returns whether the caller should call it again at once.
+    fn merge_tables(&self) -> bool {
+        false
+    }
 
     /// Gives back the space of the rows up to and including `last`, as far as that is cheap. Any
     /// of them may stay until a later call, also with an older value, so the caller must have

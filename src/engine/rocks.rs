@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
-    DBRawIterator, DBRecoveryMode, Error, ErrorKind, FlushOptions, LogLevel, ReadOptions, Snapshot,
-    WriteBatch, WriteOptions,
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
+    CompactOptions, DB, DBCompressionType, DBRawIterator, DBRecoveryMode, Error, ErrorKind,
+    FlushOptions, LiveFile, LogLevel, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 use rustix::process::{Resource, getrlimit};
 
 use super::failure::{Failure, free_bytes};
+use super::merge::{self, Table};
 use super::wal::{self, Mark};
 use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit};
 
@@ -153,6 +154,20 @@ impl Rocks {
         self.survive(rows.status());
     }
 
+    /// The next run of small tables, and the number of all tables.
+    fn small_tables(&self) -> (Option<Table>, usize) {
+        let table = |file: LiveFile| Table {
+            family: file.column_family_name,
+            level: file.level,
+            first_key: file.start_key.unwrap_or_default(),
+            last_key: file.end_key.unwrap_or_default(),
+            bytes: file.size as u64,
+        };
+        let files = self.db.live_files().unwrap_or_default();
+        let count = files.len();
+        (merge::next_run(files.into_iter().map(table).collect()), count)
+    }
+
     fn sum(&self, property: &str) -> u64 {
         let of = |name: &&str| {
             let family = self.db.cf_handle(name)?;
@@ -225,6 +240,21 @@ impl Engine for Rocks {
         for family in (0u8..).zip(self.families).map(|(number, _)| Family(number)) {
             self.db.compact_range_cf(self.family(family), None::<&[u8]>, None::<&[u8]>);
         }
+    }
+
+    fn merge_tables(&self) -> bool {
+        let (Some(run), before) = self.small_tables() else { return false };
+        // The merge might have to wait for a compaction, which can take hours.
+        let is_busy = self.sum("rocksdb.num-running-compactions") > 0;
+        if is_busy || self.free_bytes() < merge::FREE_BYTES_MIN {
+            return false;
+        }
+        let Some(family) = self.db.cf_handle(&run.family) else { return false };
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.db.compact_range_cf_opt(family, Some(&run.first_key), Some(&run.last_key), &options);
+        let (next, after) = self.small_tables();
+        next.is_some() && after < before
     }
 
     fn discard(&self, family: Family, last: &[u8]) {

@@ -37,6 +37,12 @@ impl Flusher {
         self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
     }
 
+    /// Notifies the driver of what was durable at the start. The member may stop before its first
+    /// flush, at every run.
+    pub(super) fn report_start(&self) {
+        self.shared.inbox.push(Input::Durable(self.durable, self.log.free_bytes()));
+    }
+
     /// Makes everything durable that is applied, if it is not.
     pub(super) fn turn(&mut self) {
         let shared = &self.shared;

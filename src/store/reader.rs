@@ -475,6 +475,12 @@ impl Reader {
         self.shared().engine.flush();
     }
 
+    /// Merges some small files of the engine. Returns whether more of them wait.
+    pub(crate) fn merge_tables(&self) -> bool {
+        // Held, so that the store may be replaced meanwhile.
+        Arc::clone(&self.shared()).engine.merge_tables()
+    }
+
     /// Gives the space of deleted rows back to the file system, which may take long. The engine
     /// writes all other rows once more for that. Returns false if the disk has too little space.
     pub fn defragment(&self) -> bool {
