@@ -200,9 +200,12 @@ impl KeyIndex {
         }
         if let Some(rare) = &mut self.rare {
             let newer = rare.older.partition_point(|version| version.main <= compacted);
-            retained.extend_from_slice(&rare.older[newer..]);
-            retained.shrink_to_fit();
-            rare.older = retained;
+            // A purge calls this for each row that goes. Only the first call may copy the history.
+            if newer > retained.len() {
+                retained.extend_from_slice(&rare.older[newer..]);
+                retained.shrink_to_fit();
+                rare.older = retained;
+            }
         }
         self.tidy();
         Trimmed::Kept
@@ -319,6 +322,18 @@ mod tests {
                 let listed: Vec<i64> = (1..=3).filter(|at| lists >> (at - 1) & 1 == 1).collect();
                 check_retained(&versions, 4, &listed);
             }
+        }
+    }
+
+    #[test]
+    fn a_history_is_copied_once_in_a_purge_and_not_for_each_row() {
+        for listed in [&[][..], &[0], &[10, 20]] {
+            let mut key = key(&(1..=1000).collect::<Vec<_>>());
+            key.trim(500, listed);
+            let first = (key.older().as_ptr(), key.older().len());
+            assert!(first.1 <= 502);
+            key.trim(500, listed);
+            assert_eq!((key.older().as_ptr(), key.older().len()), first, "{listed:?}");
         }
     }
 
