@@ -11,7 +11,7 @@ pub trait Clock: Send + Sync {
     fn now(&self) -> Duration;
 }
 
-/// The machine's own, suspend included: a lease expires during a suspend.
+/// The machine's own, suspend included. Leases leave pauses out (`lease_time.rs`).
 #[derive(Debug, Default)]
 pub struct SystemClock;
 

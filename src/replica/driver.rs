@@ -48,7 +48,7 @@ pub struct Outbox {
 const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
 /// How often a raft leader looks for leases whose time is up.
 const EXPIRE_EVERY: Duration = Duration::from_millis(500);
-/// Leases that one look ends: a thousand a second, as etcd.
+/// Leases that one entry ends. Stock etcd gets one such entry at each look, which is its own pace.
 const EXPIRE_MAX: usize = 500;
 /// Keys after which the entry that ends leases takes no further lease. All writes and
 /// linearizable reads wait while it is applied.
@@ -325,6 +325,7 @@ impl Driver {
             return;
         }
         self.core.tick();
+        self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.maybe_yield();
         self.count_late(now.saturating_sub(self.next_tick));
         self.next_tick += self.shared.timings.heartbeat;
@@ -455,11 +456,14 @@ impl Driver {
         if expired.is_empty() {
             return;
         }
+        if expired.len() == EXPIRE_MAX && !reader.is_compatible() {
+            // The next entry follows as soon as this one is applied.
+            self.next_expiry = now;
+        }
         let (mut leases, mut keys) = (0, 0);
         for more in reader.count_lease_keys(&expired) {
             (leases, keys) = (leases + 1, keys + more);
             if keys >= EXPIRE_KEYS_MAX {
-                // The next entry follows as soon as this one is applied.
                 self.next_expiry = now;
                 break;
             }

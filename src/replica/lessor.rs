@@ -3,16 +3,18 @@
 //! Leases themselves are in the store, alike on all members; how long each has
 //! left is known only here, in the memory of the raft leader. Deadlines are in
 //! one ordered set, so that a renewal moves one of them, and many leases that
-//! expire at once are returned in portions. One mutex guards it all. What is not
-//! here: proposing the commands that revoke leases and record checkpoints.
+//! expire at once are returned in portions, those with short TTLs first. One mutex
+//! guards it all. What is not here: proposing the commands that revoke leases and
+//! record checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ahash::AHashMap;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
+use super::lease_time::LeaseTime;
 use crate::ids::{LeaseId, Term};
 use crate::store::{Checkpoint, LeaseChange};
 
@@ -51,11 +53,13 @@ pub struct Lessor {
 
 /// - `due` holds one entry for each lease while this member leads, and none
 ///   otherwise.
+/// - All times are those of `time`.
 #[derive(Debug, Default)]
 struct Inner {
+    time: LeaseTime,
     leads: bool,
     leases: AHashMap<LeaseId, Lease>,
-    due: BTreeSet<(Duration, LeaseId)>,
+    due: BTreeSet<Due>,
     /// Cancelled when a lease ends, or when this member stops leading. There are only
     /// those that callers have asked for.
     ends: BTreeMap<LeaseId, CancellationToken>,
@@ -68,6 +72,10 @@ struct Inner {
     /// Leases whose checkpoint is proposed and not applied yet.
     checkpoints_proposed: BTreeSet<LeaseId>,
 }
+
+/// The place of a lease in the order of expiry: the number of bits in its TTL, when it is due, and
+/// its id. A lock of five seconds must not wait for a million longer leases that expired before it.
+type Due = (u32, Duration, LeaseId);
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
@@ -87,6 +95,10 @@ impl Lease {
     fn new(ttl: i64, recorded: i64) -> Lease {
         let never = Duration::ZERO;
         Lease { ttl, recorded, deadline: never, due: never, checkpoint_due: never }
+    }
+
+    fn place(&self, id: LeaseId) -> Due {
+        (i64::BITS - self.ttl.max(0).leading_zeros(), self.due, id)
     }
 
     /// Returns the time that it gets from the leader that follows this term.
@@ -110,6 +122,18 @@ impl Lessor {
         Lessor { inner: Mutex::new(Inner::new(leases)) }
     }
 
+    /// Takes the lock, and converts a time of the member's clock to that of leases.
+    fn lock_at(&self, now: Duration) -> (MutexGuard<'_, Inner>, Duration) {
+        let mut inner = self.inner.lock();
+        let now = inner.time.at(now);
+        (inner, now)
+    }
+
+    /// Takes a tick of the driver. A long time without one is a pause, which does not count.
+    pub(super) fn on_tick(&self, now: Duration, heartbeat: Duration) {
+        self.inner.lock().time.on_tick(now, heartbeat);
+    }
+
     /// Another store holds other leases. Only a follower's is replaced, so none is timed.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
         let mut new = Inner::new(leases);
@@ -126,7 +150,7 @@ impl Lessor {
         if changes.is_empty() {
             return;
         }
-        let mut inner = self.inner.lock();
+        let (mut inner, now) = self.lock_at(now);
         for change in changes {
             match *change {
                 LeaseChange::Granted(id, ttl) => inner.grant(id, ttl, now),
@@ -153,7 +177,7 @@ impl Lessor {
     /// previous call must have been applied, or dropped.
     pub(super) fn take_checkpoints(&self, now: Duration, max: usize) -> Vec<(LeaseId, i64)> {
         let mut taken = Vec::new();
-        let mut inner = self.inner.lock();
+        let (mut inner, now) = self.lock_at(now);
         inner.checkpoints_proposed.clear();
         while taken.len() < max
             && let Some((due, id)) = inner.checkpoints_due.first().copied()
@@ -182,7 +206,7 @@ impl Lessor {
     /// This member now leads: every lease gets its remaining (or full) TTL and
     /// `extend` from now on.
     pub fn promote(&self, now: Duration, extend: Duration) {
-        let mut inner = self.inner.lock();
+        let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
         inner.leads = true;
         let from = now.saturating_add(extend);
@@ -191,7 +215,7 @@ impl Lessor {
             lease.deadline = from.saturating_add(lease.base(inner.previous_term));
             lease.due = lease.deadline;
         }
-        inner.due = inner.leases.iter().map(|(id, lease)| (lease.due, *id)).collect();
+        inner.due = inner.leases.iter().map(|(id, lease)| lease.place(*id)).collect();
         inner.schedule_all();
     }
 
@@ -216,32 +240,28 @@ impl Lessor {
 
     /// The leases that [`Lessor::take_expired`] would hand out.
     pub(super) fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
-        let inner = self.inner.lock();
-        inner.due.iter().take_while(|(due, _)| *due <= now).take(max).map(|(_, id)| *id).collect()
+        let (inner, now) = self.lock_at(now);
+        inner.expired(now, max)
     }
 
     /// The next leases whose time is up and whose revocation was not handed out
-    /// in the last seconds; at most `max`.
+    /// in the last seconds; at most `max`, and those with short TTLs first.
     pub fn take_expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
-        let mut expired = Vec::new();
-        let mut inner = self.inner.lock();
+        let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
-        while expired.len() < max
-            && let Some((due, id)) = inner.due.first().copied()
-            && due <= now
-        {
-            inner.due.pop_first();
-            let again = now.saturating_add(HAND_OUT_AGAIN);
-            inner.due.insert((again, id));
-            inner.leases.get_mut(&id).expect("what is due exists").due = again;
-            expired.push(id);
+        let expired = inner.expired(now, max);
+        for id in &expired {
+            let lease = inner.leases.get_mut(id).expect("what is due exists");
+            inner.due.remove(&lease.place(*id));
+            lease.due = now.saturating_add(HAND_OUT_AGAIN);
+            inner.due.insert(lease.place(*id));
         }
         expired
     }
 
     /// Renews a lease; its TTL. `None`: unknown here, or its time is up.
     pub fn renew(&self, id: LeaseId, now: Duration) -> Option<i64> {
-        let mut inner = self.inner.lock();
+        let (mut inner, now) = self.lock_at(now);
         let inner = &mut *inner;
         let lease = inner.leases.get_mut(&id)?;
         // The driver may have handed it out since the caller read the clock.
@@ -249,10 +269,10 @@ impl Lessor {
         if !inner.leads || lease.deadline <= now || is_handed_out {
             return None;
         }
-        inner.due.remove(&(lease.due, id));
+        inner.due.remove(&lease.place(id));
         lease.deadline = now.saturating_add(seconds(lease.ttl));
         lease.due = lease.deadline;
-        inner.due.insert((lease.due, id));
+        inner.due.insert(lease.place(id));
         let ttl = lease.ttl;
         inner.schedule_next(id, now);
         Some(ttl)
@@ -269,7 +289,7 @@ impl Lessor {
     /// What is left of a lease; where another member leads, what a new leader
     /// would give it.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Remaining> {
-        let inner = self.inner.lock();
+        let (inner, now) = self.lock_at(now);
         let lease = inner.leases.get(&id)?;
         let left = match inner.leads {
             true => lease.deadline.saturating_sub(now),
@@ -298,13 +318,21 @@ impl Lessor {
 }
 
 impl Inner {
+    fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
+        let due_of = |bits| {
+            let first: Due = (bits, Duration::ZERO, LeaseId(i64::MIN));
+            self.due.range(first..=(bits, now, LeaseId(i64::MAX)))
+        };
+        (0..i64::BITS).flat_map(due_of).take(max).map(|(_, _, id)| *id).collect()
+    }
+
     fn grant(&mut self, id: LeaseId, ttl: i64, now: Duration) {
         self.end(id);
         let mut lease = Lease::new(ttl, 0);
         if self.leads {
             lease.deadline = now.saturating_add(seconds(ttl));
             lease.due = lease.deadline;
-            self.due.insert((lease.due, id));
+            self.due.insert(lease.place(id));
         }
         self.leases.insert(id, lease);
         self.schedule_next(id, now);
@@ -354,7 +382,7 @@ impl Inner {
 
     fn end(&mut self, id: LeaseId) {
         if let Some(lease) = self.leases.remove(&id) {
-            self.due.remove(&(lease.due, id));
+            self.due.remove(&lease.place(id));
             self.checkpoints_due.remove(&(lease.checkpoint_due, id));
             self.checkpoints_proposed.remove(&id);
         }
@@ -369,164 +397,4 @@ fn seconds(ttl: i64) -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const EXTEND: Duration = Duration::from_secs(1);
-
-    fn s(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-
-    /// A leader since second 100, with leases 1, 2, 3 of 10, 20, 30 seconds.
-    fn leader() -> Lessor {
-        let lessor =
-            Lessor::new(vec![(LeaseId(1), 10, 0), (LeaseId(2), 20, 0), (LeaseId(3), 30, 0)]);
-        lessor.promote(s(100), EXTEND);
-        lessor
-    }
-
-    #[test]
-    fn callers_do_not_wait_for_the_leases_of_a_replaced_store() {
-        let lessor = Lessor::new(vec![(LeaseId(1), 10, 0)]);
-        let end = lessor.end_of(LeaseId(1)).unwrap();
-        lessor.replace(Vec::new());
-        assert!(end.is_cancelled());
-    }
-
-    fn ids(lessor: &Lessor) -> Vec<i64> {
-        lessor.ids().into_iter().map(|id| id.0).collect()
-    }
-
-    fn expired(lessor: &Lessor, now: Duration) -> Vec<i64> {
-        lessor.take_expired(now, 10).into_iter().map(|id| id.0).collect()
-    }
-
-    #[test]
-    fn nothing_expires_before_its_time() {
-        let lessor = leader();
-        let early = s(111) - Duration::from_nanos(1);
-        assert_eq!(expired(&lessor, early), [0_i64; 0]);
-        let left = Duration::from_nanos(1);
-        assert_eq!(lessor.remaining(LeaseId(1), early), Some(Remaining { granted: 10, left }));
-        assert_eq!(expired(&lessor, s(111)), [1]);
-        assert_eq!(lessor.remaining(LeaseId(1), s(111)).unwrap().left, Duration::ZERO);
-    }
-
-    #[test]
-    fn an_expired_lease_is_handed_out_again_until_it_has_ended() {
-        let lessor = leader();
-        assert_eq!(expired(&lessor, s(111)), [1]);
-        assert_eq!(expired(&lessor, s(113)), [0_i64; 0]);
-        assert_eq!(expired(&lessor, s(114)), [1]);
-        lessor.on_applied(&[LeaseChange::Ended(LeaseId(1))], s(115));
-        assert_eq!(expired(&lessor, s(120)), [0_i64; 0]);
-        assert_eq!(lessor.remaining(LeaseId(1), s(120)), None);
-        assert_eq!(ids(&lessor), [2, 3]);
-    }
-
-    #[test]
-    fn a_renewal_that_read_the_clock_before_the_expiry_does_not_undo_it() {
-        let lessor = leader();
-        assert_eq!(expired(&lessor, s(111)), [1]);
-        assert_eq!(lessor.renew(LeaseId(1), s(110)), None);
-    }
-
-    #[test]
-    fn a_lease_whose_time_is_up_cannot_be_renewed() {
-        let lessor = leader();
-        assert_eq!(lessor.renew(LeaseId(1), s(110)), Some(10));
-        assert_eq!(expired(&lessor, s(119)), [0_i64; 0]);
-        assert_eq!(lessor.renew(LeaseId(1), s(120)), None);
-        assert_eq!(expired(&lessor, s(120)), [1]);
-        assert_eq!(lessor.renew(LeaseId(1), s(120)), None);
-        assert_eq!(lessor.renew(LeaseId(9), s(120)), None);
-    }
-
-    #[test]
-    fn callers_learn_when_a_lease_ends() {
-        let follower = Lessor::new(vec![(LeaseId(1), 10, 0), (LeaseId(2), 20, 0)]);
-        for lessor in [leader(), follower] {
-            assert!(lessor.end_of(LeaseId(9)).is_none());
-            let ends = [1, 1, 2].map(|id| lessor.end_of(LeaseId(id)).unwrap());
-            lessor.on_applied(&[LeaseChange::Ended(LeaseId(1))], s(200));
-            assert_eq!(ends.each_ref().map(CancellationToken::is_cancelled), [true, true, false]);
-            lessor.demote();
-            assert!(ends[2].is_cancelled());
-        }
-    }
-
-    #[test]
-    fn only_a_leader_keeps_time() {
-        let lessor = Lessor::new(vec![(LeaseId(1), 10, 0)]);
-        lessor.on_applied(&[LeaseChange::Granted(LeaseId(-2), 5)], s(1));
-        assert!(!lessor.leads());
-        assert_eq!(expired(&lessor, s(1000)), [0_i64; 0]);
-        assert_eq!(lessor.renew(LeaseId(1), s(1000)), None);
-        let left = s(5);
-        let full = Some(Remaining { granted: 5, left });
-        assert_eq!(lessor.remaining(LeaseId(-2), s(1000)), full);
-
-        lessor.promote(s(1000), EXTEND);
-        assert_eq!(ids(&lessor), [-2, 1]);
-        assert_eq!(expired(&lessor, s(1006)), [-2]);
-        lessor.demote();
-        assert_eq!(expired(&lessor, s(2000)), [0_i64; 0]);
-
-        // When it leads again, even leases that were handed out begin anew.
-        lessor.promote(s(2000), EXTEND);
-        assert_eq!(lessor.renew(LeaseId(-2), s(2005)), Some(5));
-        assert_eq!(expired(&lessor, s(2009)), [0_i64; 0]);
-        assert_eq!(expired(&lessor, s(2011)), [-2, 1]);
-    }
-
-    #[test]
-    fn a_new_leader_goes_on_from_the_checkpoint() {
-        let lessor = Lessor::new(vec![(LeaseId(1), 600, 60), (LeaseId(2), 600, 0)]);
-        lessor.on_applied(&[LeaseChange::Checkpointed(LeaseId(2), 30)], s(0));
-        lessor.promote(s(100), EXTEND);
-        assert_eq!(ids(&lessor), [2, 1]);
-        assert_eq!(expired(&lessor, s(131)), [2]);
-        lessor.on_applied(&[LeaseChange::Ended(LeaseId(2))], s(131));
-        assert_eq!(expired(&lessor, s(160)), [0_i64; 0]);
-        // A renewal gives all that was granted, and a checkpoint of 0 forgets.
-        assert_eq!(lessor.renew(LeaseId(1), s(160)), Some(600));
-        lessor.on_applied(&[LeaseChange::Checkpointed(LeaseId(1), 0)], s(160));
-        lessor.promote(s(200), Duration::ZERO);
-        assert_eq!(lessor.remaining(LeaseId(1), s(200)).unwrap().left, s(600));
-    }
-
-    #[test]
-    fn leases_are_listed_by_expiry() {
-        let lessor = leader();
-        assert_eq!(ids(&lessor), [1, 2, 3]);
-        lessor.renew(LeaseId(1), s(109));
-        lessor.on_applied(&[LeaseChange::Granted(LeaseId(4), 11)], s(109));
-        lessor.renew(LeaseId(2), s(115));
-        assert_eq!(ids(&lessor), [1, 4, 3, 2]);
-    }
-
-    #[test]
-    fn a_crowd_is_handed_out_in_portions_each_lease_once() {
-        let count = 100_000;
-        let lessor = Lessor::new((1..=count).map(|id| (LeaseId(id), 5, 0)).collect());
-        lessor.promote(s(0), Duration::ZERO);
-        let mut handed = BTreeSet::new();
-        for _ in 0..100 {
-            let portion = lessor.take_expired(s(5), 1000);
-            assert_eq!(portion.len(), 1000);
-            handed.extend(portion);
-        }
-        assert_eq!(handed.len(), 100_000);
-        assert_eq!(lessor.take_expired(s(7), 1000), []);
-        assert_eq!(lessor.take_expired(s(8), 1000).len(), 1000);
-    }
-
-    #[test]
-    fn the_largest_ttl_is_no_trouble() {
-        let lessor = Lessor::new(vec![(LeaseId(1), i64::MAX, 0), (LeaseId(2), -1, -1)]);
-        lessor.promote(Duration::MAX, Duration::MAX);
-        assert_eq!(lessor.remaining(LeaseId(1), s(0)).unwrap().left, Duration::MAX);
-        assert_eq!(lessor.take_expired(s(0), 10), []);
-    }
-}
+mod tests;

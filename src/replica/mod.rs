@@ -13,7 +13,8 @@
 //!                                                              Watchers, Lessor
 //! ```
 //!
-//! `lessor.rs` renews and expires leases, and `checkpoints.rs` records their remaining TTLs.
+//! `lessor.rs` renews and expires leases by the clock of `lease_time.rs`, and `checkpoints.rs`
+//! records their remaining TTLs.
 //! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` and
 //! `read_groups.rs` order linearizable reads, `watchers/` sends events, and `tokens.rs` holds
 //! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
@@ -54,6 +55,7 @@ mod history;
 mod in_memory;
 mod inbox;
 mod lag;
+mod lease_time;
 mod lessor;
 mod migration;
 mod open;

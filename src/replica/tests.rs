@@ -376,12 +376,12 @@ async fn a_lease_lives_as_long_as_it_is_renewed() {
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 7 };
     let granted = propose(&replica, Request::LeaseGrant(grant)).await.unwrap();
     assert!(matches!(granted, Reply::LeaseGrant(response) if response.ttl == 60));
-    clock.push(Duration::from_secs(59));
+    clock.run(&replica, Duration::from_secs(59));
     assert_eq!(replica.keep_alive(LeaseId(7)).await, Ok(60));
-    clock.push(Duration::from_secs(59));
+    clock.run(&replica, Duration::from_secs(59));
     let left = replica.time_to_live(LeaseId(7)).await.unwrap().unwrap();
     assert_eq!((left.granted, left.left), (60, Duration::from_secs(1)));
-    clock.push(Duration::from_secs(2));
+    clock.run(&replica, Duration::from_secs(2));
     // Its time is up: the answer comes when it is gone.
     assert_eq!(replica.keep_alive(LeaseId(7)).await, Ok(0));
     assert_eq!(replica.time_to_live(LeaseId(7)).await, Ok(None));
@@ -400,7 +400,7 @@ async fn a_lease_that_has_expired_is_not_waited_for_forever() {
     propose(&replica, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 7 })).await.unwrap();
     // Its revocation reaches the log, and stays there.
     disk.log.shut();
-    clock.push(Duration::from_secs(61));
+    clock.run(&replica, Duration::from_secs(61));
     let for_other = replica.keep_alive_for_other(LeaseId(7)).now_or_never();
     assert_eq!(for_other, Some(Ok(0)), "another member waits by itself");
     assert_eq!(replica.keep_alive(LeaseId(7)).await, Ok(0));
@@ -414,6 +414,15 @@ async fn a_lease_that_has_expired_is_not_waited_for_forever() {
 pub(super) struct Pushed(AtomicU64);
 
 impl Pushed {
+    /// Lets time pass in steps, so that it counts for leases: one step would be a pause.
+    pub(super) fn run(&self, replica: &Replica, time: Duration) {
+        let heartbeat = options().timings.heartbeat;
+        for _ in 0..time.as_millis() / heartbeat.as_millis() {
+            self.push(heartbeat);
+            replica.shared().lessor.on_tick(self.now(), heartbeat);
+        }
+    }
+
     pub(super) fn push(&self, by: Duration) {
         let millis = u64::try_from(by.as_millis()).unwrap();
         self.0.fetch_add(millis, Ordering::SeqCst);

@@ -122,7 +122,7 @@ fn leases_with_many_keys_end_one_after_another() {
     assert_eq!(count(&replica), 10_001);
     // The first one has as many keys as an entry takes, and no other follows before it.
     member.applies = false;
-    member.clock.push(Duration::from_secs(61));
+    member.clock.run(&replica, Duration::from_secs(61));
     for _ in 0..3 {
         member.work(Vec::new());
     }
@@ -135,6 +135,22 @@ fn leases_with_many_keys_end_one_after_another() {
     member.applies = true;
     member.work(Vec::new());
     assert_eq!((replica.lease_count(), count(&replica)), (0, 0));
+}
+
+#[test]
+fn a_crowd_of_leases_outlives_a_pause_and_then_ends_without_delay() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    for id in 1..=2200 {
+        drop(submit(&replica, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id })));
+    }
+    member.work(Vec::new());
+    member.clock.push(Duration::from_secs(3600));
+    member.work(Vec::new());
+    assert_eq!(replica.lease_count(), 2200);
+    member.clock.run(&replica, Duration::from_secs(6));
+    member.work(Vec::new());
+    assert_eq!(replica.lease_count(), 0);
 }
 
 #[test]
