@@ -15,6 +15,7 @@ use super::input::Input;
 use super::known::{Exclusion, Known, runs_kat};
 use super::local::Local;
 use super::outgoing::SILENCE_MAX;
+use super::refused::UNKNOWN_SENDER;
 use super::stock;
 use super::urls::Urls;
 use crate::ids::MemberId;
@@ -119,5 +120,12 @@ async fn refusal(local: &Local, url: &str, response: Response<Body>) -> String {
     let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
     let text = String::from_utf8_lossy(&text).trim_end().to_owned();
     local.check_refusal(url, head.status, &head.headers, &text);
-    format!("{}: {text}", head.status.as_u16())
+    let cause = match text.as_str() {
+        UNKNOWN_SENDER => {
+            " (its list of members lacks this one; if that lasts, it cannot resolve or reach the \
+             peer URL of the raft leader: see its log)"
+        }
+        _ => "",
+    };
+    format!("{}: {text}{cause}", head.status.as_u16())
 }

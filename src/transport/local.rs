@@ -14,7 +14,7 @@ use super::history::{self, Differing};
 use super::identity::{self, Process};
 use super::known::Exclusion;
 use super::metrics::Metrics;
-use super::refused::RefusalLog;
+use super::refused::{FailureLog, RefusalLog};
 use super::snapshot::arrivals::Arrivals;
 use crate::ids::MemberId;
 use crate::net::client::{Client, request};
@@ -35,6 +35,8 @@ pub(super) struct Local {
     pub(super) is_recovery_logged: AtomicBool,
     /// The URLs to which members were last found to have moved.
     pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
+    /// Messages that were lost on their way to members which the list does not have yet.
+    pub(super) unanswered: FailureLog,
     pub(super) refusals: RefusalLog,
     /// The same for processes that must end. They ask only once or twice.
     pub(super) exclusions: RefusalLog,

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use prometheus::core::{Collector as _, MetricVec, MetricVecBuilder};
 use prometheus::proto::MetricFamily;
 use prometheus::{
     HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry, exponential_buckets,
@@ -52,6 +53,7 @@ pub(super) struct Snapshots {
 pub(super) struct Transfer<'a> {
     counts: &'a Snapshots,
     member: String,
+    running: IntGauge,
     begin: Instant,
     has_succeeded: bool,
 }
@@ -99,9 +101,36 @@ impl Metrics {
         }
     }
 
+    /// Removes the series of members that are not in the list. Each replacement of a member brings
+    /// a new id, so they would add up for as long as the process runs.
+    pub(super) fn retain(&self, is_listed: &dyn Fn(&str) -> bool) {
+        let Metrics { sent_bytes, received_bytes, sent_failures, received_failures, .. } = self;
+        for family in [sent_bytes, received_bytes, sent_failures, received_failures] {
+            retain(family, is_listed);
+        }
+        retain(&self.disconnected, is_listed);
+        retain(&self.round_trips, is_listed);
+        for snapshots in [&self.sent_snapshots, &self.received_snapshots] {
+            retain(&snapshots.succeeded, is_listed);
+            retain(&snapshots.failed, is_listed);
+            retain(&snapshots.running, is_listed);
+            retain(&snapshots.seconds, is_listed);
+        }
+    }
+
     /// The families that have a metric.
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
         self.registry.gather()
+    }
+}
+
+/// Removes the series whose last label names no listed member.
+fn retain<T: MetricVecBuilder>(family: &MetricVec<T>, is_listed: &dyn Fn(&str) -> bool) {
+    for metric in family.collect().iter().flat_map(MetricFamily::get_metric) {
+        let values: Vec<_> = metric.get_label().iter().map(|label| label.value()).collect();
+        if values.last().is_some_and(|member| !is_listed(member)) {
+            family.remove_label_values(&values).ok();
+        }
     }
 }
 
@@ -141,8 +170,9 @@ impl Snapshots {
     /// Begins to count a snapshot to or from a member.
     pub(super) fn begin(&self, member: &str) -> Transfer<'_> {
         let member = member.to_owned();
-        self.running.with_label_values(&[&member]).inc();
-        Transfer { counts: self, member, begin: Instant::now(), has_succeeded: false }
+        let running = self.running.with_label_values(&[&member]);
+        running.inc();
+        Transfer { counts: self, member, running, begin: Instant::now(), has_succeeded: false }
     }
 }
 
@@ -156,7 +186,7 @@ impl Transfer<'_> {
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
         let (counts, label) = (self.counts, [&self.member]);
-        counts.running.with_label_values(&label).dec();
+        self.running.dec();
         if self.has_succeeded {
             counts.succeeded.with_label_values(&label).inc();
             let seconds = self.begin.elapsed().as_secs_f64();

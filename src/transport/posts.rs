@@ -37,6 +37,9 @@ pub(super) async fn send(local: Arc<Local>, to: MemberId, urls: Arc<Urls>, messa
                 messages.clear();
                 local.lost(to);
                 tracing::debug!("peer-id" = to.to_string(), %error, "lost a message");
+                if !local.replica.reader().members().iter().any(|member| member.id == to.0) {
+                    local.unanswered.add(to, &error);
+                }
             }
         }
     }

@@ -17,7 +17,7 @@ use super::history;
 use super::identity;
 use super::local::{Local, REMOVED};
 use super::posts::POST_BYTES_MAX;
-use super::refused::Refused;
+use super::refused::{Refused, UNKNOWN_SENDER};
 use super::stock;
 use super::transport::{Transport, UNKNOWN};
 use crate::ids::{ClusterId, LogIndex, MemberId};
@@ -163,9 +163,7 @@ pub(super) async fn stream(
             return Err(Refused::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_MEMBER));
         }
         let is_stock = local.is_stock(&headers);
-        transport
-            .connect(from, channel, is_stock)
-            .ok_or_else(|| not_found("error sender not found"))
+        transport.connect(from, channel, is_stock).ok_or_else(|| not_found(UNKNOWN_SENDER))
     };
     let messages = connect().inspect_err(|refused| local.refusals.add(refused, &headers))?;
     Ok(Response::new(Body::new(messages)))

@@ -1,7 +1,8 @@
 //! [`Refused`]: the answer to a request that makes no sense or comes from the wrong member,
-//! and its line in the log.
+//! and its line in the log; and the line for an answer that cannot be sent.
 
 use std::borrow::Cow;
+use std::io;
 use std::time::{Duration, Instant};
 
 use axum::response::{IntoResponse, Response};
@@ -9,10 +10,14 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
 use super::identity;
+use crate::ids::MemberId;
 use crate::net::respond::refuse;
 
 /// How often refused requests are logged: their senders repeat them ten times a second.
 const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// etcd's refusal of a stream for a member that is not in the list.
+pub(super) const UNKNOWN_SENDER: &str = "error sender not found";
 
 /// An error, as other members expect it.
 #[derive(Debug)]
@@ -72,5 +77,27 @@ impl RefusalLog {
             unlogged,
             "{text}"
         );
+    }
+}
+
+/// Logs that a member which is not in the list cannot be answered, but not each time.
+///
+/// A new member gets the list only after the raft leader has its answers. Until then it opens no
+/// stream whose failure would be logged, and refuses those of the others.
+#[derive(Default)]
+pub(super) struct FailureLog(Mutex<Option<Instant>>);
+
+impl FailureLog {
+    /// Logs a failure, unless another one was logged just before.
+    pub(super) fn add(&self, member: MemberId, error: &io::Error) {
+        let mut last = self.0.lock();
+        if last.is_some_and(|last| last.elapsed() < LOG_EVERY) {
+            return;
+        }
+        *last = Some(Instant::now());
+        drop(last);
+        let hint = "this machine must resolve and reach the peer URLs of all members";
+        let text = "cannot answer a member: this one cannot join or catch up without that";
+        tracing::warn!(event = "peer_unreachable", "peer-id" = %member, %error, hint, "{text}");
     }
 }

@@ -13,6 +13,9 @@ use crate::proto::kat::peer::Message;
 /// How often the members are asked.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
+/// After how many of those questions a member logs again that it has heard of no raft leader.
+const WARN_EVERY_ASKS: u64 = 6;
+
 /// How often a member checks whether its history can still have a quorum.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
@@ -34,11 +37,17 @@ impl Transport {
     /// Asks the members at these URLs whether they have removed this one, until it has the store.
     /// If they have, [`Transport::excluded`] returns.
     pub async fn await_store(&self, urls: &[String]) {
-        loop {
+        for round in 0_u64.. {
             tokio::time::sleep(ASK_EVERY).await;
             let Ok(local) = self.attached() else { continue };
             if !local.replica.reader().members().is_empty() {
                 return;
+            }
+            if round % WARN_EVERY_ASKS == 1 && local.replica.status().leader.is_none() {
+                let hint = "the other members must have a quorum, and resolve and reach the peer \
+                            URL of this one: see their logs";
+                let text = "no raft leader has connected to this new member";
+                tracing::warn!(event = "join_waits", hint, "{text}");
             }
             self.ask_whether_removed(urls).await;
         }

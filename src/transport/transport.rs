@@ -27,7 +27,7 @@ use super::outgoing::Outgoing;
 use super::peer::{Peer, Tasks};
 use super::posts;
 use super::queue::Queue;
-use super::refused::{RefusalLog, Refused};
+use super::refused::{FailureLog, RefusalLog, Refused};
 use super::snapshot::arrivals::Arrivals;
 use super::stock::has_own_entries;
 use super::urls::Urls;
@@ -149,6 +149,7 @@ impl Transport {
             excluded: shared.excluded.clone(),
             is_recovery_logged: AtomicBool::new(false),
             relocated: parking_lot::Mutex::default(),
+            unanswered: FailureLog::default(),
             refusals: RefusalLog::default(),
             exclusions: RefusalLog::default(),
             differing: Differing::default(),
@@ -188,6 +189,10 @@ impl Transport {
             }
             is_listed(*id)
         });
+        local.relocated.lock().retain(|id, _| is_listed(*id));
+        let is_named =
+            |name: &str| name == UNKNOWN || identity::member_id(name).is_some_and(is_listed);
+        local.metrics.retain(&is_named);
         for member in list.iter().filter(|member| member.id != local.id().0) {
             let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
             match peers.get(&id) {

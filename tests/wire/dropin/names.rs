@@ -149,3 +149,37 @@ fn a_new_member_waits_for_its_own_name() {
     sandbox.write("hosts", "127.0.0.1 late.test\n");
     server.wait_for(READY);
 }
+
+#[test]
+fn a_new_member_that_cannot_resolve_the_leader_says_so() {
+    let Some(sandbox) = Sandbox::new() else { return };
+    let flags = |at: u8, cluster: &str, peer: &str| {
+        format!(
+            "--name=m{at} --initial-cluster={cluster} --initial-advertise-peer-urls={peer} \
+             --listen-peer-urls=http://127.0.0.1{at}:2380 \
+             --listen-client-urls=http://127.0.0.1{at}:2379 \
+             --advertise-client-urls=http://127.0.0.1{at}:2379"
+        )
+    };
+    let (name, address, own) =
+        ("http://m1.test:2380", "http://127.0.0.11:2380", "http://127.0.0.12:2380");
+    sandbox.write("hosts", "127.0.0.11 m1.test\n");
+    let mut first = sandbox.spawn(Program::Kat, &flags(1, &format!("m1={name}"), name));
+    first.wait_for(READY);
+    sandbox.etcdctl("127.0.0.11:2379", &format!("member add m2 --learner --peer-urls={own}"));
+    // The second member learns of its cluster while the name resolves. It cannot get the store,
+    // because it listens on another port than the one that the leader dials.
+    let joins = flags(2, &format!("m1={address},m2={own}"), own);
+    let joins = format!("{joins} --initial-cluster-state=existing --data-dir=../second");
+    let mut second =
+        sandbox.spawn(Program::Kat, &format!("{joins} --listen-peer-urls=http://127.0.0.12:7"));
+    second.wait_for("no raft leader has connected to this new member");
+    second.terminate();
+    sandbox.write("hosts", "");
+    let mut second = sandbox.spawn(Program::Kat, &joins);
+    second.wait_for("cannot answer a member");
+    let failure = second.line("cannot answer a member");
+    assert!(failure["error"].as_str().unwrap().contains("lookup m1.test"), "{failure}");
+    sandbox.write("hosts", "127.0.0.11 m1.test\n");
+    second.wait_for(READY);
+}
