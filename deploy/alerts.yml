@@ -108,13 +108,15 @@ groups:
           summary: "{{ $labels.instance }}: the 99th percentile of fsync latency is over 100 ms"
           description: "Every write waits for an fsync. Move the store to a dedicated disk or SSD."
 
+      # A negative quota is none.
       - alert: KatDatabaseNearQuota
-        expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * etcd_server_quota_backend_bytes
+        expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * (etcd_server_quota_backend_bytes > 0)
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the store has reached 80% of its quota"
-          description: "At the quota all writes fail. Delete keys, or raise storeQuotaMiB."
+          description: "At the quota all writes fail. Compact the history; if that is not enough,
+            delete keys or raise the quota. `kat-agent status` shows what takes the space."
 
       - alert: KatNoRoomToCatchUp
         expr: kat_snapshot_room_bytes < 1.5 * etcd_mvcc_db_total_size_in_use_in_bytes
@@ -129,8 +131,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.alarm_type }}: {{ $labels.job }} refuses writes"
-          description: "After NOSPACE, delete keys and compact. After CORRUPT, replace the member
-            {{ $labels.server_id }}."
+          description: "After NOSPACE, `kat-agent status` or the log event store_full shows what
+            takes the space. After CORRUPT, replace the member {{ $labels.server_id }}."
 
       - alert: KatNoBackup
         expr: |
@@ -151,10 +153,13 @@ groups:
           summary: "The certificate of {{ $labels.instance }} was not renewed, and expires soon"
           description: "Find the cause on that node: journalctl -g 'not renewed' -u kat-agent"
 
+      # With a low limit of open files, clients have to wait before 80% of it are in use.
       - alert: KatOpenFiles
-        expr: process_open_fds > 0.8 * process_max_fds and on (job, instance) etcd_server_id
+        expr: |
+          process_open_fds > 0.8 * process_max_fds and on (job, instance) etcd_server_id
+          or kat_client_connections_free < 0.2 * kat_client_connections_max
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses over 80% of its file descriptors"
+          summary: "{{ $labels.instance }} will soon accept no more clients: too many open files"
           description: "Raise LimitNOFILE in the unit, or find the client that leaks connections."

@@ -35,6 +35,8 @@ impl Api {
     pub fn new(replica: Replica, peers: Transport, options: Options) -> Api {
         let services = Arc::new(Services::new(replica, peers, options));
         let connections = Arc::new(ConnectionLimit::of_clients());
+        let limit = Arc::clone(&connections);
+        services.member.metrics.watch_connections(move || limit.free_and_max());
         Api { shared: Arc::new(Shared::new(services)), connections }
     }
 

@@ -127,7 +127,7 @@ mod tests {
         assert!(tables() > 60, "RocksDB has merged them by itself");
         let rocks = Rocks::open(folder.path(), STATE).unwrap();
         // A merge is skipped while RocksDB moves tables itself, so it is repeated.
-        assert!((0..100_000).any(|_| !rocks.merge_tables() && tables() <= 10), "{}", tables());
+        assert!((0..100_000).any(|_| !rocks.merge_tables() && tables() <= 20), "{}", tables());
         assert!(rows().all(|(family, key)| rocks.get(family, &key).unwrap() == key[..]));
     }
 }

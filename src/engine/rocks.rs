@@ -328,7 +328,7 @@ fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
     options.set_recycle_log_file_num(0);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    options.set_max_open_files(open_files_max());
+    options.set_max_open_files(open_files_max(wal));
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
     options.set_stats_dump_period_sec(0);
@@ -350,11 +350,11 @@ fn family_options(wal: bool) -> rocksdb::Options {
     options
 }
 
-/// An eighth of what the process may have open: there are two engines, and the rest
-/// is for clients.
-fn open_files_max() -> i32 {
+/// The share of an engine in what the process may have open. The raft log has few tables, and most
+/// descriptors are for clients (`api/net/limit.rs`).
+fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    i32::try_from(OPEN_FILES_MAX.min(limit / 8)).expect("it is at most 256")
+    i32::try_from(OPEN_FILES_MAX.min(limit / if wal { 64 } else { 16 })).expect("it is at most 256")
 }
 
 /// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its

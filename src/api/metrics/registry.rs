@@ -4,6 +4,7 @@
 //! Everything else is read only when a client asks for the metrics (`gauges.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
@@ -61,7 +62,11 @@ pub(crate) struct Metrics {
     pub(crate) scrapes: Scrapes,
     /// Those of the program that runs the member, by name.
     exported: Mutex<BTreeMap<&'static str, IntGauge>>,
+    /// Returns how many connections of clients are free, and their limit.
+    connections: OnceLock<Box<CountConnections>>,
 }
+
+type CountConnections = dyn Fn() -> [usize; 2] + Send + Sync;
 
 /// Counts requests for the metrics, under the names of Prometheus' Go library.
 pub(crate) struct Scrapes {
@@ -156,6 +161,7 @@ impl Metrics {
             ),
             scrapes: Scrapes::new(on),
             exported: Mutex::default(),
+            connections: OnceLock::new(),
             registry,
         }
     }
@@ -182,6 +188,11 @@ impl Metrics {
         self.exported.lock().entry(name).or_insert_with(register).set(value);
     }
 
+    /// Sets the function that returns how many connections of clients are free, and their limit.
+    pub(crate) fn watch_connections(&self, count: impl Fn() -> [usize; 2] + Send + Sync + 'static) {
+        self.connections.get_or_init(|| Box::new(count));
+    }
+
     /// All metrics in Prometheus' text format 0.0.4. `families` are those of other parts.
     pub(crate) fn text(
         &self,
@@ -190,6 +201,8 @@ impl Metrics {
         mut families: Vec<MetricFamily>,
     ) -> String {
         families.extend(self.registry.gather());
+        families
+            .extend(self.connections.get().into_iter().flat_map(|it| gauges::connections(it())));
         families.extend(gauges::take(replica, &options.features));
         families.extend(unmeasured::take());
         families.sort_by(|a, b| a.name().cmp(b.name()));

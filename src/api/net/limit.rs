@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// File descriptors for everything except connections of clients and the files of the
-/// storage engines, which take at most a quarter of the limit (`engine/rocks.rs`). etcd
-/// reserves as many.
+/// File descriptors that no connection may take; etcd reserves as many. A further eighth of the
+/// limit is for the tables of the storage engines (`engine/rocks.rs`), probes and other members.
 const RESERVED: u64 = 150;
 
 /// The fewest connections with which a member can work.
@@ -39,7 +38,7 @@ impl ConnectionLimit {
     /// The limit for all clients together.
     pub(crate) fn of_clients() -> ConnectionLimit {
         let limit = limit();
-        ConnectionLimit::new((limit - limit / 4).saturating_sub(RESERVED))
+        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED))
     }
 
     /// The limit for a listener that serves only HTTP. Its connections use reserved file
@@ -53,6 +52,11 @@ impl ConnectionLimit {
     /// too. A member has five connections, and more while it passes on calls of its clients.
     pub(crate) fn of_members() -> ConnectionLimit {
         ConnectionLimit::new((limit() / 32).max(MEMBERS_MIN))
+    }
+
+    /// How many more connections may be opened, and how many in all.
+    pub(crate) fn free_and_max(&self) -> [usize; 2] {
+        [self.free.available_permits(), self.max]
     }
 
     /// Whether all connections are taken.

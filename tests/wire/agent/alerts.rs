@@ -50,6 +50,11 @@ fn alerts_are_about_metrics_that_an_agent_exports() {
             .any(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])));
         assert!(exists, "{name} is not exported");
     }
+    // Prometheus adds the first two labels itself.
+    for label in rules.split("$labels.").skip(1).filter_map(|it| it.split(' ').next()) {
+        let exists = ["job", "instance"].contains(&label) || page.contains(&format!("{label}=\""));
+        assert!(exists, "no metric has the label {label}");
+    }
 }
 
 #[test]
@@ -59,6 +64,9 @@ fn each_alert_fires_when_it_should() {
     let rules_file = folder.path("alerts.yml");
     fs::write(&rules_file, rules()).unwrap();
     let cases = include_str!("alerts.yml").replace("RULES", &rules_file.display().to_string());
+    for alert in rules().lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(cases.contains(&format!("alertname=\"{alert}\"")), "no case makes {alert} fire");
+    }
     fs::write(folder.path("cases.yml"), cases).unwrap();
     for (subject, file) in [("check", "alerts.yml"), ("test", "cases.yml")] {
         let mut command = Command::new("promtool");

@@ -44,6 +44,8 @@ tests:
       - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{instance="a"}', values: '80x100'}
       - {series: 'kat_snapshot_room_bytes{instance="a"}', values: '110x100'}
       - {series: 'etcd_server_quota_backend_bytes{instance="a"}', values: '100x100'}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="b"}', values: '90x100'}
+      - {series: 'etcd_server_quota_backend_bytes{instance="b"}', values: '-1x100'}
       - {series: 'etcd_debugging_server_alarms{instance="a", alarm_type="NOSPACE"}', values: '1x100'}
       - {series: 'etcd_server_id{job="kat", instance="a"}', values: '1x100'}
       - {series: 'kat_backup_last_success_timestamp_seconds{instance="a"}', values: '0x100'}
@@ -54,6 +56,10 @@ tests:
       - {series: 'kat_certificate_expiration_timestamp_seconds{instance="b"}', values: '700000x100'}
       - {series: 'process_open_fds{job="kat", instance="a"}', values: '90x100'}
       - {series: 'process_max_fds{job="kat", instance="a"}', values: '100x100'}
+      - {series: 'kat_client_connections_free{job="kat", instance="a"}', values: '0x100'}
+      - {series: 'kat_client_connections_max{job="kat", instance="a"}', values: '70x100'}
+      - {series: 'kat_client_connections_free{job="kat", instance="b"}', values: '9x100'}
+      - {series: 'kat_client_connections_max{job="kat", instance="b"}', values: '70x100'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 24m
@@ -65,7 +71,7 @@ tests:
           - {labels: '{alertname="KatNoBackup"}', value: 1}
           - {labels: '{alertname="KatNoLeader"}', value: 1}
           - {labels: '{alertname="KatNoRoomToCatchUp"}', value: 1}
-          - {labels: '{alertname="KatOpenFiles"}', value: 1}
+          - {labels: '{alertname="KatOpenFiles"}', value: 2}
           - {labels: '{alertname="KatSlowSync"}', value: 1}
 
   # One member is down for more than a day, and then the others as well.
