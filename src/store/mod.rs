@@ -81,6 +81,7 @@ pub use self::events::{Changes, Event, History, Previous};
 pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
 pub use self::read::prefixes::PrefixSize;
+pub(crate) use self::read::prefixes::Usage;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::read::weight::Weight;

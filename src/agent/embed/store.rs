@@ -8,8 +8,8 @@ use tokio::net::TcpListener;
 
 use crate::agent::errors::{Failure, Kind, Report};
 use crate::agent::member::{
-    Checks, History, Lock, Member, Origin, Routes, Services, Upkeep, create, lease_ttl_min,
-    make_private, member_exists, refuse_node, transport,
+    History, Lock, Member, Origin, Routes, Services, Upkeep, create, lease_ttl_min, make_private,
+    member_exists, refuse_node, transport,
 };
 use crate::agent::process::crash_report;
 use crate::api::{self, Listener, request_timeout};
@@ -77,14 +77,14 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
             (Some(listener), Some(bound))
         }
     };
-    let (name, quota_bytes) = (options.name.clone(), options.quota_bytes);
-    let opened = tokio::task::spawn_blocking(move || open(&data_dir, &name, quota_bytes)).await;
+    let (place, name, quota_bytes) = (data_dir.clone(), options.name.clone(), options.quota_bytes);
+    let opened = tokio::task::spawn_blocking(move || open(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
     let history = options.keep_history.map_or(History::All, History::Period);
-    let upkeep = Upkeep { history, checks: Checks::default() };
+    let upkeep = Upkeep::new(history, &data_dir);
     member.connect();
-    let mut services = Services::start(&member, vec![], vec![], &Routes::default(), upkeep);
+    let mut services = Services::start(&member, vec![], vec![], &Routes::default(), &upkeep);
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
     member.publish(&options.name, &urls).await?;
     services.serve(&member, listener.into_iter().collect());

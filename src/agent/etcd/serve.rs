@@ -33,7 +33,7 @@ const FLUSH_WITHIN: Duration = Duration::from_millis(400);
 
 /// How writes resume in a store that has reached its quota.
 const FULL_STORE_HINT: &str =
-    "delete keys, then: etcdctl compact REVISION; etcdctl defrag; etcdctl alarm disarm";
+    "free space as the event store_full says, then: etcdctl defrag; etcdctl alarm disarm";
 
 /// How the process has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub(in crate::agent) async fn run_member(
         member.connect();
     }
     let mut services =
-        Services::start(&member, peers, metrics, &Routes::default(), settings.upkeep);
+        Services::start(&member, peers, metrics, &Routes::default(), &settings.upkeep);
     on_stage(Stage::Opened(&member));
     let serve = async {
         serve_clients(settings, &member, &mut services, clients, checks_store).await?;

@@ -96,7 +96,11 @@ impl Settings {
             tls,
             local_address: local_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
-            upkeep: Upkeep { history: history(flags, has_data)?, checks: checks(flags) },
+            upkeep: Upkeep {
+                history: history(flags, has_data)?,
+                checks: checks(flags),
+                data_dir: data_dir.clone(),
+            },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
             name,

@@ -2,15 +2,17 @@
 //!
 //! The intervals are those of etcd. In the mode `periodic` the revision is recorded ten
 //! times in each period, and at least every six minutes; in the mode `revision` it is
-//! checked every five minutes. The raft leader proposes the compaction, which goes
-//! through the log like that of a client. Deliberately not here: freeing the space on
-//! disk, which the store does.
+//! checked every five minutes. Unlike in etcd, a restart delays neither: the records are
+//! on disk (`samples.rs`), and the first check follows the start. The raft leader proposes
+//! the compaction, which goes through the log like that of a client. Deliberately not
+//! here: freeing the space on disk, which the store does.
 
-use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::sleep;
 
+use super::samples::SampleFile;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::replica::Replica;
 use crate::store::{Caller, Request};
@@ -21,6 +23,8 @@ const PERIOD_MAX: Duration = Duration::from_secs(3600);
 const SAMPLES_PER_PERIOD: u32 = 10;
 /// How often the number of revisions is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(300);
+/// How often a member that does not lead checks whether it does now.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,30 +38,42 @@ pub(crate) enum History {
 }
 
 /// Compacts periodically. It never returns.
-pub(crate) async fn run(replica: Replica, history: History) {
-    let mut samples = Samples::default();
+pub(crate) async fn run(replica: Replica, history: History, data_dir: PathBuf) {
     let (pace, mode) = match history {
         History::All => return std::future::pending().await,
         History::Period(period) => (period.min(PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic"),
         History::Revisions(_) => (CHECK_EVERY, "revision"),
     };
-    let begin = Instant::now();
-    let mut ticks = interval(pace.max(Duration::from_millis(1)));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let pace = pace.max(Duration::from_millis(1));
+    let mut samples = None;
     loop {
-        ticks.tick().await;
+        // The first check must not come before the first election: the process may not live to
+        // see the second one.
+        if replica.ready().await.is_err() {
+            sleep(pace.min(RETRY_AFTER)).await;
+            continue;
+        }
         let revision = replica.reader().revision();
         let target = match history {
             History::All => None,
-            History::Period(period) => samples.take(begin.elapsed(), revision, period),
             History::Revisions(count) => Some(revision - count),
+            History::Period(period) => {
+                let file = match samples.take() {
+                    Some(file) => file,
+                    None => SampleFile::open(&data_dir, &replica).await,
+                };
+                samples.insert(file).record(revision, period, pace).await
+            }
         };
-        let Some(target) = target.filter(|target| *target > replica.reader().compact_revision())
-        else {
-            continue;
-        };
-        if target > 0 && replica.status().is_leader {
-            compact(&replica, target, mode).await;
+        let target = target.filter(|it| *it > replica.reader().compact_revision().max(0));
+        match target {
+            Some(target) if replica.status().is_leader => {
+                compact(&replica, target, mode).await;
+                sleep(pace).await;
+            }
+            // This member may lead soon, and not for long.
+            Some(_) => sleep(pace.min(RETRY_AFTER)).await,
+            None => sleep(pace).await,
         }
     }
 }
@@ -69,43 +85,5 @@ async fn compact(replica: &Replica, revision: i64, mode: &str) {
             tracing::info!(event = "auto_compaction", revision, mode, "completed auto compaction");
         }
         Err(why) => tracing::warn!(event = "auto_compaction", %why, mode, "failed auto compaction"),
-    }
-}
-
-/// Revisions and the times at which they were recorded; the oldest first.
-#[derive(Default)]
-struct Samples(VecDeque<(Duration, i64)>);
-
-impl Samples {
-    /// Records a revision. Returns the newest one that is older than `period`.
-    fn take(&mut self, now: Duration, revision: i64, period: Duration) -> Option<i64> {
-        self.0.push_back((now, revision));
-        let mut old = None;
-        while let Some((since, revision)) = self.0.front().copied()
-            && now.saturating_sub(since) >= period
-        {
-            old = Some(revision);
-            self.0.pop_front();
-        }
-        old
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn revisions_younger_than_the_period_are_kept() {
-        let mut samples = Samples::default();
-        let mut take = |second: u64, revision: i64| {
-            samples.take(Duration::from_secs(second), revision, Duration::from_secs(10))
-        };
-        assert_eq!(take(0, 5), None);
-        assert_eq!(take(4, 7), None);
-        assert_eq!(take(9, 9), None);
-        assert_eq!(take(10, 11), Some(5));
-        assert_eq!(take(11, 11), None, "it was returned before");
-        assert_eq!(take(30, 12), Some(11), "the newest of several");
     }
 }

@@ -17,10 +17,12 @@
 //! - `marker.rs`: the file that prevents stock etcd from starting on the directory.
 //! - `stock.rs`: refuses data of stock etcd that is not taken over.
 //! - `services.rs`: serves the listeners, and runs the periodic tasks.
-//! - `compaction.rs`: compacts the history automatically.
+//! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
+//!   written.
 //! - `versions.rs`: negotiates the cluster version.
 //! - `corruption.rs`: compares the hashes of all members.
 //! - `monitor.rs`: logs alarms and a lost quorum.
+//! - `usage.rs`: logs what fills a store at its quota.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //!
 //! Deliberately not here: the configuration, and the keys under `/kat/`.
@@ -35,10 +37,12 @@ pub(super) mod marker;
 mod member;
 mod monitor;
 mod origin;
+mod samples;
 mod services;
 mod staging;
 mod stock;
 mod stopped;
+mod usage;
 mod versions;
 
 pub(super) use compaction::History;
@@ -60,3 +64,4 @@ pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;
 pub(super) use stopped::{StoppedMember, with_engines};
+pub(super) use usage::is_worth_freeing;

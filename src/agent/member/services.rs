@@ -4,6 +4,7 @@
 //! raft leader, and there is none before a majority is connected. Until the member is connected
 //! ([`Member::connect`]), others hear that it is not ready.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::Router;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::member::Member;
-use super::versions;
+use super::{usage, versions};
 use crate::api::Listener;
 
 /// The listeners of a member. They are bound before anything is written to disk, and
@@ -26,12 +27,21 @@ pub(crate) struct Listeners {
 }
 
 /// What a member does by itself from time to time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Upkeep {
     /// How much history automatic compaction keeps.
     pub(crate) history: History,
     /// How often the stores of all members are compared.
     pub(crate) checks: Checks,
+    /// Where automatic compaction keeps its samples.
+    pub(crate) data_dir: PathBuf,
+}
+
+impl Upkeep {
+    /// The upkeep of a member with the default checks.
+    pub(crate) fn new(history: History, data_dir: &Path) -> Upkeep {
+        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned() }
+    }
 }
 
 /// Routes of the program that runs a member, beside those of the API.
@@ -60,7 +70,7 @@ impl Services {
         peers: Vec<Listener>,
         metrics: Vec<Listener>,
         pages: &Routes,
-        upkeep: Upkeep,
+        upkeep: &Upkeep,
     ) -> Services {
         let (api, replica, others) = (member.api(), member.replica(), member.peers());
         let mut services = Services {
@@ -69,7 +79,8 @@ impl Services {
             others: JoinSet::new(),
             stop_others: CancellationToken::new(),
         };
-        services.spawn(compaction::run(replica.clone(), upkeep.history));
+        services.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
+        services.spawn(usage::run(replica.clone()));
         services.spawn(versions::run(replica.clone(), others.clone()));
         services.spawn(corruption::run(replica.clone(), others.clone(), upkeep.checks));
         for listener in peers {

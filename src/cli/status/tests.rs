@@ -136,6 +136,7 @@ fn each_problem_has_a_line_with_a_remedy() {
     let alarm = |facts: &mut NodeFacts| {
         facts.alarms = vec![Alarm { kind: "NOSPACE".to_owned(), member: "c".to_owned() }];
         facts.large_prefixes = vec![LargePrefix { prefix: "big/".to_owned(), bytes: 15_000_000 }];
+        facts.history = Some(LargePrefix { prefix: String::new(), bytes: 0 });
         facts.applied_index += 1;
     };
     let words =

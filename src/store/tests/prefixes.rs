@@ -33,3 +33,34 @@ fn the_largest_prefixes_are_as_long_as_is_of_use() {
     assert_eq!(largest(&keys), ["big/", "small"]);
     assert_eq!(largest(&[("one", 1000), ("two/x", 10)]), ["one", "two/x"]);
 }
+
+#[test]
+fn the_history_is_measured_apart_from_the_live_keys() {
+    let usage = |write: &dyn Fn(&mut Fixture, usize)| {
+        let mut fixture = Fixture::new(&Options::default());
+        fixture.one(put("/billing/data", &"v".repeat(9000))).unwrap();
+        (0..600).for_each(|round| write(&mut fixture, round));
+        let usage = fixture.store.reader().usage();
+        let prefix = String::from_utf8_lossy(&usage.history_prefix).into_owned();
+        (usage.history_bytes > 5 * usage.live_bytes, prefix)
+    };
+    let value = "v".repeat(500);
+    let overwrites = usage(&|fixture, _| {
+        fixture.one(put("/ci/state", &value)).unwrap();
+        fixture.one(put("/leader", "a")).unwrap();
+    });
+    assert_eq!(overwrites, (true, "/ci/state".to_owned()));
+    let queue = usage(&|fixture, round| {
+        fixture.one(put(&format!("/jobs/{round}"), &value)).unwrap();
+        fixture.one(delete(&format!("/jobs/{round}"))).unwrap();
+    });
+    assert_eq!(queue, (true, "/jobs/".to_owned()));
+    let spread = usage(&|fixture, round| {
+        fixture.one(put(&format!("/{}", round % 7), &value)).unwrap();
+    });
+    assert_eq!(spread, (true, String::new()));
+    let live = usage(&|fixture, round| {
+        fixture.one(put(&format!("/users/{round}"), &value)).unwrap();
+    });
+    assert_eq!(live, (false, String::new()));
+}

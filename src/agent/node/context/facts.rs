@@ -58,8 +58,10 @@ pub struct NodeFacts {
     pub snapshot_room_bytes: Option<u64>,
     /// The active alarms of all members.
     pub alarms: Vec<Alarm>,
-    /// What takes the most space, while there is an alarm `NOSPACE`.
+    /// The live keys that take the most space, while the store is nearly full.
     pub large_prefixes: Vec<LargePrefix>,
+    /// What all old revisions take then, with the prefix that has most of them, or an empty one.
+    pub history: Option<LargePrefix>,
     /// When the node's certificate expires, if it has one.
     pub certificate_ends: Option<Timestamp>,
     /// For how many days new certificates are valid; 0 if the node does not say it.

@@ -34,8 +34,9 @@ pub(in crate::agent::node) struct Findings {
     pub(in crate::agent::node) replaced_by: Option<String>,
     /// The disk that holds the store.
     pub(in crate::agent::node) disk: Option<DiskSpace>,
-    /// What takes the most space, while there is an alarm `NOSPACE`.
+    /// The live keys that take the most space, and the history, while the store is nearly full.
     pub(in crate::agent::node) large_prefixes: Vec<LargePrefix>,
+    pub(in crate::agent::node) history: Option<LargePrefix>,
     /// The newest backup of this node.
     pub(in crate::agent::node) backup: Option<Backup>,
     /// When a backup last had all that the store has.

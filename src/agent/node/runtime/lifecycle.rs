@@ -23,7 +23,7 @@ use crate::agent::config::{
 };
 use crate::agent::errors::{Failure, Kind, Report, store};
 use crate::agent::log;
-use crate::agent::member::{Checks, Listeners, Lock, Member, Services, Upkeep, transport};
+use crate::agent::member::{Listeners, Lock, Member, Services, Upkeep, transport};
 use crate::agent::node::context::location::Location;
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::lineage;
@@ -129,10 +129,10 @@ impl Node {
             samples: Arc::default(),
         };
         let Listeners { clients, peers, metrics } = listeners;
-        let upkeep = Upkeep { history: history(&config.spec), checks: Checks::default() };
+        let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
         member.connect();
         space::yield_to_snapshots(&local);
-        let mut services = Services::start(&member, peers, metrics, &web_routes(&local), upkeep);
+        let mut services = Services::start(&member, peers, metrics, &web_routes(&local), &upkeep);
         if let Some(joining) = joining {
             if let Err(report) = joining.finish(&member, &config, stop).await {
                 drop(local);

@@ -9,7 +9,7 @@
 //! - A nearly full disk raises the same alarm only if the other voters that have space are no
 //!   quorum; the node asks them. Otherwise they go on, one of them takes over the raft
 //!   leadership, and this node exits when the disk is full.
-//! - While there is an alarm, the node knows which keys take the most space, for the status.
+//! - While the store is nearly full, the node knows what takes its space, for the status.
 //! - The raft leader also clears the alarms of members that are not connected: a node that is
 //!   down must not stop the writes of the others.
 
@@ -32,7 +32,7 @@ use crate::store::{Caller, PrefixSize, Reader, Request, Sizes};
 
 /// How writes resume in a store that has reached its quota.
 pub(in super::super) const FULL_STORE_HINT: &str = concat!(
-    "delete keys, then: etcdctl compact REVISION; or raise storeQuotaMiB in the file, then: ",
+    "free space as kat-agent status says; or raise storeQuotaMiB in the file, then: ",
     "kat-agent config apply"
 );
 
@@ -48,6 +48,8 @@ const FULL_PERCENT: i64 = 90;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long the sizes of the keys are taken for true: a walk over millions of them takes seconds.
 const SUMS_LAST: Duration = Duration::from_secs(10);
+/// They are also kept for so many times as long as the walk took.
+const SUMS_LAST_WALKS: u32 = 50;
 /// How often a disk with less space than [`CLOSE`] is checked.
 const CHECK_CLOSELY: Duration = Duration::from_millis(100);
 /// More than a fast disk can write between two checks.
@@ -111,38 +113,42 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
     }
 }
 
-/// Finds out what takes the most space, while there is an alarm.
+/// Finds out what takes the most space, while there is an alarm or the status warns of one.
 async fn watch_keys(local: &NodeContext) {
     let reader = local.replica.reader();
-    // The revision of the last sums; without an alarm there are none.
-    let mut known = None;
+    // The state of the store at the last walk, and from when a write causes the next one.
+    let (mut known, mut next) = ((false, None), Instant::now());
     loop {
-        let is_full = reader.alarms().iter().any(|it| it.alarm == AlarmType::Nospace as i32);
-        let revision = is_full.then(|| reader.revision());
-        if revision != known {
-            let reader = reader.clone();
-            let look = move || if is_full { large_prefixes(&reader) } else { Vec::new() };
+        let (has_alarm, sizes) = (!raised(local).is_empty(), reader.sizes());
+        let is_large = has_alarm || reaches(SIZE_PERCENT_MAX, sizes.total, sizes.quota);
+        let state = (has_alarm, is_large.then(|| (reader.revision(), reader.purged_revision())));
+        let is_due = !is_large || has_alarm != known.0 || Instant::now() >= next;
+        if state != known && is_due {
+            let (reader, began) = (reader.clone(), Instant::now());
+            let look = move || is_large.then(|| large_prefixes(&reader));
             let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
-            local.memory.note(|findings| findings.large_prefixes = found);
-            known = revision;
-            if is_full {
-                sleep(SUMS_LAST).await;
-            }
+            let (live, history) = found.unzip();
+            local.memory.note(|findings| {
+                (findings.large_prefixes, findings.history) = (live.unwrap_or_default(), history);
+            });
+            let pause = SUMS_LAST.max(began.elapsed() * SUMS_LAST_WALKS);
+            (known, next) = (state, if is_large { began + pause } else { began });
         }
         sleep(CHECK_EVERY).await;
     }
 }
 
-/// The prefixes that take the most space, if it is at least a hundredth of the quota: deleting
-/// others would not help.
-fn large_prefixes(reader: &Reader) -> Vec<LargePrefix> {
-    let least = reader.sizes().quota.max(0).unsigned_abs() / 100;
-    let largest = reader.largest_prefixes().into_iter().filter(|found| found.bytes >= least);
+/// Returns the prefixes whose live keys take the most space, if it is at least a hundredth of the
+/// quota: deleting others would not help. And the history.
+fn large_prefixes(reader: &Reader) -> (Vec<LargePrefix>, LargePrefix) {
+    let (usage, least) = (reader.usage(), reader.sizes().quota.max(0).unsigned_abs() / 100);
+    let largest = usage.largest.into_iter().filter(|found| found.bytes >= least);
     let shown = |PrefixSize { prefix, bytes }| {
         let prefix = printable(&String::from_utf8_lossy(&prefix)).into_owned();
         LargePrefix { prefix, bytes }
     };
-    largest.map(shown).collect()
+    let history = PrefixSize { prefix: usage.history_prefix, bytes: usage.history_bytes };
+    (largest.map(shown).collect(), shown(history))
 }
 
 async fn keep_alarm(local: &NodeContext) {

@@ -53,6 +53,7 @@ pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
         snapshot_bytes: sizes.in_use.unsigned_abs(),
         snapshot_room_bytes: local.memory.findings().snapshot_room_bytes,
         large_prefixes,
+        history: local.memory.findings().history,
         certificate_ends,
         authority,
         certificate_days: spec.cert_lifetime_days,

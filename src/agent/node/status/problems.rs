@@ -9,9 +9,9 @@ use super::authority::{self, Urgency};
 use super::moved;
 use super::{room, voters};
 use crate::agent::node::context::facts::{
-    Alarm, ClusterStatus, Health, LargePrefix, MemberState, NodeFacts, NodeStatus, Problem, Role,
+    Alarm, ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
-use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX};
+use crate::agent::node::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX, free_space};
 use crate::agent::units::{duration, size};
 
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
@@ -25,9 +25,6 @@ const INTERVALS_MAX: u64 = 3;
 const SETTLED_SECONDS: u64 = 120;
 /// A learner that is further behind than this has not caught up.
 const LAG_MAX: u64 = 100;
-/// The revision is read after the deletions: a compaction keeps the keys that its revision has.
-const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed -n \
-                       's/\"Revision\" : //p')";
 
 /// Finds all problems, the worst first.
 pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
@@ -72,7 +69,7 @@ fn alarms(status: &ClusterStatus) -> Vec<Problem> {
                     "alarm NOSPACE: {name} has reached its quota, and only reads and \
                          deletions are served"
                 ),
-                format!("{}; writes resume by themselves", free_space(&newest.large_prefixes)),
+                format!("{}; writes resume by themselves", free_space(newest)),
             ),
             "CORRUPT" => (
                 format!("alarm CORRUPT: the store of {name} differs from the others"),
@@ -98,16 +95,7 @@ fn space(facts: &NodeFacts) -> Option<Problem> {
     }
     let (used, quota) = (size(store_bytes.unsigned_abs()), size(quota_bytes.unsigned_abs()));
     let text = format!("the store of {name} has {used}, {percent}% of its quota of {quota}");
-    Some(Problem::new(Health::Degraded, text, free_space(&[])))
-}
-
-/// How a store gets smaller, and which keys are worth deleting.
-fn free_space(largest: &[LargePrefix]) -> String {
-    let sizes = largest.iter().map(|it| format!("{} has {}", it.prefix, size(it.bytes)));
-    match sizes.collect::<Vec<_>>().join(", ").as_str() {
-        "" => format!("delete keys, then: {COMPACT}"),
-        sizes => format!("delete keys ({sizes}), then: {COMPACT}"),
-    }
+    Some(Problem::new(Health::Degraded, text, free_space(facts)))
 }
 
 /// What is left of a disk that is nearly full.
