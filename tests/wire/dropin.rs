@@ -6,6 +6,7 @@ mod config_forms;
 mod directories;
 mod exit_codes;
 mod logs;
+mod months;
 mod names;
 mod older;
 mod refusals;
