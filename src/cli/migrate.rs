@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::global::{Format, Global, block_on, print};
-use crate::agent::migration::{self, Checked, Finished, Login, Returned, TlsFiles};
+use crate::agent::migration::{self, Checked, Excess, Finished, Login, Returned, TlsFiles};
 use crate::agent::{Failure, Report, duration, printable, size};
 
 const EXAMPLES: &str = "Examples:
@@ -157,18 +157,22 @@ fn print_returned(returned: Option<&Returned>, format: Format) {
     match (returned, format) {
         (None, Format::Json) => print(json!({"changed": false})),
         (None, Format::Text) => print("The data directory belongs to etcd already."),
-        (Some(Returned { identity, cluster_version, applied, wal_dir }), Format::Json) => {
+        (Some(Returned { identity, cluster_version, applied, wal_dir, excess }), Format::Json) => {
             print(json!({
                 "changed": true, "cluster_id": identity.cluster.to_string(),
                 "member_id": identity.member.to_string(), "cluster_version": cluster_version,
                 "applied_index": applied.0, "wal_dir": wal_dir.to_string_lossy(),
+                "needed_quota_bytes": excess.as_ref().map(Excess::needed_quota),
             }));
         }
-        (Some(Returned { identity, cluster_version, wal_dir, .. }), Format::Text) => {
+        (Some(Returned { identity, cluster_version, wal_dir, excess, .. }), Format::Text) => {
             let (member, wal_dir) = (identity.member, wal_dir.display());
             let version = cluster_version.as_deref().map(|it| it.trim_end_matches(".0"));
             print(format!("Member {member} belongs to etcd again; its WAL is in {wal_dir}."));
             print(format!("Start etcd {} with its flags.", version.unwrap_or("as before,")));
+            if let Some(excess) = excess {
+                print(format!("Warning: {excess}"));
+            }
         }
     }
 }

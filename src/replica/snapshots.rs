@@ -26,7 +26,7 @@ use super::replica::Replica;
 use crate::engine::Engine;
 use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::kat::peer;
-use crate::store::etcd::{self, Roster, Source};
+use crate::store::etcd::{self, Roster, Source, Unreadable, Votes};
 use crate::store::{self, ImportError, Imported, Membership, Store};
 
 impl Replica {
@@ -56,6 +56,20 @@ impl Replica {
         let snapshot = message.snapshot.take().unwrap_or_default();
         let cluster = self.identity().cluster;
         self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
+    }
+
+    /// Checks the message of a snapshot in etcd's form for keys of the v2 API. A new member refuses
+    /// them, as a takeover does. Any other ignores them, as it does v2 writes in the log.
+    pub(crate) fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
+        let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
+        if !matches!(v2_store, Some(Err(Unreadable::V2Data))) {
+            return Ok(());
+        }
+        if self.reader().members().is_empty() {
+            return Err("the cluster has v2 data, which kat does not serve");
+        }
+        tracing::warn!("the leader's snapshot has v2 data, which this member does not keep");
+        Ok(())
     }
 
     fn import_with(
@@ -129,7 +143,16 @@ pub(crate) fn import_etcd(
     let roster = facts.needs_roster().then(|| Roster::from_snapshot(snapshot));
     let roster = roster.transpose().map_err(|why| bad(&why))?;
     let roster = roster.filter(|roster| !roster.members().is_empty());
-    let source = Source { cluster, position: (LogIndex(index), Term(term)), roster };
+    let list = roster.as_ref().map_or(facts.members, Roster::members);
+    let votes = Votes::of_snapshot(snapshot).unwrap_or_else(|| Votes::of_list(&list));
+    if let Some(voter) = votes.unlisted_voter(&list) {
+        return Err(bad(&format!("raft's voter {voter} is not in the member list")).into());
+    }
+    for member in votes.strangers(&list) {
+        let hint = format!("etcdctl member remove {member}");
+        tracing::warn!(hint, "the leader lists a member that raft does not know: it is left out");
+    }
+    let source = Source { cluster, position: (LogIndex(index), Term(term)), roster, votes };
     let imported = etcd::import(engine, database, &source)?;
     etcd::begin_compatible(engine);
     Ok(imported)

@@ -82,6 +82,9 @@ impl Store {
         let mut work = Work::default();
         if is_etcd_entry(data) {
             self.apply_etcd(index, data, &mut work);
+            if work.applied.membership.is_some() {
+                self.note_update(data);
+            }
             return self.publish(index, term, before, work);
         }
         let commands = read_entry(data);

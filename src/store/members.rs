@@ -11,7 +11,7 @@ use prost::Message as _;
 use super::command::Request;
 use super::outcome::{Damaged, Membership};
 use super::rejection::Rejection;
-use super::schema::{FIRST_FORMAT, MEMBERS, META, meta};
+use super::schema::{FIRST_FORMAT, MEMBERS, META, is_origin, meta};
 use crate::engine::Batch;
 use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::etcdserverpb::Member;
@@ -33,6 +33,7 @@ pub struct Genesis {
 }
 
 /// All members, and the version that they agreed on.
+#[derive(Clone)]
 pub(super) struct Members {
     by_id: BTreeMap<MemberId, Member>,
     /// Those who were members once; their ids never come back.
@@ -43,6 +44,9 @@ pub(super) struct Members {
     downgrade: Option<String>,
     /// Whether stock etcd may be a member.
     pub(super) is_compatible: bool,
+    /// Learners that older releases of etcd list as voters (`etcd/votes.rs`). They are in no row,
+    /// and decide no outcome.
+    mislisted: BTreeSet<MemberId>,
 }
 
 impl Default for Members {
@@ -54,6 +58,7 @@ impl Default for Members {
             format: FIRST_FORMAT,
             downgrade: None,
             is_compatible: false,
+            mislisted: BTreeSet::new(),
         }
     }
 }
@@ -181,6 +186,7 @@ impl Members {
             return Err(Rejection::LastVoter);
         }
         self.by_id.remove(&id);
+        self.mislisted.remove(&id);
         self.removed.insert(id);
         batch.delete(MEMBERS, &id.0.to_be_bytes());
         write_removed(id, batch);
@@ -207,6 +213,20 @@ impl Members {
         member.peer_ur_ls = update.peer_urls;
         write(member, batch);
         Ok(())
+    }
+
+    /// Notes the role that an update in etcd's form names.
+    pub(super) fn note_update(&mut self, id: MemberId, is_learner: bool) {
+        if is_learner {
+            self.mislisted.remove(&id);
+        } else if self.by_id.get(&id).is_some_and(|member| member.is_learner) {
+            self.mislisted.insert(id);
+        }
+    }
+
+    /// Returns the members whose last update as learners has named them voters.
+    pub(super) fn mislisted(&self) -> impl Iterator<Item = MemberId> {
+        self.mislisted.iter().copied()
     }
 
     /// No two members have a URL in common; a member may keep its own.
@@ -237,8 +257,12 @@ impl Members {
     pub(super) fn decide(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META, meta::VERSION, version.as_bytes());
-        self.version = Some(version);
+        let before = self.version.replace(version);
         if self.is_compatible && format > 0 {
+            match before.filter(|version| is_origin(version.as_bytes())) {
+                Some(origin) => batch.put(META, meta::ORIGIN, origin.as_bytes()),
+                None => batch.delete(META, meta::ORIGIN),
+            }
             batch.delete(META, meta::COMPATIBLE);
             self.is_compatible = false;
         }

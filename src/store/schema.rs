@@ -24,6 +24,7 @@
 //!            version                          the version the cluster speaks, as text
 //!            downgrade                        the version it is put back to, as text
 //!            compatible                       empty: stock etcd may be a member
+//!            origin                           the older version of etcd that the data came from
 //! ```
 //!
 //! All but `applied`, `finished` and `allocated` are alike on all members at
@@ -81,6 +82,8 @@ pub(super) mod meta {
     pub(in crate::store) const VERSION: &[u8] = b"version";
     pub(in crate::store) const DOWNGRADE: &[u8] = b"downgrade";
     pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
+    /// Only snapshot files depend on it, and earlier releases ignore it.
+    pub(in crate::store) const ORIGIN: &[u8] = b"origin";
 }
 
 /// One change of one key: the transaction's revision, the place within it, and
@@ -146,6 +149,11 @@ pub(super) fn number(bytes: &[u8]) -> Option<i64> {
 /// The row of the format.
 pub(super) fn format_number(row: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(row.try_into().ok()?))
+}
+
+/// Tells whether a cluster version is one of the older ones that the row `origin` can have.
+pub(super) fn is_origin(version: &[u8]) -> bool {
+    matches!(version, [b'3', b'.', b'4'..=b'6', b'.', ..])
 }
 
 /// Two numbers of eight bytes.

@@ -288,7 +288,7 @@ impl Transport {
         calling.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
     }
 
-    async fn get(&self, urls: &[String], path: &str) -> Result<Answer, Status> {
+    pub(super) async fn get(&self, urls: &[String], path: &str) -> Result<Answer, Status> {
         let head = || request(Method::GET);
         let answer =
             self.ask(urls.to_vec(), path.to_owned(), head, Bytes::new(), CALL_TIMEOUT).await?;

@@ -39,6 +39,7 @@ pub(super) struct Migration {
     pub(super) compatible: IntGauge,
     pub(super) stock_members: IntGauge,
     pub(super) equal_revision: IntGauge,
+    pub(super) differing_members: IntGauge,
 }
 
 /// Snapshots in one direction.
@@ -144,6 +145,10 @@ impl Migration {
             compatible: gauge("compatible", "1 until the migration from etcd is finished."),
             stock_members: gauge("stock_members", "Other members that run stock etcd."),
             equal_revision: gauge("equal_revision", "The last revision with an equal HashKV."),
+            differing_members: gauge(
+                "differing_members",
+                "Members with other members, leases or users.",
+            ),
         }
     }
 }

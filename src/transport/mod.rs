@@ -15,6 +15,8 @@
 //! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
 //! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
 //! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
+//! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
+//! of both programs equal.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
 //!   space it drops the message and reports that to raft.
@@ -23,6 +25,7 @@
 //! - Peer URLs come from the current member list, unless the member has moved (`relocation.rs`).
 
 mod activity;
+mod agreement;
 mod calls;
 mod codec;
 mod finish;
@@ -44,6 +47,7 @@ mod raft_routes;
 mod refused;
 mod relocation;
 mod removal;
+mod roles;
 mod routes;
 mod snapshot;
 mod stock;
@@ -58,6 +62,7 @@ mod version_route;
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
+pub(crate) use self::roles::overwrites_role;
 pub(crate) use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::version as version_response;

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tower::ServiceExt as _;
 
+use super::agreement;
 use super::calls::{Hash, HashHeader, HashRequest};
 use super::finish;
 use super::history;
@@ -44,6 +45,8 @@ impl Transport {
             .route("/raft/stream/{channel}/{from}", any(stream))
             .route(finish::FINISH, post(finish::serve_finish))
             .route(finish::CLOSE, post(finish::serve_close))
+            .route(finish::WAY_BACK, post(finish::serve_way_back))
+            .route(agreement::SUMMARY, post(agreement::serve_summary))
             .layer(middleware::from_fn_with_state(self.clone(), admit));
         Router::new()
             .route("/raft/probing", any(probe))

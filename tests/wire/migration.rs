@@ -33,7 +33,9 @@ mod refusals;
 mod rolling;
 mod state;
 mod traffic;
+mod votes;
 mod wal;
+mod way_back;
 
 use crate::server::Program;
 pub(crate) use api::{Api, retry};

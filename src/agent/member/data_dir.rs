@@ -81,7 +81,12 @@ pub(crate) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         entries => entries?,
     };
     let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    files.retain(|path| path.extension().is_some_and(|it| it == "wal"));
+    // etcd ignores other names than SEQUENCE-INDEX.wal.
+    let is_hex = |text: &str| u64::from_str_radix(text, 16).is_ok();
+    files.retain(|path| {
+        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal"));
+        stem.and_then(|it| it.split_once('-')).is_some_and(|(a, b)| is_hex(a) && is_hex(b))
+    });
     files.sort();
     Ok(files)
 }

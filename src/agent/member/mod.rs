@@ -39,6 +39,7 @@ mod monitor;
 mod origin;
 mod samples;
 mod services;
+mod snapshots;
 mod staging;
 mod stock;
 mod stopped;
@@ -61,6 +62,7 @@ pub(super) use member::{
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
 pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
+pub(super) use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;
 pub(super) use stopped::{StoppedMember, with_engines};

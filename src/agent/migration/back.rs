@@ -10,8 +10,9 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use super::files::{
-    Files, GOING_BACK, MARGIN_BYTES, NEW_SNAP, WAL_DIR, remove, require_space, sync,
+    Files, GOING_BACK, MARGIN_BYTES, NEW_SNAP, QUOTA, WAL_DIR, remove, require_space, sync,
 };
+use super::quota::{self, Excess};
 use super::takeover;
 use crate::agent::errors::{Failure, Kind, Report, damaged, disk};
 use crate::agent::member::{
@@ -35,6 +36,8 @@ pub(crate) struct Returned {
     /// The last entry in the database; the WAL has all later ones.
     pub(crate) applied: LogIndex,
     pub(crate) wal_dir: PathBuf,
+    /// The size of the database, if etcd needs a larger quota for it.
+    pub(crate) excess: Option<Excess>,
 }
 
 /// Gives a data directory back to etcd; `None` if it was etcd's already. This blocks.
@@ -98,6 +101,8 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     let (index, term) = member.position();
     owner.create_directory(&snap)?;
     owner.create_file(&snap.join("db"), |file| Ok(member.write_database(file)?))?;
+    let database = snap.join("db").metadata().map_or(0, |metadata| metadata.len());
+    let excess = quota::check(files, database + log_bytes);
     if let Some(bytes) = member.snap() {
         let name = format!("{:016x}-{:016x}.snap", term.0, index.0);
         owner.create_file(&snap.join(name), |file| Ok(file.write_all(&bytes)?))?;
@@ -106,7 +111,7 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     owner.create_file(&wal_dir.join(WAL_FILE), |file| member.write_wal(file))?;
     marker::exchange_for(member_dir, NEW_SNAP).map_err(|why| disk("rename", &snap, &why))?;
     let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
-    Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone() })
+    Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
 }
 
 /// Completes a way back that is committed, and discards one that is not.
@@ -121,6 +126,7 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
         stores.try_for_each(|store| remove(&store.path()))?;
         remove(&files.path(LOG))?;
         remove(&files.path(WAL_DIR))?;
+        remove(&files.path(QUOTA))?;
         files.remove_old()?;
     } else {
         // The command may have seen the directory under another path than the member does.
@@ -189,11 +195,14 @@ impl Owner {
 fn no_way_back(why: &NoWayBack) -> Report {
     let fix = match why {
         NoWayBack::Finished => {
-            "nothing was changed. To move the keys to stock etcd: `etcdctl snapshot save`, and \
-             `etcdutl snapshot restore` for each member"
+            "nothing was changed. To move the keys to stock etcd, of the version that the cluster \
+             came from or a newer one: `etcdctl snapshot save`, and `etcdutl snapshot restore` for \
+             each member"
         }
         NoWayBack::Finishing => {
-            "nothing was changed: start the member again. If `migrate finish` has failed, repeat it"
+            "nothing was changed: start kat on the member again. If `migrate finish` has failed, \
+             repeat it: it finishes, or lists the members that can still go back. Until it has \
+             finished, a new member with stock etcd can take the place of this one"
         }
         NoWayBack::Misread(_) => {
             "nothing was changed: start the member with its cluster, so that it applies the \

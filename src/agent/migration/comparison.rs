@@ -2,8 +2,8 @@
 //!
 //! Two programs apply the same log here, so HashKV is compared without being asked for: at the
 //! start, after each compaction, whose hash costs nothing, and every ten minutes. Hashes are
-//! comparable if their compact revisions are equal. HashKV omits leases and users; a difference
-//! there shows when it changes a key.
+//! comparable if their compact revisions are equal. HashKV covers only keys; `agreement.rs`
+//! compares the rest.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,9 +12,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::files::{DIVERGED, Files, WAL_DIR, diverged, remove};
+use super::files::{DIVERGED, Files, QUOTA, WAL_DIR, diverged, remove};
+use super::{agreement, quota};
 use crate::agent::errors::Report;
-use crate::agent::member::raise_corrupt;
+use crate::agent::member::{cannot_catch_up, raise_corrupt};
 use crate::ids::MemberId;
 use crate::net::blocking::run_blocking;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -34,8 +35,20 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const REMIND_EVERY: Duration = Duration::from_secs(3600);
 
 /// Watches a member until its migration is finished, and then removes etcd's old files. It returns
-/// only if the member has diverged, and must stop.
+/// only if the member must stop: it has diverged, or is a learner that cannot catch up.
 pub(in crate::agent) async fn supervise(
+    replica: &Replica,
+    peers: &Transport,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Report {
+    tokio::select! {
+        report = cannot_catch_up(peers) => report,
+        report = follow_phase(replica, peers, data_dir, wal_dir) => report,
+    }
+}
+
+async fn follow_phase(
     replica: &Replica,
     peers: &Transport,
     data_dir: &Path,
@@ -51,12 +64,18 @@ pub(in crate::agent) async fn supervise(
                 let marked = files.write(DIVERGED, format!("{why}\n").as_bytes());
                 return marked.err().unwrap_or_else(|| diverged(&why));
             }
+            () = agreement::watch(replica, peers) => {}
+            () = quota::watch(replica, &files) => {}
             () = await_finish(replica, peers) => {}
         }
+        peers.set_differing_members(0);
         tracing::info!(event, phase = "finished", "the migration from etcd is finished");
     }
     if replica.is_way_back_closed() {
-        let removing = run_blocking(move || files.remove_old().and(remove(&files.path(WAL_DIR))));
+        let removing = run_blocking(move || {
+            files.remove_old()?;
+            [WAL_DIR, QUOTA].into_iter().try_for_each(|name| remove(&files.path(name)))
+        });
         if let Ok(Err(Report { what, why, .. })) = removing.await {
             tracing::warn!(why, "the old files of etcd stay: {what}");
         }

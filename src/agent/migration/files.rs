@@ -22,6 +22,8 @@ pub(super) const NEW_SNAP: &str = "snap.back";
 pub(super) const GOING_BACK: &str = "back";
 /// The file that holds the `--wal-dir` of a compatible member, for the way back.
 pub(super) const WAL_DIR: &str = "wal-dir";
+/// The file that holds the quota of a compatible member in bytes, for the way back.
+pub(super) const QUOTA: &str = "quota";
 /// The file that says that the store differs from that of stock members.
 pub(super) const DIVERGED: &str = "diverged";
 

@@ -179,13 +179,16 @@ fn report(endpoint: &str, why: &Status) -> Report {
             (Kind::DENIED, "name a user with the root role: --user and --password-file, or --cert")
         }
         Code::FailedPrecondition if !is(refusals::NOT_FOR_LEARNER) => {
-            let fix = "every member must run kat, answer, and have the same keys. Start kat on \
-                       that member, or remove it, and repeat the command";
+            let fix = "every member must run kat, answer, and have the same data. Start kat on \
+                       that member, and repeat the command. Remove a member only if it is gone \
+                       for good, or has other keys, leases or users than a quorum";
             return Kind::NOT_FINISHED.report(what, fix).because(text);
         }
-        _ => {
-            (Kind::UNREACHABLE, "check --endpoints, the TLS flags and the members; then repeat it")
-        }
+        _ => (
+            Kind::UNREACHABLE,
+            "check --endpoints, the TLS flags and the members; then repeat it. If a call was cut \
+             off, members may have lost their way back: the next failure lists them",
+        ),
     };
     let causes = std::iter::successors(std::error::Error::source(why), |cause| cause.source());
     let cause = causes.last().map(ToString::to_string).filter(|cause| !text.contains(cause));

@@ -15,9 +15,11 @@
 //! - `plan.rs` locks and verifies etcd's files, and `others.rs` asks the other members. Neither
 //!   changes anything; `check.rs` is the command that runs only these.
 //! - `takeover.rs` and `back.rs` convert the directory; `files.rs` has the names of its files.
-//! - `comparison.rs` compares the stores while the cluster is compatible.
+//! - `comparison.rs` compares the keys while the cluster is compatible, and `agreement.rs` the
+//!   members, leases and users. `quota.rs` warns of a store that is too large for etcd's quota.
 //! - `finish.rs` is the client of the call that ends that phase.
 
+mod agreement;
 mod back;
 mod check;
 mod comparison;
@@ -25,6 +27,7 @@ mod files;
 mod finish;
 mod others;
 mod plan;
+mod quota;
 mod takeover;
 
 pub(crate) use back::{Returned, back};
@@ -34,4 +37,5 @@ pub(crate) use finish::{Finished, Login, finish};
 pub(crate) use others::TlsFiles;
 pub(super) use others::is_compatible;
 pub(super) use plan::Plan;
+pub(crate) use quota::Excess;
 pub(super) use takeover::{remember_wal_dir, take_over};

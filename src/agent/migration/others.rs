@@ -11,7 +11,7 @@ use crate::agent::errors::{Kind, Report};
 use crate::ids::MemberId;
 use crate::net::tls::{ClientTls, TlsOptions};
 use crate::proto::etcdserverpb::Member;
-use crate::transport::{Program, Transport, check_stock_version};
+use crate::transport::{Program, Transport, check_stock_version, overwrites_role};
 
 /// How long a member has to answer. One that is being taken over itself does not.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -55,6 +55,7 @@ pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>
         let (why, fix) = match program {
             Some(Program::Stock(version)) => {
                 let Err(why) = check_stock_version(version, plan.facts.is_auth_on) else {
+                    check_roles(plan, transport, member, version).await?;
                     continue;
                 };
                 let fix = "upgrade etcd first; or stop all members, and then start kat on each";
@@ -71,6 +72,43 @@ pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>
         return Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why));
     }
     Ok(others)
+}
+
+/// Refuses to join a stock member that lists a member with another role than raft gives it, unless
+/// kat can correct that. The two would decide differently on a promotion or a new learner.
+async fn check_roles(
+    plan: &Plan,
+    transport: &Transport,
+    stock: &Member,
+    version: &str,
+) -> Result<(), Report> {
+    let is_lasting = |member: &&Member| member.is_learner || !overwrites_role(version);
+    for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
+        let asking = timeout(ANSWER_WITHIN, transport.members_and_program(&stock.peer_ur_ls));
+        let Ok(Ok((list, _))) = asking.await else { continue };
+        let is_as_listed = |it: &Member| (it.id, it.is_learner) == (*id, *is_learner);
+        // A later entry may have changed its role.
+        if !list.members.iter().any(is_as_listed)
+            || plan.takeover.members().iter().any(is_as_listed)
+        {
+            continue;
+        }
+        let id = MemberId(*id);
+        let (why, fix) = match is_learner {
+            true => (
+                "a learner, but raft gives it a vote",
+                format!("run `etcdctl member promote {id}`"),
+            ),
+            false => (
+                "a voter, but raft gives it no vote",
+                format!("etcd cannot promote it: remove {id}, and add it again"),
+            ),
+        };
+        let fix = format!("nothing was changed; {fix}. Or stop all members, and start kat on each");
+        let report = Kind::TAKEOVER.report("kat cannot join the other members", fix);
+        return Err(report.because(format!("etcd lists member {id} as {why}")));
+    }
+    Ok(())
 }
 
 /// Checks the other members, and tells whether this one begins as compatible. A restore begins a

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
@@ -13,18 +13,19 @@ use crate::agent::member::{DATABASE, SNAP, WAL, wal_files};
 use crate::agent::units::size;
 use crate::ids::{LogIndex, Term};
 use crate::net::version::Version;
-use crate::replica::etcd::{EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_snap};
+use crate::replica::etcd::{Base, EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_base};
 use crate::small_file;
 use crate::store::Imported;
-use crate::store::etcd::{self, Facts, Limits, Roster, Unreadable};
+use crate::store::etcd::{self, Facts, Limits, Unreadable};
 
 /// The oldest release whose directory can be taken over.
 const OLDEST: &str = "3.4";
 
 /// The advice for a member whose files are damaged.
-const REPLACE: &str = "nothing was changed. Check that etcd itself starts on this directory, and \
-                       stop it with SIGTERM. If it does not start and the other members have a \
-                       quorum, remove this member, and add it again with a new directory";
+const REPLACE: &str = "nothing was changed. Start etcd on this directory. If it serves, keep the \
+                       member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
+                       etcd does not start and the other members have a quorum, remove this \
+                       member, and add it again with a new directory";
 
 /// The files of a stock member that can be taken over.
 pub(in crate::agent) struct Plan {
@@ -68,7 +69,7 @@ impl Plan {
             }
             facts.term = term;
         }
-        let base = needs_roster.then(|| read_roster(&files, &log)).transpose()?;
+        let base = find_base(&files, &log, needs_roster)?;
         let takeover = Takeover::new(log, &mut facts, base, limits).map_err(unfit)?;
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
         let plan = Plan {
@@ -160,13 +161,11 @@ pub(super) fn seconds(row_bytes: u64, key_versions: u64) -> u64 {
 fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
     let read = |directory: &Path| {
         let paths = wal_files(directory).map_err(|why| disk("read", directory, &why))?;
-        let mut opened = Vec::new();
-        for path in paths {
-            let file = open(&path)?;
-            lock(files, &file, |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared))?;
-            opened.push((path.display().to_string(), file));
+        if paths.is_empty() {
+            return Ok(None);
         }
-        (!opened.is_empty()).then(|| EtcdLog::read(opened).map_err(unfit)).transpose()
+        let log = read_files(files, &paths)?;
+        log.map(Some).map_err(|why| blame_old_files(files, &paths, why))
     };
     if let Some(log) = read(&files.wal_dir)? {
         return Ok(log);
@@ -180,6 +179,45 @@ fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
         let why = format!("{} has no .wal file", files.wal_dir.display());
         Kind::STORE.report(what, fix).because(why)
     })
+}
+
+/// Locks and reads the files of a WAL.
+fn read_files(files: &Files, paths: &[PathBuf]) -> Result<Result<EtcdLog<File>, Unfit>, Report> {
+    let mut opened = Vec::new();
+    for path in paths {
+        let file = open(path)?;
+        lock(files, &file, |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared))?;
+        opened.push((path.display().to_string(), file));
+    }
+    Ok(EtcdLog::read(opened))
+}
+
+/// Reports a WAL that cannot be read. If the files after the damage begin before a snapshot, the
+/// member needs no older ones.
+fn blame_old_files(files: &Files, paths: &[PathBuf], why: Unfit) -> Report {
+    let text = why.to_string();
+    let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
+    let is_enough = |first: &usize| {
+        let Some(begin) = paths.get(*first).and_then(|path| first_index(path)) else {
+            return false;
+        };
+        let rest = read_files(files, &paths[*first..]);
+        matches!(rest, Ok(Ok(log)) if log.snapshots().any(|(index, _)| index.0 >= begin))
+    };
+    // A gap between two files shows in the later one.
+    let mut candidates = damaged.into_iter().flat_map(|at| [at, at + 1]).filter(|at| *at > 0);
+    let Some(first) = candidates.find(is_enough) else { return unfit(why) };
+    let fix = format!(
+        "nothing was changed. A snapshot holds the entries of the WAL files before {}: move those \
+         files to another directory, and try again",
+        paths[first].display()
+    );
+    Report { fix, ..unfit(why) }
+}
+
+/// Returns the index in the name of a WAL file.
+fn first_index(path: &Path) -> Option<u64> {
+    u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
 
 /// Opens the database. If etcd died while it installed a snapshot, that is the snapshot's.
@@ -206,14 +244,18 @@ fn open_database(files: &Files, newest: Option<(LogIndex, Term)>) -> Result<(Fil
 }
 
 /// Reads the newest `.snap` file that is intact. Without one, the WAL must have every entry.
-fn read_roster(files: &Files, log: &EtcdLog<File>) -> Result<(LogIndex, Roster), Report> {
+fn find_base(files: &Files, log: &EtcdLog<File>, needs_roster: bool) -> Result<Base, Report> {
     for (index, term) in log.snapshots() {
         let path = files.path(SNAP).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
         if path.metadata().is_ok_and(|metadata| metadata.len() > SNAP_BYTES_MAX) {
-            return Err(unfit(Unfit::V2Data));
+            if needs_roster {
+                return Err(unfit(Unfit::V2Data));
+            }
+            continue;
         }
-        match small_file::read(&path, SNAP_BYTES_MAX).map(|bytes| read_snap(bytes.into())) {
-            Ok(Ok(roster)) => return Ok((index, roster)),
+        let file = small_file::read(&path, SNAP_BYTES_MAX);
+        match file.map(|bytes| read_base(index, bytes.into(), needs_roster)) {
+            Ok(Ok(base)) => return Ok(base),
             Ok(Err(Unreadable::V2Data)) => return Err(unfit(Unfit::V2Data)),
             Err(why) if why.kind() != io::ErrorKind::NotFound => {
                 return Err(disk("read", &path, &why));
@@ -222,7 +264,7 @@ fn read_roster(files: &Files, log: &EtcdLog<File>) -> Result<(LogIndex, Roster),
             Ok(Err(Unreadable::Malformed(_))) | Err(_) => {}
         }
     }
-    Ok(Default::default())
+    Ok(Base::empty(needs_roster))
 }
 
 pub(super) fn unfit(why: Unfit) -> Report {
@@ -235,6 +277,17 @@ pub(super) fn unfit(why: Unfit) -> Report {
         Unfit::Entry(..) => {
             "nothing was changed. Start etcd, so that it applies the entry, stop it with SIGTERM, \
              and try again"
+        }
+        Unfit::Strangers(_) => {
+            "nothing was changed. These are leftovers of an earlier cluster, and have no vote. \
+             Start etcd, run `etcdctl member remove ID` for each through this member, and try again"
+        }
+        Unfit::UnlistedVoter(_) => {
+            "nothing was changed. etcd cannot remove that voter: restore a snapshot of the \
+             cluster with `etcdutl snapshot restore`, and start kat on the result"
+        }
+        Unfit::OpenPromotion => {
+            "nothing was changed. Start etcd, write any key, stop it with SIGTERM, and try again"
         }
         Unfit::Io(_) => "nothing was changed: check the file system, and try again",
     };

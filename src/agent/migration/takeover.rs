@@ -98,6 +98,9 @@ fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
 
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
 pub(super) fn complete(files: &Files) -> Result<(), Report> {
+    if files.has(LOG) && !files.has(DATABASE) {
+        restore_link(files)?;
+    }
     if !files.has(LOG) || !files.has(IMPORT) || files.has(DATABASE) {
         return Ok(());
     }
@@ -105,18 +108,36 @@ pub(super) fn complete(files: &Files) -> Result<(), Report> {
         marker::replace_directory(&files.member_dir, OLD_SNAP)
             .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     }
-    // A directory that the operator has named, or has mounted, stays where it is.
-    fs::rename(files.path(WAL), files.path(OLD_WAL)).ok();
-    for directory in [&files.wal_dir, &files.path(WAL)] {
-        let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
-        for file in wal_files(directory).map_err(cannot_rename)? {
-            fs::rename(&file, file.with_extension(OLD_WAL)).map_err(cannot_rename)?;
-            sync(directory)?;
-        }
+    // A directory that the operator has named, linked or mounted stays where it is.
+    if !files.path(WAL).is_symlink() {
+        fs::rename(files.path(WAL), files.path(OLD_WAL)).ok();
     }
+    rename_wal_files(&files.wal_dir)?;
+    rename_wal_files(&files.path(WAL))?;
     marker::ensure(&files.member_dir);
     sync(&files.member_dir)?;
     remove(&files.path(IMPORT))?;
+    sync(&files.member_dir)
+}
+
+/// Hides the files of a WAL from etcd.
+fn rename_wal_files(directory: &Path) -> Result<(), Report> {
+    let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
+    for file in wal_files(directory).map_err(cannot_rename)? {
+        fs::rename(&file, file.with_extension(OLD_WAL)).map_err(cannot_rename)?;
+        sync(directory)?;
+    }
+    Ok(())
+}
+
+/// Puts a linked `member/wal` back that the takeover of release 0.2.0 has renamed.
+fn restore_link(files: &Files) -> Result<(), Report> {
+    let (link, wal) = (files.path(OLD_WAL), files.path(WAL));
+    if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
+        return Ok(());
+    }
+    rename_wal_files(&link)?;
+    fs::rename(&link, &wal).map_err(|why| disk("rename", &link, &why))?;
     sync(&files.member_dir)
 }
 

@@ -66,6 +66,7 @@ impl ClusterService {
         request: store::Request,
     ) -> Result<Vec<pb::Member>, Status> {
         let caller = self.member.caller(credentials).await?;
+        self.member.peers.prepare_change(&request).await?;
         let reply = self.member.replica.change_members(&caller, request).await?;
         Ok(expect_reply!(reply, Members))
     }

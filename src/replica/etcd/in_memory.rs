@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 
 use super::back::Leaving;
 use super::log::EtcdLog;
-use super::snap::read_snap;
+use super::members::Base;
+use super::snap::read_base;
 use super::takeover::Takeover;
 use crate::consensus::set_first_boot;
 use crate::proto::kat::peer;
@@ -48,10 +49,9 @@ impl EtcdFiles {
         let log = EtcdLog::read(vec![(String::new(), Cursor::new(&self.wal))])?;
         let mut facts = etcd::inspect(Cursor::new(&self.database))?;
         let base = match log.snapshots().next().zip(self.snap.clone()) {
-            Some(((index, _), file)) => (index, read_snap(Bytes::from(file))?),
-            None => Default::default(),
+            Some(((index, _), file)) => read_base(index, Bytes::from(file), facts.needs_roster())?,
+            None => Base::empty(facts.needs_roster()),
         };
-        let base = facts.needs_roster().then_some(base);
         let mut takeover = Takeover::new(log, &mut facts, base, Limits::default())?;
         let state = engines.states.open(0)?;
         etcd::import(&*state, Cursor::new(&self.database), takeover.source())?;

@@ -6,6 +6,7 @@
 //!
 //! - `wal.rs` reads and writes the records of etcd's WAL, and `snap.rs` its `.snap` files.
 //! - `log.rs` resolves the records into entries, and aligns those with the database.
+//! - `members.rs` finds the member list and the raft configuration of a database.
 //! - `takeover.rs` writes a member of kat, and `back.rs` the files of etcd.
 //! - `in_memory.rs` runs both without files, for tests.
 //!
@@ -14,6 +15,7 @@
 mod back;
 pub mod in_memory;
 mod log;
+mod members;
 mod snap;
 mod takeover;
 #[cfg(test)]
@@ -23,7 +25,10 @@ mod wal;
 
 pub(crate) use self::back::{Leaving, NoWayBack};
 pub(crate) use self::log::EtcdLog;
-pub(crate) use self::snap::{SNAP_BYTES_MAX, read_snap};
+pub(crate) use self::members::Base;
+#[cfg(any(test, fuzzing))]
+pub(crate) use self::snap::read_snap;
+pub(crate) use self::snap::{SNAP_BYTES_MAX, read_base};
 pub(crate) use self::takeover::Takeover;
 pub(crate) use self::unfit::Unfit;
 #[cfg(any(test, fuzzing))]

@@ -3,23 +3,41 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::members::Base;
+use crate::ids::LogIndex;
 use crate::proto::kat::etcd_log::SnapshotFile;
 use crate::proto::kat::peer;
 use crate::replica::snapshots::conf_state;
-use crate::store::etcd::{Roster, Unreadable, View};
+use crate::store::etcd::{Roster, Unreadable, View, Votes};
 
 /// The largest v2 store that is read, which is etcd's limit between members. Members alone take
 /// kilobytes.
 pub(crate) const SNAP_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads the members in a `.snap` file.
+/// Reads the `.snap` file of an entry: raft's configuration, and the v2 store if it is needed.
+pub(crate) fn read_base(
+    index: LogIndex,
+    file: Bytes,
+    needs_roster: bool,
+) -> Result<Base, Unreadable> {
+    let snapshot = decode(file)?;
+    let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
+    Ok(Base { index, roster, votes: Votes::of_snapshot(&snapshot) })
+}
+
+/// Reads the v2 store in a `.snap` file.
+#[cfg(any(test, fuzzing))]
 pub(crate) fn read_snap(file: Bytes) -> Result<Roster, Unreadable> {
+    Ok(read_base(LogIndex(0), file, true)?.roster.unwrap_or_default())
+}
+
+fn decode(file: Bytes) -> Result<peer::Snapshot, Unreadable> {
     let malformed = |why: prost::DecodeError| Unreadable::Malformed(why.to_string());
     let file = SnapshotFile::decode(file).map_err(malformed)?;
     if crc32c::crc32c(&file.data) != file.checksum() {
         return Err(Unreadable::Malformed("it does not match its checksum".to_owned()));
     }
-    Roster::from_snapshot(&peer::Snapshot::decode(file.data).map_err(malformed)?)
+    peer::Snapshot::decode(file.data).map_err(malformed)
 }
 
 /// Returns the `.snap` file of a store.

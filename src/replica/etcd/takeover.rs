@@ -3,6 +3,7 @@
 use std::io::{Read, Seek};
 
 use super::log::{Aligned, EtcdLog, Located};
+use super::members::{Base, Change, Configuration};
 use super::unfit::{Unfit, damaged};
 use crate::consensus::{Identity, transfer};
 use crate::engine::Engine;
@@ -21,41 +22,45 @@ pub(crate) struct Takeover<F> {
     source: Source,
     /// The members and the cluster version, with the changes that the database lacks.
     newest: Roster,
+    mislisted: Vec<Member>,
 }
 
 impl<F: Read + Seek> Takeover<F> {
-    /// Checks that kat can continue a log. `base` is the v2 store of a snapshot, with the index of
-    /// that, if the members of the database may be outdated. The conditions in `database` are
-    /// brought up to the last entry.
+    /// Checks that kat can continue a log. The conditions in `database` are brought up to the last
+    /// entry.
     pub(crate) fn new(
         mut log: EtcdLog<F>,
         database: &mut Facts,
-        base: Option<(LogIndex, Roster)>,
+        base: Base,
         limits: Limits,
     ) -> Result<Takeover<F>, Unfit> {
         let aligned = log.align(database)?;
         let (entries, applied) = (&aligned.entries, aligned.position.0.0);
         let (before, after) = entries.split_at(entries.partition_point(|it| it.index <= applied));
-        let roster = base.map(|(LogIndex(index), roster)| {
-            if before.first().is_some_and(|first| first.index > index + 1) {
-                return Err(damaged(format!("no .snap file goes with entry {}", before[0].index)));
-            }
-            let later = &before[before.partition_point(|it| it.index <= index)..];
-            replay(&mut log, later, roster, limits)
-        });
-        let roster = roster.transpose()?;
-        let members = roster.as_ref().map_or_else(|| database.members.clone(), Roster::members);
-        let version = roster.as_ref().and_then(Roster::version);
-        let newest = Roster::new(members, version.or(database.cluster_version.as_ref()));
+        let (index, has_roster) = (base.index.0, base.roster.is_some());
+        let first = before.first().map_or(applied + 1, |first| first.index);
+        if has_roster && !before.is_empty() && first > index + 1 {
+            return Err(damaged(format!("no .snap file goes with entry {first}")));
+        }
+        let later = &before[before.partition_point(|it| it.index <= index)..];
+        let changes = read_changes(&mut log, later, has_roster)?;
+        let changes = (first <= index + 1).then_some(&changes[..]);
+        let mut members = Configuration::of(base, changes, database, limits)?;
+        members.check()?;
+        if members.roster.version().is_none() {
+            members.roster.set_version(database.cluster_version.as_ref());
+        }
         for entry in after {
             log.check(entry)?;
             if entry.subject == Some(Subject::Condition) {
                 database.follow(&log.entry(entry)?.data);
             }
         }
-        let newest = replay(&mut log, after, newest, limits)?;
-        let source = Source { cluster: log.identity().cluster, position: aligned.position, roster };
-        Ok(Takeover { log, aligned, source, newest })
+        let newest = members.after(&read_changes(&mut log, after, true)?, limits)?;
+        let (mislisted, Configuration { roster, votes }) = (members.mislisted(), members);
+        let (cluster, position) = (log.identity().cluster, aligned.position);
+        let source = Source { cluster, position, roster: has_roster.then_some(roster), votes };
+        Ok(Takeover { log, aligned, source, newest, mislisted })
     }
 
     pub(crate) fn identity(&self) -> Identity {
@@ -70,6 +75,11 @@ impl<F: Read + Seek> Takeover<F> {
     /// Returns the members after the last entry.
     pub(crate) fn members(&self) -> Vec<Member> {
         self.newest.members()
+    }
+
+    /// Returns the members that etcd lists with another role than raft gives them, as listed.
+    pub(crate) fn mislisted(&self) -> &[Member] {
+        &self.mislisted
     }
 
     /// Returns the cluster version after the last entry.
@@ -105,23 +115,24 @@ fn kept(Aligned { position, entries, .. }: &Aligned) -> ((LogIndex, Term), &[Loc
     (cut.unwrap_or(*position), &entries[begin..])
 }
 
-/// Applies the entries that change the members or the version.
-fn replay<F: Read + Seek>(
+/// Reads the entries that change the members or the version.
+fn read_changes<F: Read + Seek>(
     log: &mut EtcdLog<F>,
     entries: &[Located],
-    mut roster: Roster,
-    limits: Limits,
-) -> Result<Roster, Unfit> {
+    has_v2_store: bool,
+) -> Result<Vec<Change>, Unfit> {
+    let mut changes = Vec::new();
     for entry in entries {
         match entry.subject {
             Some(Subject::Members | Subject::MembersSince35) => {
-                let data = transfer::payload(log.entry(entry)?).map_err(damaged)?;
-                roster.apply(&data, limits).map_err(|why| Unfit::of_entry(entry.index, why))?;
+                changes.push((entry.index, transfer::payload(log.entry(entry)?).map_err(damaged)?));
             }
             // The database holds any other request, but not one of the v2 API.
-            None if matches!(log.check(entry), Err(Unfit::V2Data)) => return Err(Unfit::V2Data),
+            None if has_v2_store && matches!(log.check(entry), Err(Unfit::V2Data)) => {
+                return Err(Unfit::V2Data);
+            }
             _ => {}
         }
     }
-    Ok(roster)
+    Ok(changes)
 }

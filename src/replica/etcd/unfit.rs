@@ -2,6 +2,7 @@
 
 use std::io;
 
+use crate::ids::MemberId;
 use crate::store::etcd::Unreadable;
 
 /// The reason why the files of a stock member cannot be taken over.
@@ -13,6 +14,12 @@ pub(crate) enum Unfit {
     V2Data,
     #[error("cannot read entry {0} of etcd's WAL: {1}")]
     Entry(u64, String),
+    #[error("etcd lists {}, which raft does not know as members", join(.0))]
+    Strangers(Vec<MemberId>),
+    #[error("raft's voter {0} is not in the member list")]
+    UnlistedVoter(MemberId),
+    #[error("the WAL ends with a promotion that some releases of etcd reject")]
+    OpenPromotion,
     #[error("cannot read etcd's WAL: {0}")]
     Io(#[from] io::Error),
 }
@@ -24,6 +31,10 @@ impl Unfit {
             Unreadable::Malformed(why) => Unfit::Entry(index, why),
         }
     }
+}
+
+fn join(ids: &[MemberId]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 pub(super) fn damaged(why: impl std::fmt::Display) -> Unfit {

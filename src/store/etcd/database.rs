@@ -7,6 +7,7 @@ use prost::Message as _;
 
 use super::decode::{Command, decode};
 use super::roster::Roster;
+use super::votes::Votes;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Frozen};
 use crate::ids::{ClusterId, LogIndex, Term};
@@ -29,6 +30,8 @@ pub(crate) struct Facts {
     pub(crate) storage: Option<(u32, u32)>,
     pub(crate) cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
+    /// Raft's configuration after the last change, from 3.5 on. A restore leaves the old one.
+    pub(crate) votes: Option<Votes>,
     pub(crate) is_auth_on: bool,
     pub(crate) alarms: Vec<AlarmMember>,
     pub(crate) is_downgrading: bool,
@@ -51,7 +54,7 @@ impl Facts {
             self.storage = None;
         }
         if version == (3, 4) {
-            self.term = Term(0);
+            (self.term, self.votes) = (Term(0), None);
         }
     }
 
@@ -97,6 +100,10 @@ impl Facts {
                 self.members.extend(serde_json::from_slice(row).map(file::Member::into_member));
             }
             (b"meta", b"consistent_index") => self.index = LogIndex(count()),
+            (b"meta", b"confState") => {
+                let raft = serde_json::from_slice::<file::ConfState>(row).ok();
+                self.votes = raft.and_then(|raft| Votes::new(&raft.voters, &raft.learners));
+            }
             (b"meta", b"term") => self.term = Term(count()),
             (b"meta", b"storageVersion") => self.storage = release(row),
             _ => {}
@@ -124,6 +131,8 @@ pub(crate) struct Source {
     pub(crate) position: (LogIndex, Term),
     /// The members at that position, if those of the database may be outdated.
     pub(crate) roster: Option<Roster>,
+    /// The raft configuration there. The store gets no other members.
+    pub(crate) votes: Votes,
 }
 
 /// Writes the rows of a database into an empty engine, and makes them durable.

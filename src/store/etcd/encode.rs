@@ -105,7 +105,8 @@ fn conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<u8>, Re
         }
         Request::MemberUpdate(log::MemberUpdate { member: id, peer_urls: peer_ur_ls }) => {
             // etcd overwrites this flag together with the URLs.
-            let is_learner = reader.members().iter().any(|it| it.id == id && it.is_learner);
+            let is_learner = reader.members().iter().any(|it| it.id == id && it.is_learner)
+                || reader.mislisted_members().iter().any(|it| it.0 == id);
             let member = Member { id, peer_ur_ls, is_learner, ..Member::default() };
             (Kind::Update, id, json(&member, false))
         }

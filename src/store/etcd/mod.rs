@@ -8,6 +8,7 @@
 //! - `apply.rs` applies such a command as etcd does, and `check.rs` refuses before a proposal
 //!   what would crash or split stock members.
 //! - `roster.rs` reads and writes the v2 store, in which 3.4 and 3.5 keep their members.
+//! - `votes.rs` has their raft configuration, which can differ from their member list.
 //! - `database.rs` inspects, imports and exports the database of a member.
 
 mod apply;
@@ -18,6 +19,7 @@ mod encode;
 mod roster;
 #[cfg(test)]
 mod tests;
+mod votes;
 
 pub(crate) use self::apply::Limits;
 pub(crate) use self::database::{
@@ -25,4 +27,5 @@ pub(crate) use self::database::{
 };
 pub(crate) use self::decode::{Subject, Unreadable, is_etcd_entry, subject};
 pub(crate) use self::encode::encode;
-pub(crate) use self::roster::Roster;
+pub(crate) use self::roster::{Roster, Updates};
+pub(crate) use self::votes::Votes;

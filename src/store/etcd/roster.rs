@@ -14,10 +14,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Limits;
 use super::decode::{Attributes, Unreadable, decode, malformed};
+use super::votes::{Step, Votes};
 use crate::engine::Batch;
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
@@ -28,15 +30,47 @@ use crate::store::snapshot::export::release;
 use crate::store::snapshot::import::{MEMBERS_MAX, member_id};
 
 /// The members of a cluster at some entry.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Roster(pub(in crate::store) Members);
+
+/// The effect that an update of a member's URLs has on its role in the list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Updates {
+    /// As in kat, and from etcd 3.5.31 and 3.6.12 on.
+    KeepRole,
+    OverwriteRole,
+}
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Tree {
-    root: Node,
+struct Tree<R> {
+    root: R,
     #[serde(default)]
     current_version: u32,
+}
+
+/// A directory, with as much of its children as is read.
+#[derive(Default, Deserialize)]
+struct Directory<T> {
+    #[serde(rename = "Children")]
+    children: Option<T>,
+}
+
+/// The children of the root. Keys of clients are skipped unread: they may nest without limit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Top {
+    #[serde(rename = "0")]
+    cluster: Node,
+    #[serde(rename = "1")]
+    keys: Directory<BTreeMap<String, IgnoredAny>>,
+}
+
+impl Top {
+    fn read(json: &[u8]) -> Result<Top, Unreadable> {
+        let tree: Tree<Directory<Top>> = serde_json::from_slice(json).map_err(malformed)?;
+        Ok(tree.root.children.unwrap_or_default())
+    }
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -84,44 +118,47 @@ impl Roster {
     pub(crate) fn new(all: Vec<Member>, version: Option<&String>) -> Roster {
         let mut members = Members::default();
         all.into_iter().for_each(|member| members.insert(member));
-        version.into_iter().for_each(|version| members.load_version(version.as_bytes()));
-        Roster(members)
+        let mut roster = Roster(members);
+        roster.set_version(version);
+        roster
     }
 
-    /// Reads the v2 store of a raft snapshot. Raft decides who is a learner: in older releases an
-    /// update of its URLs lists a learner as a voter.
+    /// Reads the v2 store of a leader's snapshot, with the voters and learners of raft. Keys of the
+    /// v2 API are ignored.
     pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, Unreadable> {
-        let mut roster = Roster::from_json(&snapshot.data)?;
-        let conf_state = snapshot.metadata.as_ref().and_then(|it| it.conf_state.as_ref());
-        for member in roster.members() {
-            if conf_state.is_some_and(|raft| raft.learners.contains(&member.id)) {
-                roster.0.insert(Member { is_learner: true, ..member });
-            }
+        let mut roster = Roster::from_node(&Top::read(&snapshot.data)?.cluster)?;
+        if let Some(votes) = Votes::of_snapshot(snapshot) {
+            votes.assign(roster.members()).into_iter().for_each(|member| roster.set(member));
         }
         Ok(roster)
     }
 
     /// Reads a v2 store.
     pub(crate) fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
-        let Tree { root, .. } = serde_json::from_slice(json).map_err(malformed)?;
-        if root.list(&["1"]).next().is_some() {
+        let Top { cluster, keys } = Top::read(json)?;
+        if keys.children.is_some_and(|keys| !keys.is_empty()) {
             return Err(Unreadable::V2Data);
         }
-        if root.list(&["0", "members"]).count() > MEMBERS_MAX {
+        Roster::from_node(&cluster)
+    }
+
+    /// Reads the directory `/0`.
+    fn from_node(cluster: &Node) -> Result<Roster, Unreadable> {
+        if cluster.list(&["members"]).count() > MEMBERS_MAX {
             return Err(malformed("it has too many members"));
         }
         let id = |name: &str| member_id(name.as_bytes()).ok_or_else(|| malformed("bad member id"));
         let mut members = Members::default();
-        for (name, node) in root.list(&["0", "members"]) {
+        for (name, node) in cluster.list(&["members"]) {
             let RaftAttributes { peer_urls, is_learner } = node.parse("raftAttributes")?;
             let (id, peer_ur_ls) = (id(name)?, peer_urls.unwrap_or_default());
             let Attributes { name, client_urls: client_ur_ls } = node.parse("attributes")?;
             members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });
         }
-        for (name, _) in root.list(&["0", "removed_members"]) {
+        for (name, _) in cluster.list(&["removed_members"]) {
             members.insert_removed(MemberId(id(name)?));
         }
-        if let Some(Node { value, .. }) = root.find(&["0", "version"]) {
+        if let Some(Node { value, .. }) = cluster.find(&["version"]) {
             release(value.as_bytes()).ok_or_else(|| malformed("bad cluster version"))?;
             members.load_version(value.as_bytes());
         }
@@ -153,18 +190,49 @@ impl Roster {
         json(&Tree { root, current_version: 2 }).into_bytes()
     }
 
-    /// Applies an entry, if it changes the members or the version. One that the store would
-    /// reject changes nothing.
-    pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<(), Unreadable> {
-        let Some(mut command) = decode(data)? else { return Ok(()) };
-        limits.settle(&self.0, &mut command.request);
-        let unused = &mut Batch::default();
-        match command.request {
-            Request::ClusterVersion(version) => self.0.decide(version, unused),
-            Request::MemberAttributes(attributes) => drop(self.0.describe(attributes, unused)),
-            request => drop(self.0.change(request, unused)),
+    /// Applies an entry to the list and to raft's configuration, if it changes the members or the
+    /// version. One that the list rejects changes nothing.
+    pub(crate) fn follow(
+        &mut self,
+        votes: &mut Votes,
+        data: &Bytes,
+        limits: Limits,
+        updates: Updates,
+    ) -> Result<(), Unreadable> {
+        let is_accepted = self.apply(data, limits)?;
+        let Some((id, step)) = Step::read(data).filter(|_| is_accepted) else { return Ok(()) };
+        votes.follow(id, step);
+        if let (Step::Update { is_learner }, Updates::OverwriteRole) = (step, updates)
+            && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
+        {
+            self.set(Member { is_learner, ..member });
         }
         Ok(())
+    }
+
+    /// Applies an entry to the list, and tells whether that has accepted it.
+    pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<bool, Unreadable> {
+        let Some(mut command) = decode(data)? else { return Ok(false) };
+        limits.settle(&self.0, &mut command.request);
+        let unused = &mut Batch::default();
+        Ok(match command.request {
+            Request::ClusterVersion(version) => {
+                self.0.decide(version, unused);
+                true
+            }
+            Request::MemberAttributes(attributes) => self.0.describe(attributes, unused).is_ok(),
+            request => self.0.change(request, unused).is_ok(),
+        })
+    }
+
+    /// Takes a cluster version, if there is one.
+    pub(crate) fn set_version(&mut self, version: Option<&String>) {
+        version.into_iter().for_each(|version| self.0.load_version(version.as_bytes()));
+    }
+
+    /// Replaces the row of a member.
+    pub(crate) fn set(&mut self, member: Member) {
+        self.0.insert(member);
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {
@@ -173,5 +241,20 @@ impl Roster {
 
     pub(crate) fn version(&self) -> Option<&String> {
         self.0.version()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_of_any_depth_are_found_and_skipped() {
+        let keys = format!("{}null{}", r#"{"Children":{"a":"#.repeat(5000), "}}".repeat(5000));
+        let cluster = r#"{"Children":{"members":{"Children":{"ab":{}}}}}"#;
+        let json = format!(r#"{{"Root":{{"Children":{{"0":{cluster},"1":{keys},"2":{keys}}}}}}}"#);
+        assert!(matches!(Roster::from_json(json.as_bytes()), Err(Unreadable::V2Data)));
+        let snapshot = peer::Snapshot { data: json.into(), metadata: None };
+        assert_eq!(Roster::from_snapshot(&snapshot).unwrap().members()[0].id, 0xab);
     }
 }

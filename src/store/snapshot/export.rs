@@ -10,6 +10,7 @@
 //!                  downgrade                     JSON, if it is put back
 //!                  katFormat                     4 BE, if it is not the first
 //!                  katWriter                     the version of kat that began this format
+//!                  origin                        between members only: see below
 //! key              main (8 BE) · '_' · sub (8 BE), and 't' behind a deletion's
 //!                                                KeyValue
 //! lease            id (8 BE)                     leasepb.Lease
@@ -24,6 +25,9 @@
 //!
 //! All of it comes from one frozen engine, and an entry is one batch: the file is
 //! exactly as of the entry that it names, and writes go on meanwhile.
+//!
+//! etcd refuses a file of a newer version. So if the data came from an older etcd, a file has that
+//! version as those of its cluster and its storage. Newer versions upgrade it when they start.
 //!
 //! This is all that a store consists of, apart from the id of its cluster, which the
 //! reader of the file must know (`import.rs`).
@@ -99,14 +103,23 @@ pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
 impl Rows<'_> {
     /// Writes all buckets. Their names ascend.
     pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
-        let members = self.members()?;
+        let mut members = self.members()?;
+        let origin = self.0.get(META, meta::ORIGIN);
+        let origin = origin.filter(|_| self.0.get(META, meta::COMPATIBLE).is_none());
+        let version = members.version().and_then(|version| release(version.as_bytes()));
+        let is_lowered = |origin: &&[u8]| recipient == Recipient::Any && release(origin) < version;
+        if let Some(origin) = origin.as_deref().filter(is_lowered) {
+            members.load_version(origin);
+        }
         file.bucket(b"alarm", |file| self.alarms(file))?;
         file.bucket(b"auth", |file| self.auth(file))?;
         file.bucket(b"authRoles", |file| self.accounts(ROLE, file))?;
         file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
         file.bucket(b"cluster", |file| {
             write_versions(&members, file)?;
-            self.format(recipient, file)
+            self.format(recipient, file)?;
+            let origin = origin.as_deref().filter(|_| recipient == Recipient::Member);
+            origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
         })?;
         file.bucket(b"key", |file| self.revisions(file))?;
         file.bucket(b"lease", |file| self.leases(file))?;
@@ -217,12 +230,11 @@ impl Rows<'_> {
         file: &mut impl Buckets,
     ) -> io::Result<()> {
         let version = members.version().and_then(|version| release(version.as_bytes()));
-        let reads = |minor| {
-            recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, minor))
-        };
+        let reads_term =
+            recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, 5));
         let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
-        if reads(5) {
+        if reads_term {
             file.put(b"confState", &json(&ConfState::of(members)))?;
         }
         file.put(b"consistent_index", &index.to_be_bytes())?;
@@ -237,11 +249,11 @@ impl Rows<'_> {
                 file.put(name.as_bytes(), &key[..len])?;
             }
         }
-        // That of the cluster, as soon as there is one: so it is with etcd.
-        if let Some(version) = members.version().filter(|_| reads(6)) {
+        // That of the cluster, from 3.6 on: so it is with etcd.
+        if let Some(version) = members.version().filter(|_| version >= Some((3, 6))) {
             file.put(b"storageVersion", version.as_bytes())?;
         }
-        if reads(5) { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
+        if reads_term { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
     }
 }
 

@@ -12,7 +12,8 @@
 //! - The bucket `members` says who belongs to the cluster: after a restore, `confState` may
 //!   be that of the cluster before. But etcd before 3.5.20 leaves a learner that it promotes
 //!   a learner in `members`, and older releases list a learner whose URLs change as a voter;
-//!   there `confState` is right.
+//!   there `confState` is right. A member that continues with etcd's log knows raft's configuration
+//!   itself (`etcd/votes.rs`).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -38,8 +39,8 @@ use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER};
 use crate::store::outcome::{Damaged, ImportError, Membership};
 use crate::store::schema::{
-    AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, Version, format_number, meta,
-    number, pair_row,
+    AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, Version, format_number, is_origin,
+    meta, number, pair_row,
 };
 
 /// Bytes of rows that go to the engine at once.
@@ -238,6 +239,7 @@ struct Rows {
     voters: Vec<u64>,
     learners: Vec<u64>,
     release: (u32, u32),
+    cluster_version: Vec<u8>,
     /// That of entries and rows.
     format: u32,
     /// The version of kat that began it.
@@ -268,6 +270,7 @@ impl Rows {
             voters: Vec::new(),
             learners: Vec::new(),
             release: NEWEST,
+            cluster_version: Vec::new(),
             format: FIRST_FORMAT,
             writer: String::new(),
         }
@@ -367,7 +370,9 @@ impl Rows {
             b"clusterVersion" => {
                 release(row)?;
                 self.batch.put(META, meta::VERSION, row);
+                row.clone_into(&mut self.cluster_version);
             }
+            b"origin" if is_origin(row) => self.batch.put(META, meta::ORIGIN, row),
             b"katFormat" => self.format = format_number(row)?,
             b"katWriter" => {
                 // An error shows it to the operator.
@@ -458,6 +463,10 @@ impl Rows {
                 self.batch.put(META, name, &revision.to_be_bytes());
             }
         }
+        // Between members of kat, an older version is that of a downgrade.
+        if (source.is_some() || !self.keeps_members) && is_origin(&self.cluster_version) {
+            self.batch.put(META, meta::ORIGIN, &self.cluster_version);
+        }
         open::begin(&genesis, self.revision, &mut self.batch);
         self.batch.put(META, meta::FORMAT, &self.format.to_be_bytes());
         let imported = Imported {
@@ -478,18 +487,21 @@ impl Rows {
         if is_missing || index.0.max(term.0) >= COUNT_MAX.cast_unsigned() {
             return Err(bad("it has no valid raft index and term"));
         }
+        let mut members: Vec<_> = std::mem::take(&mut self.members).into_values().collect();
         if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
             roster.removed().for_each(|id| members::write_removed(id, &mut self.batch));
             if let Some(version) = roster.version() {
                 self.batch.put(META, meta::VERSION, version.as_bytes());
             }
-            return Ok(Genesis { cluster, members: roster.all().cloned().collect(), index, term });
+            members = roster.all().cloned().collect();
         }
-        for (id, member) in &mut self.members {
-            member.is_learner |= self.learners.contains(id);
-            member.is_learner &= !self.voters.contains(id);
+        if let Some(source) = source {
+            return Ok(Genesis { cluster, members: source.votes.assign(members), index, term });
         }
-        let members = std::mem::take(&mut self.members).into_values().collect();
+        for member in &mut members {
+            member.is_learner |= self.learners.contains(&member.id);
+            member.is_learner &= !self.voters.contains(&member.id);
+        }
         Ok(Genesis { cluster, members, index, term })
     }
 

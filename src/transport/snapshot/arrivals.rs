@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use super::failures::Failures;
 use super::room::Room;
 
 /// The snapshots of raft leaders, of which one arrives at a time.
@@ -18,13 +19,21 @@ pub(crate) struct Arrivals {
     arrived: AtomicU64,
     size: AtomicU64,
     pub(crate) room: Room,
+    pub(super) failures: Arc<Failures>,
 }
 
 impl Arrivals {
     pub(crate) fn new() -> Arrivals {
         let turn = Arc::new(Semaphore::new(1));
         let (arrived, size) = Default::default();
-        Arrivals { turn, last: Mutex::default(), arrived, size, room: Room::default() }
+        Arrivals {
+            turn,
+            last: Mutex::default(),
+            arrived,
+            size,
+            room: Room::default(),
+            failures: Arc::default(),
+        }
     }
 
     /// So many bytes of a snapshot have arrived, of about `size`.

@@ -7,7 +7,8 @@
 //! it is written to a file first.
 //!
 //! A snapshot is refused before anything is written if the disk has no room for it, or if the
-//! sender is not the raft leader that this member knows.
+//! sender is not the raft leader that this member knows. `failures.rs` limits the transfers of a
+//! snapshot that cannot be used.
 
 use std::io;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::{Buf as _, Bytes};
 use http::{HeaderMap, StatusCode};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 use super::room;
 use crate::ids::{MemberId, Term};
@@ -43,7 +45,21 @@ const PIECES_MAX: usize = 8;
 /// After so many bytes the disk is asked again how much space it has: other programs use it, too.
 const ROOM_CHECK_EVERY: u64 = 8 << 20;
 
+/// How often a transport is looked at until it is attached.
+const ATTACHED_EVERY: Duration = Duration::from_millis(200);
+
 impl Transport {
+    /// Waits until this learner has given up on the snapshots of its leader, and returns why.
+    pub(crate) async fn gave_up_on_snapshots(&self) -> String {
+        let failures = loop {
+            if let Ok(local) = self.attached() {
+                break Arc::clone(&local.arrivals.failures);
+            }
+            sleep(ATTACHED_EVERY).await;
+        };
+        failures.given_up().await
+    }
+
     /// Sets the function that is called when the disk lacks space for a snapshot, with the bytes
     /// that have to be free. It may block. The transport must be attached.
     pub(crate) fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
@@ -75,7 +91,8 @@ pub(crate) async fn snapshot(
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
     let mut input = Input::new(body, SILENCE_MAX);
     let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
-    let sender = transport.name(MemberId(message.from));
+    local.arrivals.failures.admit(message.term, Instant::now()).inspect_err(log)?;
+    let (term, sender) = (message.term, transport.name(MemberId(message.from)));
     let transfer = local.metrics.received_snapshots.begin(&sender);
     let busy = || {
         let text = "the member is stopping, or a newer snapshot is arriving";
@@ -100,9 +117,21 @@ pub(crate) async fn snapshot(
         installed
     });
     let received = end.run_until_cancelled(download.receive(input, out)).await;
-    received.ok_or_else(busy)?.map_err(|why| failed("save KV snapshot", &why))?;
+    let count = |why: &io::Error| {
+        let reader = local.replica.reader();
+        let is_voter = reader.voters().contains(&local.id());
+        local.arrivals.failures.add(term, &why.to_string(), is_voter, Instant::now());
+    };
+    received.ok_or_else(busy)?.map_err(|why| {
+        // The next transfer of a declared size is refused before it begins.
+        if is_etcd && why.kind() == io::ErrorKind::StorageFull {
+            count(&why);
+        }
+        failed("save KV snapshot", &why)
+    })?;
     let installed = installing.await.map_err(|why| failed("process raft message", &why))?;
-    installed.map_err(|why| failed("process raft message", &why))?;
+    installed.inspect_err(count).map_err(|why| failed("process raft message", &why))?;
+    local.arrivals.failures.clear();
     transfer.succeed();
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -169,7 +198,7 @@ impl Download {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
                 let fits = local.arrivals.room.ensure(*size, bytes, free).await;
-                fits.map_err(|Refused(_, why)| io::Error::other(why))?;
+                fits.map_err(|Refused(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
             local.arrivals.set_progress(bytes, *size);
             if out.send(piece).await.is_err() {
@@ -214,6 +243,7 @@ fn import_database(
     message: Message,
     mut stream: Joiner,
 ) -> io::Result<Received> {
+    replica.check_v2_keys(&message).map_err(io::Error::other)?;
     let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
     let bytes = io::copy(&mut stream, &mut file)?;
     let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;

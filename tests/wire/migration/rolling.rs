@@ -116,6 +116,7 @@ impl Rolling<'_> {
             let is_logged =
                 |line: &str| line.contains("migration_phase") && line.contains(r#""finished""#);
             until("the new phase is logged", || member.log().lines().any(is_logged).then_some(()));
+            assert!(!member.whole_log().contains("migration_diverged"), "a false alarm");
         }
         self.cluster[0].kill();
         unchanged_by(&through, || Migrate::back(&through).refused("no way back"));

@@ -14,7 +14,7 @@ use super::client::JoinClient;
 use super::wire::{Credentials, Standing};
 use crate::agent::config::Config;
 use crate::agent::errors::{Kind, Report};
-use crate::agent::member::Member;
+use crate::agent::member::{Member, cannot_catch_up};
 use crate::agent::process::Stop;
 use crate::endpoint::Endpoint;
 
@@ -84,6 +84,7 @@ impl Joining {
                     Kind::EXCLUDED.report(what, "run the same command again").because(why.reason())
                 }
             }),
+            report = cannot_catch_up(member.peers()) => Err(report),
             () = stop.token.cancelled() => Err(interrupted(stop)),
         };
         // The others may count on a voter, even if the answer was lost that it is one.

@@ -1,0 +1,99 @@
+//! [`Failures`]: snapshots that have arrived and could not be used.
+//!
+//! A raft leader sends its snapshot again as soon as one has failed, and each costs it a read of
+//! its whole store. After a few failures a learner gives up, and exits. A voter stays, because its
+//! vote can elect a leader with a usable snapshot; it refuses those of this leader for a while.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::transport::refused::Refused;
+
+/// Failures in a row after which the cause counts as lasting.
+const FAILURES_MAX: u32 = 3;
+/// How long a voter then refuses the snapshots of that leader.
+const PAUSE: Duration = Duration::from_secs(60);
+
+/// The failures since the last usable snapshot.
+#[derive(Default)]
+pub(super) struct Failures {
+    last: Mutex<Option<Last>>,
+    /// The reason why this learner has given up.
+    reason: OnceLock<String>,
+    has_given_up: CancellationToken,
+}
+
+struct Last {
+    count: u32,
+    term: u64,
+    at: Instant,
+    why: String,
+}
+
+impl Failures {
+    /// Refuses a snapshot that is likely to fail as those before it.
+    pub(super) fn admit(&self, term: u64, now: Instant) -> Result<(), Refused> {
+        match &*self.last.lock() {
+            Some(last)
+                if last.count >= FAILURES_MAX && last.term == term && now < last.at + PAUSE =>
+            {
+                let text = format!("the last snapshots could not be used: {}", last.why);
+                Err(Refused(StatusCode::SERVICE_UNAVAILABLE, text.into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn add(&self, term: u64, why: &str, is_voter: bool, now: Instant) {
+        let mut last = self.last.lock();
+        let count = last.as_ref().map_or(1, |last| last.count.saturating_add(1));
+        *last = Some(Last { count, term, at: now, why: why.to_owned() });
+        if count >= FAILURES_MAX && !is_voter {
+            self.reason.get_or_init(|| why.to_owned());
+            self.has_given_up.cancel();
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        *self.last.lock() = None;
+    }
+
+    /// Waits until this learner has given up, and returns why.
+    pub(super) async fn given_up(&self) -> String {
+        self.has_given_up.cancelled().await;
+        self.reason.get().cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learner_gives_up_after_failures_in_a_row() {
+        let (failures, now) = (Failures::default(), Instant::now());
+        for _ in 0..2 {
+            failures.clear();
+            (1..FAILURES_MAX).for_each(|_| failures.add(2, "early", false, now));
+            assert!(failures.admit(2, now).is_ok() && !failures.has_given_up.is_cancelled());
+        }
+        failures.add(3, "last", false, now);
+        assert!(failures.has_given_up.is_cancelled());
+        assert_eq!(failures.reason.get().unwrap(), "last");
+    }
+
+    #[test]
+    fn a_voter_pauses_the_snapshots_of_one_leader() {
+        let (failures, now) = (Failures::default(), Instant::now());
+        (0..FAILURES_MAX).for_each(|_| failures.add(2, "bad row", true, now));
+        assert!(!failures.has_given_up.is_cancelled());
+        assert!(failures.admit(2, now).unwrap_err().1.ends_with("bad row"));
+        assert!(failures.admit(3, now).is_ok(), "another leader");
+        assert!(failures.admit(2, now + PAUSE).is_ok());
+    }
+}

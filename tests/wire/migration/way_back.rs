@@ -1,0 +1,110 @@
+//! The way back in unusual directories, near the quota, and by a snapshot after the finish.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+
+use super::api::{Api, ask};
+use super::commands::{Migrate, assert_takeover_refused, finish, go_back};
+use super::files::{list, path, replace};
+use super::members::{member, quick, serve, start_alone};
+use super::state::{State, fill};
+use super::wal::Wal;
+use crate::process::peer;
+use crate::server::{Builder, PEER, Program, Server};
+use crate::wait::until;
+
+#[test]
+fn a_linked_wal_and_a_stray_file_stay_where_they_are() {
+    let mut etcd = start_alone(Program::Etcd, &[]);
+    fill(&etcd);
+    let expected = State::of(&etcd);
+    etcd.terminate();
+    let (setup, volume) = (etcd.setup(), etcd.path("volume"));
+    fs::rename(path(setup, "wal"), &volume).unwrap();
+    symlink(&volume, path(setup, "wal")).unwrap();
+    fs::write(volume.join("backup.wal"), "not a WAL").unwrap();
+    let wal_files = || {
+        assert_eq!(fs::read_link(path(setup, "wal")).unwrap(), volume);
+        assert_eq!(fs::read_to_string(volume.join("backup.wal")).unwrap(), "not a WAL");
+        list(&volume).iter().filter(|it| it.extension().is_some_and(|it| it == "wal")).count() - 1
+    };
+    for _ in 0..2 {
+        expected.assert_at(&serve(setup, Program::Kat), "after the takeover");
+        assert_eq!(wal_files(), 0);
+    }
+    go_back(setup);
+    assert_eq!(wal_files(), 1);
+    expected.assert_at(&serve(setup, Program::Etcd), "after the way back");
+}
+
+#[test]
+fn a_damaged_wal_file_before_the_snapshot_only_has_to_be_moved() {
+    let mut etcd = start_alone(super::OLDER, &[]);
+    fill(&etcd);
+    etcd.terminate();
+    let setup = etcd.setup();
+    let (mut wal, old) = (Wal::open(setup), list(&path(setup, "wal")));
+    let old = old.iter().find(|it| it.extension().is_some_and(|it| it == "wal")).unwrap();
+    wal.cut();
+    // A read, as of which the database is too.
+    wal.append_request(3, &[]);
+    wal.append_snapshot();
+    wal.save();
+    let received = format!("snap/{:016x}.snap.db", wal.last_index);
+    fs::copy(path(setup, "snap/db"), path(setup, &received)).unwrap();
+    let mut bytes = fs::read(old).unwrap();
+    replace(&mut bytes, "leased/2", "leased/9");
+    fs::write(old, bytes).unwrap();
+    assert_takeover_refused(setup, "move those files to another directory");
+    fs::rename(old, etcd.path("old")).unwrap();
+    Migrate::check(setup).json();
+}
+
+#[test]
+fn the_way_back_names_a_quota_that_holds_the_database() {
+    let mut etcd = start_alone(Program::Etcd, &["--quota-backend-bytes=1048576"]);
+    etcd.terminate();
+    let mut kat = serve(etcd.setup(), Program::Kat);
+    until("the quota is recorded", || fs::read(path(kat.setup(), "quota")).ok()?.pop());
+    for key in 0..420 {
+        ask(&kat, "a key is written", |api| api.write(&format!("{key}"), &"x".repeat(2100)));
+    }
+    kat.terminate();
+    let needed = Migrate::back(kat.setup()).json()["needed_quota_bytes"].as_u64().unwrap();
+    let larger = kat.setup().clone().flags(&[&format!("--quota-backend-bytes={needed}")]);
+    ask(&serve(&larger, Program::Etcd), "etcd takes writes", |api| api.write("key", "value"));
+}
+
+/// Saves a snapshot of a member, and restores it for a new one.
+fn move_by_snapshot(from: &Server) -> Builder {
+    let run = |program: &str, arguments: &[&str]| {
+        let output = Command::new(peer(program)).env_clear().args(arguments).output().unwrap();
+        assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+    };
+    let new = quick(member(Program::Kat));
+    let [file, data] = ["file", "data"].map(|name| new.path(name).display().to_string());
+    run("etcdctl", &["--endpoints", &from.endpoint(), "snapshot", "save", &file]);
+    let url = format!("--initial-advertise-peer-urls={}", new.url(PEER));
+    let flags = ["--name=new", &url, &format!("--initial-cluster=new={}", new.url(PEER))];
+    run("etcdutl", &[&["snapshot", "restore", &file, "--data-dir", &data][..], &flags].concat());
+    new.flags(&flags)
+}
+
+versions!(a_snapshot_fits_the_version_that_the_cluster_came_from: etcd_3_6, etcd_3_5, etcd_3_4);
+fn a_snapshot_fits_the_version_that_the_cluster_came_from(stock: Program) {
+    let mut etcd = start_alone(stock, &[]);
+    ask(&etcd, "a key is written", |api| api.write("key", "value"));
+    etcd.terminate();
+    let finished = [serve(etcd.setup(), Program::Kat)];
+    let cluster_id = ask(&finished[0], "the cluster id is read", Api::header).cluster_id;
+    finish(&finished[0], &finished, None, cluster_id);
+    // A restore into kat keeps the origin.
+    let restored = serve(&move_by_snapshot(&finished[0]), Program::Kat);
+    for (from, program) in
+        [(&finished[0], stock), (&finished[0], Program::Etcd), (&restored, stock)]
+    {
+        let server = serve(&move_by_snapshot(from), program);
+        assert!(ask(&server, "the key is read", |api| api.read("key")).is_some(), "{program:?}");
+    }
+}
