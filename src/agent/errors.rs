@@ -20,7 +20,9 @@ use crate::state::{Denial, Error, Fault, Obstacle};
 /// How a member gets its data back. For a node there is better advice (`node/refusals.rs`).
 pub(super) const REPAIR: &str = "keep the data directory. If the other members have a quorum, \
                                  remove this one from the cluster, and add it again with a new \
-                                 directory; if no member has the data, restore a snapshot";
+                                 directory; if no member has the data, restore a snapshot. \
+                                 `kat-agent snapshot save FILE --data-dir DIR` reads an intact \
+                                 store beside a damaged raft log";
 
 /// Why a command ends.
 #[derive(Debug)]

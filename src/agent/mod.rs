@@ -66,7 +66,7 @@ pub(crate) use node::{
 };
 pub(crate) use node::{Reconnection, reconnect};
 pub(crate) use node::{RemoteTls, init_with_tls, run_with_tls};
-pub(crate) use node::{join_and_exit, read_token};
+pub(crate) use node::{join_and_exit, read_token, save_with_warning};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};
 pub use units::{duration, size};
 // The names in release fe73450.

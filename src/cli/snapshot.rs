@@ -12,7 +12,7 @@ use super::global::{Format, Global, block_on, print, print_error};
 use super::progress;
 use crate::agent::{
     Failure, ListedSnapshot, Progress, Report, RestoreOptions, RestorePlan, Saved, Target,
-    duration, list_snapshots, plan_restore, printable, quoted, save_snapshot, size,
+    duration, list_snapshots, plan_restore, printable, quoted, save_with_warning, size,
     yield_to_others,
 };
 
@@ -119,13 +119,16 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Some(file) => Target::File(file.to_owned()),
     };
     let progress = Progress::default();
-    let work = save_snapshot(global.inputs(), target, progress.clone());
-    let Some(Saved { file, bytes, revision }) = progress::run(&progress, work).await? else {
-        return Ok(());
-    };
+    let work = save_with_warning(global.inputs(), target, progress.clone());
+    let (saved, warning) = progress::run(&progress, work).await?;
+    warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
+    let Some(Saved { file, bytes, revision }) = saved else { return Ok(()) };
     match global.format() {
         Format::Json => {
-            print(json!({ "file": file.to_string_lossy(), "bytes": bytes, "revision": revision }));
+            let file = file.to_string_lossy();
+            print(
+                json!({ "file": file, "bytes": bytes, "revision": revision, "warning": warning }),
+            );
         }
         Format::Text => {
             print(format!("Saved     {}", shown(&file)));

@@ -25,7 +25,7 @@ use super::rows::{
     Damaged, ENTRIES, Identity, META, decode_entry, pair, read_boot, read_hard_state, read_pair,
     size,
 };
-use crate::engine::{Batch, Engine};
+use crate::engine::{Batch, Damage, Engine, Gap};
 use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::kat::peer;
 
@@ -88,6 +88,19 @@ impl Log {
         voters: &[MemberId],
         applied: LogIndex,
     ) -> Result<Log, Damaged> {
+        let mut log = Log::inspect(engine, applied, None)?;
+        log.set_members(voters, &[]);
+        log.resume().map_err(|why| Damaged(why.to_string()))?;
+        Ok(log)
+    }
+
+    /// Does all checks of [`Log::open`], and writes nothing. With the term of the applied entry, a
+    /// log that has lost only applied entries begins after that one.
+    pub(crate) fn inspect(
+        engine: Arc<dyn Engine>,
+        applied: LogIndex,
+        term: Option<Term>,
+    ) -> Result<Log, Damaged> {
         let (cluster, member) = read_pair(&*engine, b"identity")?;
         let cut = read_pair(&*engine, b"cut")?;
         let hard_state = read_hard_state(&*engine)?;
@@ -96,7 +109,7 @@ impl Log {
             identity: Identity { cluster: ClusterId(cluster), member: MemberId(member) },
             boot,
             hard_state: codec::hard_state_to_raft(&hard_state),
-            voters: voters.iter().map(|member| member.0).collect(),
+            voters: Vec::new(),
             learners: Vec::new(),
             cut,
             tail: VecDeque::new(),
@@ -109,16 +122,41 @@ impl Log {
             fetches: RefCell::default(),
             engine,
         };
-        log.load()?;
+        match log.engine.gap() {
+            Some(gap) => log.load_after(&gap, term)?,
+            None => log.load()?,
+        }
         log.check(applied)?;
         // Of the entries that are committed later, the tail has what fits.
         log.handed = log.last.0;
         // The commit index is written lazily; what is applied was committed.
         log.hard_state.commit = log.hard_state.commit.max(applied.0);
-        let mut batch = Batch::default();
-        batch.put(META, b"boot", &boot.to_be_bytes());
-        log.engine.write_synced(batch);
         Ok(log)
+    }
+
+    /// Makes the engine of an inspected log writable, and counts the boot.
+    pub(crate) fn resume(&self) -> Result<(), Damage> {
+        let mut batch = Batch::default();
+        batch.put(META, b"boot", &self.boot.to_be_bytes());
+        if self.engine.gap().is_some() {
+            batch.put(META, b"cut", &pair(self.cut.0, self.cut.1));
+            batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &(self.cut.0 + 1).to_be_bytes());
+        }
+        self.engine.resume(batch)
+    }
+
+    /// Cuts the log at the applied entry, and loads the rest. A member that lacks any later entry
+    /// may have acknowledged it, and must not vote.
+    fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), Damaged> {
+        let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
+        if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
+            (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
+            if self.load().is_ok() && self.last.0 == last {
+                return Ok(());
+            }
+        }
+        let damage = &gap.damage;
+        Err(Damaged(format!("{damage}; it had entries up to {last}, the store up to {applied}")))
     }
 
     fn load(&mut self) -> Result<(), Damaged> {

@@ -42,6 +42,7 @@ mod history;
 mod log;
 mod logger;
 mod options;
+mod remains;
 mod retention;
 mod rows;
 mod stock_reads;
@@ -57,6 +58,7 @@ pub use self::fetch::{Fetch, Fetched};
 pub(crate) use self::history::{History, set_first_boot};
 pub use self::log::Log;
 pub use self::options::Options;
+pub(crate) use self::remains::replay_remains;
 pub use self::retention::Retention;
 pub(crate) use self::rows::GENERATION_ROW;
 pub use self::rows::{

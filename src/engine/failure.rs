@@ -25,8 +25,12 @@ impl Failure {
         } else {
             "disk failure in"
         };
-        let text = format!("{what} {}: {why}", path.display());
-        self.0.get_or_init(|| text.clone());
+        self.raise_as(&format!("{what} {}: {why}", path.display()))
+    }
+
+    /// Panics with a text whose first words name the kind of failure.
+    pub(super) fn raise_as(&self, text: &str) -> ! {
+        self.0.get_or_init(|| text.to_owned());
         panic!("{text}")
     }
 

@@ -5,7 +5,7 @@
 //! serves reads; then it takes the place of the old one. Which generation is in use is
 //! known to the caller: here is no order between the two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
@@ -13,10 +13,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::{Damage, Engine, Memory, Options, Rocks};
-
-/// A file that every RocksDB database has.
-const ENGINE_FILE: &str = "CURRENT";
+use super::rocks_files::{CURRENT, restore_current};
+use super::{Damage, Engine, Memory, Options, Rocks, saved};
 
 /// Opens and removes the generations of an engine.
 pub trait Generations: Send + Sync {
@@ -25,6 +23,14 @@ pub trait Generations: Send + Sync {
     /// # Errors
     /// [`Damage`], as for any engine.
     fn open(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage>;
+
+    /// Opens an existing generation for reading, and changes no file.
+    ///
+    /// # Errors
+    /// [`Damage`], as for any engine.
+    fn inspect(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
+        self.open(generation)
+    }
 
     /// Whether there is a generation.
     fn exists(&self, generation: u64) -> bool;
@@ -71,17 +77,39 @@ impl RocksGenerations {
         }
     }
 
-    /// The generations that have a directory.
-    fn found(&self) -> Vec<u64> {
+    /// Looks for lost files of the open generations. If there is one, this saves the rows for the
+    /// next start, and panics.
+    pub(crate) fn guard(&self) {
+        self.opened.lock().values().filter_map(Weak::upgrade).for_each(|engine| engine.guard());
+    }
+
+    /// Does the same as [`Generations::open`] in a temporary copy of a damaged member, and first
+    /// restores what follows from the other files.
+    pub(crate) fn open_copy(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
+        // Opening reports what is still wrong.
+        restore_current(&self.directory(generation)).ok();
+        self.open(generation)
+    }
+
+    /// Tells whether a saved copy has to take the place of a generation.
+    fn needs_copy(&self, generation: u64) -> bool {
+        let directory = self.directory(generation);
+        let verified = || Rocks::inspect(&directory, self.options)?.verify();
+        saved::path(&directory).exists() && verified().is_err()
+    }
+
+    /// The generations that have a directory, in ascending order.
+    pub(crate) fn found(&self) -> Vec<u64> {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
         let number = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
-            match name.strip_prefix(self.name)? {
+            match name.trim_end_matches(saved::SAVED).strip_prefix(self.name)? {
                 "" => Some(0),
                 later => later.strip_prefix('.')?.parse().ok(),
             }
         };
-        entries.flatten().filter_map(number).collect()
+        let found: BTreeSet<u64> = entries.flatten().filter_map(number).collect();
+        found.into_iter().collect()
     }
 
     fn remove_closed(&self, is_unused: impl Fn(u64) -> bool) {
@@ -92,7 +120,8 @@ impl RocksGenerations {
             }
             opened.remove(&old);
             let directory = self.directory(old);
-            if let Err(why) = fs::remove_dir_all(&directory) {
+            let removed = saved::remove_directory(&directory);
+            if let Err(why) = removed.and_then(|()| saved::remove(&directory)) {
                 let directory = directory.display().to_string();
                 tracing::warn!(directory, %why, "an old store could not be removed");
             }
@@ -104,7 +133,11 @@ impl Generations for RocksGenerations {
     fn open(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         // Locked for so long that `retain` does not meet a directory without an owner.
         let mut opened = self.opened.lock();
-        let engine = Arc::new(Rocks::open(&self.directory(generation), self.options)?);
+        let directory = self.directory(generation);
+        let adopted = if self.needs_copy(generation) { saved::adopt(&directory) } else { Ok(()) };
+        let cleared = adopted.and_then(|()| saved::remove(&directory));
+        cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
+        let engine = Arc::new(Rocks::open(&directory, self.options)?);
         // The raft log will name the generation, so a power cut may not take its directory.
         let synced = File::open(&self.parent).and_then(|parent| parent.sync_all());
         synced.map_err(|why| Damage::Io(format!("{}: {why}", self.parent.display())))?;
@@ -112,8 +145,15 @@ impl Generations for RocksGenerations {
         Ok(engine)
     }
 
+    fn inspect(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
+        let own = self.directory(generation);
+        let directory = if self.needs_copy(generation) { saved::path(&own) } else { own };
+        Ok(Arc::new(Rocks::inspect(&directory, self.options)?))
+    }
+
     fn exists(&self, generation: u64) -> bool {
-        self.directory(generation).join(ENGINE_FILE).exists()
+        let directory = self.directory(generation);
+        directory.join(CURRENT).exists() || saved::path(&directory).exists()
     }
 
     fn place(&self, generation: u64) -> String {

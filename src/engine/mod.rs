@@ -12,17 +12,23 @@
 //! - Only opening returns an error. A later disk failure panics, and `replica/crash.rs` stops
 //!   the member.
 //!
-//! `generations.rs` manages the successive state engines of a member, and `wal.rs` removes a torn
-//! write after a power failure. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
+//! A start inspects both engines, and changes no file before [`Engine::resume`].
+//!
+//! `generations.rs` manages the successive state engines of a member. `wal.rs` removes a torn write
+//! after a power failure, `durable.rs` tells such a write from damage, and `saved.rs` rescues a
+//! store whose files were deleted. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
 
 mod batch;
 pub mod bolt;
+mod durable;
 mod failure;
 mod generations;
 mod memory;
 mod merge;
 mod raft_log;
 mod rocks;
+mod rocks_files;
+mod saved;
 pub(crate) mod segments;
 #[cfg(test)]
 mod tests;
@@ -35,7 +41,7 @@ use bytes::Bytes;
 pub use self::batch::{Batch, Change};
 pub use self::generations::{Generations, MemoryGenerations, RocksGenerations};
 pub use self::memory::Memory;
-pub(crate) use self::raft_log::RaftLog;
+pub(crate) use self::raft_log::{Guarded, RaftLog};
 pub use self::rocks::Rocks;
 
 /// One of the families named when the engine was opened, by position.
@@ -63,6 +69,16 @@ pub enum Damage {
     /// The disk or its permissions refuse.
     #[error("{0}")]
     Io(String),
+}
+
+/// Damage that the inspection of an engine has skipped. The first family lacks its rows up to the
+/// damage; the other families are complete.
+#[derive(Clone, Debug)]
+pub struct Gap {
+    /// The last key that the first family had, as a big-endian number; 0 if it had no rows.
+    pub(crate) last_key: u64,
+    /// The damage, in words.
+    pub(crate) damage: String,
 }
 
 /// A row in order: visits may stop early.
@@ -123,6 +139,21 @@ pub trait Engine: Send + Sync {
     /// The text of the first panic that the disk has caused, on any thread.
     fn failure(&self) -> Option<String> {
         None
+    }
+
+    /// The damage that was skipped in an engine that is only inspected so far.
+    fn gap(&self) -> Option<Gap> {
+        None
+    }
+
+    /// Makes an inspected engine writable, and does the same as [`Engine::write_synced`]. A [`Gap`]
+    /// becomes permanent together with the batch, which puts no row of the first family.
+    ///
+    /// # Errors
+    /// The disk or its permissions refuse.
+    fn resume(&self, batch: Batch) -> Result<(), Damage> {
+        self.write_synced(batch);
+        Ok(())
     }
 
     /// Tells whether [`Engine::upgrade`] has work to do, and the disk space for it.

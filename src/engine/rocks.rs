@@ -1,6 +1,6 @@
 //! [`Rocks`]: the engine on RocksDB, and the only file that uses RocksDB.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::ops::ControlFlow;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,12 @@ use rocksdb::{
     FlushOptions, LiveFile, LogLevel, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 use rustix::process::{Resource, getrlimit};
+use tempfile::TempDir;
 
 use super::failure::{Failure, free_bytes};
 use super::merge::{self, Table};
-use super::wal::{self, Mark};
-use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit};
+use super::wal::{self, Mark, Torn};
+use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit, rocks_files, saved};
 
 /// One memtable of a family in an engine with a write-ahead log. Rows wait here
 /// before they are written out, and of those that were deleted meanwhile nothing
@@ -47,6 +48,9 @@ const PACED_WRITEBACK: &str = "bytes_per_sync=1048576;strict_bytes_per_sync=true
 /// RocksDB writes them anew: the whole raft log that is kept for other members, after each cut.
 const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
 
+/// The state of a file that another program has deleted or emptied.
+const LOST: &str = "missing or truncated";
+
 /// An engine on RocksDB.
 pub struct Rocks {
     db: DB,
@@ -59,8 +63,12 @@ pub struct Rocks {
     /// turns.
     mark: Mutex<Mark>,
     failure: Failure,
-    /// Held for as long as the engine is open.
-    _lock: Option<File>,
+    /// Held while lost files are looked for, and the rows are saved.
+    guarding: Mutex<()>,
+    /// The directory, locked for as long as the engine is open.
+    lock: Option<File>,
+    /// The files that a read-only engine reads in place of its own.
+    preview: Option<TempDir>,
 }
 
 impl Rocks {
@@ -78,11 +86,95 @@ impl Rocks {
         options: Options,
         lock: Option<File>,
     ) -> Result<Rocks, Damage> {
-        wal::repair(path)?;
+        wal::check(path, options.wal)?.iter().try_for_each(Torn::remove)?;
         let db = db_options(options.wal)
             .and_then(|tuning| DB::open_cf_descriptors(&tuning, path, descriptors(options)))
             .map_err(|why| damage(&path.display().to_string(), &why))?;
         Ok(Rocks::new(db, path, options, lock))
+    }
+
+    /// Opens an existing engine for reading, as [`Rocks::open`] would find it, and changes no file.
+    pub(super) fn inspect(path: &Path, options: Options) -> Result<Rocks, Damage> {
+        let lost = |file: PathBuf| Damage::Corrupt(format!("{} is {LOST}", file.display()));
+        rocks_files::first_lost(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
+        let (torn, name) = (wal::check(path, options.wal)?, path.display().to_string());
+        let preview = (!torn.is_empty()).then(|| wal::preview(path, &torn)).transpose();
+        let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
+        let files = preview.as_ref().map_or(path, TempDir::path);
+        let db = db_options(options.wal)
+            .and_then(|it| {
+                DB::open_cf_descriptors_read_only(&it, files, descriptors(options), false)
+            })
+            .map_err(|why| damage(&name, &why))?;
+        let mut rocks = Rocks::new(db, path, options, None);
+        rocks.preview = preview;
+        rocks.lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
+    }
+
+    /// Reads all rows, and returns the damage at which any other read would panic.
+    pub(super) fn verify(&self) -> Result<(), Damage> {
+        for family in self.all_families() {
+            let mut rows = self.db.raw_iterator_cf_opt(family, scan_options(None));
+            rows.seek_to_first();
+            while rows.valid() {
+                rows.next();
+            }
+            rows.status().map_err(|why| damage(&self.path.display().to_string(), &why))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the sequence number up to which all batches are durable.
+    pub(super) fn synced(&self) -> u64 {
+        self.mark.lock().synced
+    }
+
+    /// Returns the last key of a family.
+    pub(super) fn last_key(&self, family: Family) -> Option<Vec<u8>> {
+        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(None));
+        rows.seek_to_last();
+        self.survive(rows.status());
+        rows.key().map(<[u8]>::to_vec)
+    }
+
+    /// Writes all rows in memory into tables. No earlier write-ahead log is needed afterwards.
+    pub(super) fn write_tables(&self) {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.survive(self.db.flush_cfs_opt(&self.all_families(), &options));
+    }
+
+    /// Returns a table, or a list of the tables, that is missing or too short.
+    pub(super) fn lost_file(&self) -> Option<PathBuf> {
+        if self.lock.as_ref().is_some_and(|lock| rocks_files::is_moved(&self.path, lock)) {
+            return None;
+        }
+        let find = || {
+            let tables = self.db.live_files().unwrap_or_default().into_iter();
+            rocks_files::first_lost(&self.path, tables.map(|it| (it.name, it.size as u64)))
+        };
+        // RocksDB may have replaced the file since it was listed.
+        find().filter(|file| find().as_ref() == Some(file))
+    }
+
+    /// Tells whether rows in memory have lost their write-ahead log.
+    pub(super) fn has_lost_wal(&self) -> bool {
+        let has_rows = || self.sum("rocksdb.num-entries-active-mem-table") > 0;
+        has_rows() && rocks_files::is_wal_lost(&self.path) && has_rows()
+    }
+
+    /// Looks for lost files of an engine without a write-ahead log. If there is one, this saves all
+    /// rows beside the engine (`saved.rs`) and panics.
+    pub(super) fn guard(&self) {
+        let _guarding = self.guarding.lock();
+        let Some(file) = self.lost_file().filter(|_| self.failure.get().is_none()) else { return };
+        let why = format!("{} is {LOST}", file.display());
+        match saved::write(self, &self.path, Options { families: self.families, wal: false }) {
+            Ok(copy) => {
+                self.failure.raise_as(&format!("file lost: {why}; saved {}", copy.display()))
+            }
+            Err(error) => self.failure.raise(&self.path, &format!("{why}; {error}"), true),
+        }
     }
 
     /// Deletes all rows of a family with keys of eight bytes, and gives their space back.
@@ -98,7 +190,7 @@ impl Rocks {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         // Opening has brought everything into files that are synced.
-        let mark = Mark { key: key(path), synced: db.latest_sequence_number() };
+        let mark = Mark { key: rocks_files::key(path), synced: db.latest_sequence_number() };
         let Options { families, wal } = options;
         let (mark, path) = (Mutex::new(mark), path.to_owned());
         Rocks {
@@ -110,7 +202,9 @@ impl Rocks {
             synced,
             mark,
             failure: Failure::default(),
-            _lock: lock,
+            guarding: Mutex::default(),
+            lock,
+            preview: None,
         }
     }
 
@@ -119,9 +213,12 @@ impl Rocks {
         self.db.cf_handle(name).expect("every family was opened with the engine")
     }
 
+    fn all_families(&self) -> Vec<&ColumnFamily> {
+        (0u8..).zip(self.families).map(|(number, _)| self.family(Family(number))).collect()
+    }
+
     fn take(&self, batch: &Batch, options: &WriteOptions, mark: Option<Mark>) {
-        let families: Vec<&ColumnFamily> =
-            (0u8..).zip(self.families).map(|(number, _)| self.family(Family(number))).collect();
+        let families = self.all_families();
         let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 64);
         if let Some(mark) = mark {
             rows.put_log_data(mark.encode());
@@ -229,11 +326,9 @@ impl Engine for Rocks {
             mark.synced = self.db.latest_sequence_number();
             return;
         }
-        let families: Vec<&ColumnFamily> =
-            (0u8..).zip(self.families).map(|(number, _)| self.family(Family(number))).collect();
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        self.survive(self.db.flush_cfs_opt(&families, &options));
+        // The raft log is cut after a flush, so none may seem to succeed on lost files.
+        self.guard();
+        self.write_tables();
     }
 
     fn compact(&self) {
@@ -369,11 +464,6 @@ pub(super) fn lock(path: &Path) -> Result<File, Damage> {
         Err(TryLockError::WouldBlock) => Err(Damage::Locked(name.clone())),
         Err(TryLockError::Error(why)) => Err(failed(why)),
     }
-}
-
-/// A number that differs between engines: RocksDB draws an identity for each.
-fn key(path: &Path) -> u32 {
-    fs::read(path.join("IDENTITY")).map_or(0, |identity| crc32c::crc32c(&identity))
 }
 
 fn damage(path: &str, why: &Error) -> Damage {

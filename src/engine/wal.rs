@@ -24,7 +24,7 @@
 //!   was synced.
 //! - Not detectable here: the *last* synced batch reads as zeros or is cut short,
 //!   and nothing was written after it. Only a disk that loses synced data does
-//!   this. `consensus/log.rs` then compares the log with the store's position.
+//!   this. The log is then compared with `durable.rs`, and with the store's position.
 //!   The same goes for a flipped bit in that batch, if it holds a sector of zeros, and
 //!   for a record of the MANIFEST behind which there are only those of one sync.
 //!
@@ -32,14 +32,17 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read as _};
 use std::ops::Range;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use crc32c::crc32c;
+use tempfile::TempDir;
 
 use super::Damage;
+use super::rocks_files::{CURRENT, wal_files};
 
 const BLOCK: usize = 32 << 10;
 const SECTOR: usize = 512;
@@ -110,37 +113,83 @@ struct Known {
     key: Option<u32>,
 }
 
-/// Cuts off what a power cut left unfinished in the engine below `folder`.
-///
-/// - The caller holds the engine's lock.
-///
-/// # Errors
-/// Synced data is damaged, or the disk refuses. Nothing was changed.
-pub(super) fn repair(folder: &Path) -> Result<(), Damage> {
-    let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
-    let manifest = match fs::read_to_string(folder.join("CURRENT")) {
-        Ok(name) => folder.join(name.trim_end()),
-        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(why) => return Err(failed(why)),
-    };
-    if manifest.is_file() {
-        repair_files(&[manifest], false)?;
-    }
-    let mut logs = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
-        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-        if let (Some(number), true) = (number, path.extension().is_some_and(|end| end == "log")) {
-            logs.push((number, path));
-        }
-    }
-    logs.sort();
-    let logs: Vec<PathBuf> = logs.into_iter().map(|(_, path)| path).collect();
-    repair_files(&logs, true)
+/// An unfinished write at the end of a file.
+pub(super) struct Torn {
+    path: PathBuf,
+    end: usize,
+    size: usize,
+    /// The files that continue it. Nothing in them was synced.
+    later: Vec<PathBuf>,
 }
 
-/// The same for files that continue one another.
-fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
+impl Torn {
+    /// Cuts it off. The caller holds the engine's lock.
+    pub(super) fn remove(&self) -> Result<(), Damage> {
+        let Torn { path, end, size, later } = self;
+        // The last file first: a power cut in between leaves the flaw in place.
+        for path in later.iter().rev() {
+            cut(path, 0)?;
+        }
+        cut(path, *end)?;
+        let (event, file) = ("torn_write_removed", path.display().to_string());
+        tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
+        Ok(())
+    }
+}
+
+/// Finds what a power cut left unfinished in the engine below `folder`, and changes nothing.
+/// RocksDB has a write-ahead log also without `has_wal`. That one holds no rows, so all of a
+/// damaged one can go.
+///
+/// # Errors
+/// Synced data is damaged, or the disk refuses.
+pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
+    let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
+    let manifest = match fs::read(folder.join(CURRENT)) {
+        Ok(name) => folder.join(String::from_utf8_lossy(&name).trim_end()),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(why) => return Err(failed(why)),
+    };
+    let mut torn = Vec::new();
+    if manifest.is_file() {
+        torn.extend(check_files(&[manifest], false)?);
+    }
+    let logs = wal_files(folder).map_err(failed)?;
+    match (check_files(&logs, true), logs.split_first()) {
+        (Err(Damage::Corrupt(_)), Some((path, later))) if !has_wal => {
+            let size = read(path)?.len();
+            torn.push(Torn { path: path.clone(), end: 0, size, later: later.to_vec() });
+        }
+        (checked, _) => torn.extend(checked?),
+    }
+    Ok(torn)
+}
+
+/// Makes a temporary directory that shows an engine without its torn writes: shortened copies of
+/// the files that have one, and links to the others.
+pub(super) fn preview(folder: &Path, torn: &[Torn]) -> io::Result<TempDir> {
+    let preview_in = |parent: &Path| {
+        let preview = tempfile::Builder::new().prefix("kat-agent-").tempdir_in(parent)?;
+        fs::set_permissions(preview.path(), Permissions::from_mode(0o700))?;
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let (path, target) = (entry.path(), preview.path().join(entry.file_name()));
+            if let Some(torn) = torn.iter().find(|torn| torn.path == path) {
+                io::copy(&mut File::open(path)?.take(torn.end as u64), &mut File::create(target)?)?;
+            } else if !torn.iter().any(|torn| torn.later.contains(&path)) {
+                symlink(std::path::absolute(path)?, target)?;
+            }
+        }
+        io::Result::Ok(preview)
+    };
+    // A container may have no temporary directory.
+    preview_in(&std::env::temp_dir())
+        .or_else(|_| preview_in(Path::new("/dev/shm")))
+        .or_else(|_| preview_in(folder.parent().unwrap_or(folder)))
+}
+
+/// Does the same as [`check`] for files that continue one another.
+fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<Torn>, Damage> {
     let mut known = Known::default();
     for (number, path) in paths.iter().enumerate() {
         let bytes = read(path)?;
@@ -154,21 +203,14 @@ fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
         for path in later {
             was_synced = was_synced || covers(&read(path)?, known);
         }
-        let (file, size) = (path.display().to_string(), bytes.len());
+        let (file, size) = (path.display(), bytes.len());
         if was_synced || !is_torn {
             let why = if was_synced { "synced data is damaged" } else { "a record is damaged" };
             return Err(Damage::Corrupt(format!("{file}: {why} at byte {end} of {size}")));
         }
-        // The last file first: a power cut in between leaves the flaw in place.
-        for path in later.iter().rev() {
-            cut(path, 0)?;
-        }
-        cut(path, end)?;
-        let event = "torn_write_removed";
-        tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
-        return Ok(());
+        return Ok(Some(Torn { path: path.clone(), end, size, later: later.to_vec() }));
     }
-    Ok(())
+    Ok(None)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Damage> {

@@ -93,7 +93,7 @@ pub use self::lessor::{Lessor, Remaining};
 pub use self::open::{
     Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
 };
-pub(crate) use self::open::{Stopped, begin_restored, read_stopped};
+pub(crate) use self::open::{Stopped, apply_remains, begin_restored, read_stopped, skip_gap};
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
 pub use self::received::{Received, Restored};
@@ -104,6 +104,7 @@ pub use self::runtime::{Running, start};
 pub(crate) use self::snapshots::import_etcd;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
+pub(crate) use self::workers::LOADER;
 pub(crate) use crate::consensus::GENERATION_ROW;
 pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,

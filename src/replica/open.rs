@@ -1,5 +1,6 @@
 //! Opens a member: builds its parts from the log and the store on disk.
 
+use std::fmt::Display;
 use std::io::{Read, Seek};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -143,28 +144,48 @@ pub(crate) fn begin_restored(
 pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusable> {
     let Engines { log, states } = engines;
     let generation = consensus::generation(&**log).map_err(damaged)?;
-    let state = states.open(generation).map_err(|why| Unusable::Damaged(why.to_string()))?;
+    let state = states.open(generation).map_err(damaged)?;
     store::rename_cluster(&*state, cluster);
     // The log is written last: its id is the one that the member uses.
     consensus::rename_cluster(&**log, cluster).map_err(damaged)
 }
 
-/// Opens the store that the log names, and removes the others.
-fn open_store(
-    states: &dyn Generations,
-    generation: u64,
+/// Opens the log and the store that it names, and removes the other stores. No file changes before
+/// both have passed all checks.
+fn open_checked(
+    engines: &Engines,
     options: &store::Options,
-) -> Result<Store, Unusable> {
+) -> Result<(Log, Store, u64), Unusable> {
+    let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
+    let generation = generation.map_err(damaged)?;
     if !states.exists(generation) {
         return Err(Unusable::Damaged(format!("{} is missing", states.place(generation))));
     }
-    // First: one that has arrived in part may have filled the disk, and opening takes space.
-    states.retain(generation);
-    let state = states.open(generation).map_err(|why| Unusable::Damaged(why.to_string()))?;
+    let state = states.inspect(generation).map_err(damaged)?;
     if let Some(writer) = Store::newer_writer(&*state) {
         return Err(Unusable::Newer(writer));
     }
-    Store::open_with(state, options, on_all_cores).map_err(|why| Unusable::Damaged(why.to_string()))
+    let store = Store::inspect(&*state, options, on_all_cores).map_err(damaged)?;
+    drop(state);
+    let (applied, term) = store.position;
+    let log = Log::inspect(Arc::clone(&engines.log), applied, Some(term)).map_err(damaged)?;
+    // First: a store that has arrived in part may have filled the disk, and opening takes space.
+    states.retain(generation);
+    log.resume().map_err(damaged)?;
+    Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
+}
+
+/// Checks a log that has a gap against its store, and makes it writable.
+pub(crate) fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
+    open_checked(engines, &store::Options::default()).map(drop)
+}
+
+/// Applies the committed entries that follow a store, from consecutive writes to a damaged log.
+pub(crate) fn apply_remains(store: &mut Store, writes: &dyn Engine) {
+    let applied = store.reader().applied();
+    consensus::replay_remains(writes, applied, &mut |Committed { index, term, data, .. }| {
+        store.apply(index, term, &data);
+    });
 }
 
 /// Starts raft behind the last applied entry.
@@ -188,13 +209,11 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
 /// Opens the log and the store, and applies the entries that are known to be committed, one at a
 /// time, so that no queue ever holds them.
 fn load(engines: &Engines, options: &store::Options, limits: Limits) -> Result<Loaded, Unusable> {
-    let generation = consensus::generation(&*engines.log).map_err(damaged)?;
-    let mut store = open_store(&*engines.states, generation, options)?;
+    let (mut log, mut store, generation) = open_checked(engines, options)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
     let durable = reader.applied();
-    let mut log =
-        Log::open(Arc::clone(&engines.log), &reader.voters(), durable).map_err(damaged)?;
+    log.set_members(&reader.voters(), &[]);
     let applied = (durable, log.term_at(durable).map_err(damaged)?);
     let mut applied = replay(&log, &mut store, applied).map_err(damaged)?;
     // A sole voter writes its commit index lazily.
@@ -216,8 +235,7 @@ struct Loaded {
     applied: (LogIndex, Term),
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn damaged(why: consensus::Damaged) -> Unusable {
+fn damaged(why: impl Display) -> Unusable {
     Unusable::Damaged(why.to_string())
 }
 

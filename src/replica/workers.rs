@@ -3,6 +3,9 @@
 use std::panic::resume_unwind;
 use std::thread::{self, Builder, available_parallelism};
 
+/// The name of the threads. Their panics continue on the thread that has started them.
+pub(crate) const LOADER: &str = "kat-loader";
+
 /// Each thread takes memory for the rows that it sorts.
 const THREADS_MAX: usize = 8;
 
@@ -12,7 +15,7 @@ pub(super) fn on_all_cores(worker: &(dyn Fn() + Sync)) {
     let threads = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     thread::scope(|scope| {
         // The others do the work of a thread that cannot be started.
-        let start = |_| Builder::new().name("kat-loader".to_owned()).spawn_scoped(scope, worker);
+        let start = |_| Builder::new().name(LOADER.to_owned()).spawn_scoped(scope, worker);
         let others: Vec<_> = (1..threads).flat_map(start).collect();
         worker();
         others.into_iter().for_each(|other| other.join().unwrap_or_else(|why| resume_unwind(why)));

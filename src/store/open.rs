@@ -21,7 +21,7 @@ use super::schema::{
 };
 use super::view::{Published, Shared, State};
 use crate::engine::{Batch, Engine, Family};
-use crate::ids::{ClusterId, LogIndex};
+use crate::ids::{ClusterId, LogIndex, Term};
 
 /// The revision of a keyspace in which nothing has happened.
 pub(super) const FIRST_REVISION: i64 = 1;
@@ -84,9 +84,18 @@ impl Store {
         options: &Options,
         workers: Workers,
     ) -> Result<Store, Damaged> {
-        let rows = Rows(&*engine);
+        Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
+    }
+
+    /// Reads and checks all rows of a store. The engine may be read-only.
+    pub(crate) fn inspect(
+        engine: &dyn Engine,
+        options: &Options,
+        workers: Workers,
+    ) -> Result<Inspected, Damaged> {
+        let rows = Rows(engine);
         rows.check_format()?;
-        let applied = rows.required(meta::APPLIED, |row| pair(row).map(|(index, _)| index))?;
+        let (applied, term) = rows.required(meta::APPLIED, pair)?;
         let revision = rows.required(meta::REVISION, number)?;
         let scheduled = rows.optional(meta::SCHEDULED, number)?.unwrap_or(NEVER);
         let finished = rows.optional(meta::FINISHED, number)?.unwrap_or(NEVER);
@@ -94,7 +103,7 @@ impl Store {
         let allocated = rows.optional(meta::ALLOCATED, number)?.unwrap_or(0);
         let mut leases = Leases::default();
         rows.each(LEASES, |key, row| leases.load(key, row))?;
-        let keyspace = load(&*engine, (revision, options.cache_bytes), &mut leases, workers)?;
+        let keyspace = load(engine, (revision, options.cache_bytes), &mut leases, workers)?;
         let applied = LogIndex(applied.cast_unsigned());
         let mut state = State {
             keyspace,
@@ -108,9 +117,24 @@ impl Store {
         };
         state.allocated = allocated.max(state.in_use());
         let quota = if options.quota_bytes == 0 { QUOTA_DEFAULT } else { options.quota_bytes };
-        let shared = Arc::new(Shared::new(engine, quota, state));
         let jobs = Jobs::new(scheduled, finished, has_leftovers, options.compaction_rows.max(1));
-        Ok(Store::new(shared, jobs))
+        Ok(Inspected { position: (applied, Term(term.cast_unsigned())), state, quota, jobs })
+    }
+}
+
+/// A store in memory that has no engine yet.
+pub(crate) struct Inspected {
+    /// The last applied entry.
+    pub(crate) position: (LogIndex, Term),
+    state: State,
+    quota: i64,
+    jobs: Jobs,
+}
+
+impl Inspected {
+    /// Gives it an engine with the rows that were inspected.
+    pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
+        Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)
     }
 }
 

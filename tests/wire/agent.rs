@@ -8,6 +8,7 @@ mod alerts;
 mod catching_up;
 mod commands;
 mod crashes;
+mod damage;
 mod dry_runs;
 mod examples;
 mod failover;

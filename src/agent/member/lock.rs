@@ -1,21 +1,22 @@
 //! [`Lock`]: lets one process at a time use a data directory.
 //!
 //! It is a lock of the kernel (`flock`), which a crash releases. The file holds the
-//! number of the process, for the error message of a second process.
+//! number of the process, for the error message of a second process. Beside an existing member,
+//! that number is written only when the member has opened: a refused start changes no file.
 //!
 //! Several commands can read the directory of a stopped node at the same time: they share the
 //! lock. A node that starts meanwhile waits for them. If it ended, the service manager would not
 //! start it again.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::data_dir::LOCK;
+use super::data_dir::{LOCK, MEMBER};
 use crate::agent::errors::{Kind, Report, disk};
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
@@ -90,6 +91,14 @@ impl Lock {
         }
     }
 
+    /// Writes the number of this process, which holds the lock, into the file.
+    pub(super) fn sign(data_dir: &Path) {
+        // The number only improves a message.
+        if let Ok(mut file) = File::options().write(true).open(data_dir.join(LOCK)) {
+            write_number(&mut file).ok();
+        }
+    }
+
     /// Fails if another process holds the lock, and does not just read. Changes nothing.
     pub(crate) fn check_free(data_dir: &Path) -> Result<(), Report> {
         let path = data_dir.join(LOCK);
@@ -117,9 +126,14 @@ fn lock(file: &File, path: &Path, operation: FlockOperation) -> Result<bool, Rep
 }
 
 fn write_process(mut file: File, path: &Path) -> Result<Lock, Report> {
-    let written = file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()));
-    written.map_err(|why| disk("write the lock", path, &why))?;
+    if !path.with_file_name(MEMBER).exists() {
+        write_number(&mut file).map_err(|why| disk("write the lock", path, &why))?;
+    }
     Ok(Lock { file })
+}
+
+fn write_number(file: &mut File) -> io::Result<()> {
+    file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()))
 }
 
 fn holder(path: &Path) -> String {

@@ -11,17 +11,19 @@ use std::time::{Duration, Instant};
 
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::file_system::engine_failure;
+use super::guard::Guard;
+use super::lock::Lock;
 use super::origin::Origin;
 use super::{marker, staging, stock, versions};
 use crate::agent::errors::{Kind, Report, damaged, disk, newer};
 use crate::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
-use crate::engine::{self, Damage, RaftLog, RocksGenerations};
+use crate::engine::{self, Damage, Engine as _, RaftLog, RocksGenerations};
 use crate::ids::{ClusterId, MemberId};
 use crate::proto::kat::log::{MemberAttributes, MemberUpdate};
 use crate::replica::{
     Engines, Failure, FoundError, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica,
     Running, SystemClock, Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot,
-    start_with_limits,
+    skip_gap, start_with_limits,
 };
 use crate::store::etcd::{Limits, begin_compatible};
 use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
@@ -29,7 +31,8 @@ use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
 /// A file that every RocksDB database has.
 const ENGINE_FILE: &str = "CURRENT";
 
-const LOG_ENGINE: engine::Options = engine::Options { families: LOG_FAMILIES, wal: true };
+pub(super) const LOG_ENGINE: engine::Options =
+    engine::Options { families: LOG_FAMILIES, wal: true };
 
 /// The pause before a member proposes its name again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -40,6 +43,7 @@ const LEAVE_AFTER: Duration = Duration::from_secs(1);
 /// A running member.
 pub(crate) struct Member {
     running: Running,
+    guard: Guard,
     replica: Replica,
     peers: Transport,
     api: Api,
@@ -114,12 +118,18 @@ pub(crate) fn engines(place: &Path) -> Result<Engines, Report> {
     let log = RaftLog::open(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
     let log = log.map_err(|why| engine_failure(&why))?;
     let states = RocksGenerations::new(place.to_owned(), STATE, store::ENGINE);
-    Ok(Engines { log: Arc::new(log), states: Arc::new(states) })
+    let has_gap = log.gap().is_some();
+    let engines = Engines { log: Arc::new(log), states: Arc::new(states) };
+    if has_gap {
+        skip_gap(&engines).map_err(|why| unusable(place, &why))?;
+    }
+    Ok(engines)
 }
 
 impl Member {
     /// Opens the member of a data directory and starts its threads. It has no connections to
-    /// other members yet. This blocks. The caller holds the lock of the directory.
+    /// other members yet. This blocks. The caller holds the lock of the directory. If the member is
+    /// refused as damaged, no file has changed.
     pub(crate) fn open(
         data_dir: &Path,
         options: &Options,
@@ -128,14 +138,19 @@ impl Member {
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
         check_files(&place)?;
-        let engines = engines(&place)?;
-        marker::ensure(&place);
+        let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+        let log = Arc::new(log.map_err(|why| engine_failure(&why))?);
+        let states = Arc::new(RocksGenerations::new(place.clone(), STATE, store::ENGINE));
+        let engines = Engines { log: log.clone(), states: states.clone() };
         let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
             .map_err(|why| unusable(&place, &why))?;
+        marker::ensure(&place);
+        Lock::sign(data_dir);
         let replica = running.replica();
+        let guard = Guard::start(log, states, replica.clone());
         let api = Api::new(replica.clone(), peers.clone(), api);
-        Ok(Member { running, replica, peers, api })
+        Ok(Member { running, guard, replica, peers, api })
     }
 
     /// Gives the cluster of a member that does not run another id: its other members cannot
@@ -265,11 +280,15 @@ impl Member {
 
     /// Stops the threads and flushes all data to disk.
     pub(crate) async fn stop(self) {
-        let Member { running, replica, peers, api } = self;
+        let Member { running, guard, replica, peers, api } = self;
         let begin = Instant::now();
         peers.stop().await;
         drop((replica, peers, api));
-        if tokio::task::spawn_blocking(move || running.stop()).await.is_err() {
+        let stop = move || {
+            running.stop();
+            guard.stop();
+        };
+        if tokio::task::spawn_blocking(stop).await.is_err() {
             tracing::warn!("the store did not shut down cleanly");
         }
         tracing::debug!(took = ?begin.elapsed(), "the store is on disk");
@@ -288,7 +307,8 @@ pub(super) fn unusable(place: &Path, why: &Unusable) -> Report {
 /// Checks that a directory holds a member of kat, and changes nothing in it.
 pub(super) fn check_files(place: &Path) -> Result<(), Report> {
     stock::refuse(place)?;
-    require_file(&place.join(LOG).join(ENGINE_FILE))
+    let log = place.join(LOG);
+    if RaftLog::exists(&log) { Ok(()) } else { require_file(&log.join(ENGINE_FILE)) }
 }
 
 fn require_file(path: &Path) -> Result<(), Report> {
@@ -334,8 +354,9 @@ mod tests {
         let half_made = place.join("state.7").join("000004.sst");
         fs::create_dir(half_made.parent().unwrap()).unwrap();
         fs::write(&half_made, "all the space of the disk").unwrap();
-        // As on a full disk, the store cannot be opened.
-        fs::write(place.join(STATE).join(ENGINE_FILE), "").unwrap();
+        // As on a full disk, the store cannot be opened for writing.
+        let obstacle = place.join(STATE).join("LOCK");
+        fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
         let peers = transport(None, None).unwrap();
         let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
         assert!(opened.is_err() && !half_made.exists());

@@ -24,6 +24,8 @@
 //! - `monitor.rs`: logs alarms and a lost quorum.
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
+//! - `salvage.rs`: reads the store of a member whose raft log is damaged.
+//! - `guard.rs`: records how far the raft log is synced, and notices lost files.
 //!
 //! Deliberately not here: the configuration, and the keys under `/kat/`.
 
@@ -31,12 +33,14 @@ mod compaction;
 mod corruption;
 mod data_dir;
 mod file_system;
+mod guard;
 mod lock;
 pub(super) mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod member;
 mod monitor;
 mod origin;
+mod salvage;
 mod samples;
 mod services;
 mod snapshots;
@@ -61,6 +65,7 @@ pub(super) use member::{
 };
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
+pub(super) use salvage::Salvaged;
 pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;

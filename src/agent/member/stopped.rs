@@ -27,7 +27,7 @@ use crate::agent::errors::{Kind, Report, damage, damaged, disk};
 use crate::engine::Damage;
 use crate::engine::segments::SEALED;
 use crate::ids::{LogIndex, Term};
-use crate::replica::{Engines, Identity, Options, Stopped, last_log_entry, read_stopped};
+use crate::replica::{Engines, Identity, LOADER, Options, Stopped, last_log_entry, read_stopped};
 use crate::store::Reader;
 
 /// The extension of RocksDB's tables. Like sealed segments, they never change.
@@ -83,9 +83,8 @@ pub(crate) fn with_engines<T>(
     let place = data_dir.join(MEMBER);
     check_files(&place)?;
     let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
-    // A container may have no temporary directory.
-    let copy = copy_to(&env::temp_dir(), &place).or_else(|_| copy_to(Path::new(IN_MEMORY), &place));
-    let copy = copy.map_err(|why| disk("copy files of", &place, &why))?;
+    let copy =
+        copy_anywhere(&place, &[LOG, STATE]).map_err(|why| disk("copy files of", &place, &why))?;
     let done = catch(|| work(&engines(copy.path())?));
     let done = done.unwrap_or_else(|why| Err(damage(&Damage::Io(why))));
     done.map_err(|report| about(report, copy.path(), &place))
@@ -93,7 +92,8 @@ pub(crate) fn with_engines<T>(
 
 /// Reads a member in a temporary directory below another one.
 fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMember, Report> {
-    let copy = copy_to(parent, place).map_err(|why| disk("copy files of", place, &why))?;
+    let copy = copy_to(parent, place, &[LOG, STATE]);
+    let copy = copy.map_err(|why| disk("copy files of", place, &why))?;
     let path = copy.path().to_owned();
     let read = catch(|| read(copy, options)).unwrap_or_else(|why| Err(damage(&Damage::Io(why))));
     read.map_err(|report| about(report, &path, place))
@@ -117,11 +117,12 @@ fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
 
 /// Returns the text of a panic as an error. The engine panics when it reads damaged data, which
 /// must end a node, but not a command that looks for the damage.
-fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(super) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let hook = Arc::new(panic::take_hook());
     let (here, of_others) = (thread::current().id(), Arc::clone(&hook));
     panic::set_hook(Box::new(move |panic| {
-        if thread::current().id() != here {
+        let current = thread::current();
+        if current.id() != here && current.name() != Some(LOADER) {
             of_others(panic);
         }
     }));
@@ -140,9 +141,15 @@ fn about(report: Report, copy: &Path, place: &Path) -> Report {
     Report { what: report.what.replace(&copy, &place), why, ..report }
 }
 
-/// Makes a directory with links to the tables of a member's engines, and copies of their other
-/// files. What stock etcd has left beside them may be large, and is not needed.
-fn copy_to(parent: &Path, place: &Path) -> io::Result<TempDir> {
+/// Does the same as [`copy_to`] in any directory: a container may have no temporary one.
+pub(super) fn copy_anywhere(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+    copy_to(&env::temp_dir(), place, engines)
+        .or_else(|_| copy_to(Path::new(IN_MEMORY), place, engines))
+}
+
+/// Makes a directory with links to the tables of some engines of a member, and copies of their
+/// other files. What stock etcd has left beside them may be large, and is not needed.
+fn copy_to(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
     let copy = tempfile::Builder::new()
         .prefix("kat-agent-")
         .permissions(Permissions::from_mode(0o700))
@@ -150,7 +157,8 @@ fn copy_to(parent: &Path, place: &Path) -> io::Result<TempDir> {
     for engine in fs::read_dir(place)? {
         let engine = engine?;
         let name = engine.file_name().to_string_lossy().into_owned();
-        if name != LOG && !name.starts_with(STATE) || !engine.path().is_dir() {
+        let kind = name.split_once('.').map_or(&*name, |(kind, _generation)| kind);
+        if !engines.contains(&kind) || kind == LOG && name != LOG || !engine.path().is_dir() {
             continue;
         }
         let target = copy.path().join(engine.file_name());
@@ -158,7 +166,7 @@ fn copy_to(parent: &Path, place: &Path) -> io::Result<TempDir> {
         for file in fs::read_dir(engine.path())? {
             let file = file?;
             let (path, target) = (file.path(), target.join(file.file_name()));
-            if file.file_name().to_string_lossy().starts_with(ENGINE_LOG) {
+            if file.file_name().to_string_lossy().starts_with(ENGINE_LOG) || !path.is_file() {
                 continue;
             }
             match path.extension().is_some_and(|end| end == TABLE || end == SEALED) {

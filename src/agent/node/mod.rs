@@ -53,6 +53,7 @@ pub use self::commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
 pub use self::commands::snapshot_restore::{
     PlannedRestore, RestoreOptions, RestorePlan, Restored, plan as plan_restore,
 };
+pub(crate) use self::commands::snapshot_save::save_with_warning;
 pub use self::commands::snapshot_save::{Saved, Target, save as save_snapshot};
 pub use self::commands::status::{Status, StoppedStatus, status};
 pub(crate) use self::commands::token_file::read_token;

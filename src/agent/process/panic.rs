@@ -24,7 +24,7 @@ struct DiskFailure {
     has_lost_data: bool,
 }
 
-const DISK_FAILURES: [DiskFailure; 5] = [
+const DISK_FAILURES: [DiskFailure; 6] = [
     DiskFailure {
         text: "disk full",
         exit: 14,
@@ -45,6 +45,14 @@ const DISK_FAILURES: [DiskFailure; 5] = [
         exit: 11,
         event: "disk_failure",
         hint: "check the kernel log, and replace the disk if it is broken",
+        has_lost_data: false,
+    },
+    DiskFailure {
+        text: "file lost",
+        exit: 1,
+        event: "store_file_lost",
+        hint: "start again: the member continues with the saved copy. Keep other programs out of \
+               the data directory",
         has_lost_data: false,
     },
     DiskFailure {

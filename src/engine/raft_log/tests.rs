@@ -1,12 +1,25 @@
 //! The move of a log from RocksDB to segments, and what an earlier release finds afterwards.
 
-use super::*;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::{fs, io};
+
+use super::log::{Backend, RaftLog};
+use super::stub::{self, ENTRIES, META};
+use crate::engine::segments::{self, Segments};
+use crate::engine::{Batch, Damage, Engine as _, Options, Rocks, rocks_files};
 
 const LOG: Options = Options { families: &["entries", "meta"], wal: true };
 const STORE: &[u8] = b"state";
 
 fn open(path: &Path) -> RaftLog {
     RaftLog::open(path, LOG, STORE).unwrap()
+}
+
+fn put_synced(rocks: &Rocks, key: &[u8], value: &[u8]) {
+    let mut batch = Batch::default();
+    batch.put(META, key, value);
+    rocks.write_synced(batch);
 }
 
 fn append(log: &RaftLog, indexes: std::ops::Range<u64>) {
@@ -62,7 +75,7 @@ fn a_copy_that_was_not_committed_is_deleted() {
     drop(log);
     let log = open(folder.path());
     assert_holds(&log, 9);
-    assert!(log.can_upgrade() && Segments::open(folder.path()).is_err());
+    assert!(log.can_upgrade() && !segments::exist(folder.path()));
     log.upgrade();
     assert_holds(&log, 9);
 }
@@ -88,7 +101,7 @@ fn an_abandoned_copy_is_deleted_if_rocksdb_cannot_write() {
     let obstacle = folder.path().join("LOCK");
     fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
     assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Io(_))));
-    assert!(Segments::open(folder.path()).is_err());
+    assert!(!segments::exist(folder.path()));
     fs::remove_dir(obstacle).unwrap();
     assert_holds(&open(folder.path()), 5);
 }
@@ -120,4 +133,63 @@ fn an_earlier_release_finds_the_current_store() {
     put_synced(&earlier(), STORE, b"");
     drop(open(folder.path()));
     assert_eq!(earlier().get(META, STORE).unwrap(), "second");
+}
+
+const SEGMENT: &str = "segment-0000000001.log";
+
+fn inspect(path: &Path) -> Result<RaftLog, Damage> {
+    RaftLog::inspect(path, LOG, STORE)
+}
+
+#[test]
+fn a_lost_row_of_rocksdb_costs_no_segment_and_is_written_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    log.upgrade();
+    append(&log, 0..5);
+    drop(log);
+    rocks_files::remove_all(folder.path()).unwrap();
+    assert_holds(&open(folder.path()), 5);
+    assert!(Rocks::open(folder.path(), LOG).unwrap().get(META, stub::MOVED).is_some());
+}
+
+/// An earlier release appends, truncates and moves the log, and leaves the record as it is.
+#[test]
+fn the_record_stays_true_while_an_earlier_release_runs() {
+    for upgrades_first in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let log = open(folder.path());
+        if upgrades_first {
+            log.upgrade();
+        }
+        append(&log, 0..5);
+        log.record_stop().unwrap();
+        drop(log);
+        let earlier = open(folder.path());
+        earlier.upgrade();
+        append(&earlier, 5..100);
+        earlier.discard(ENTRIES, &95_u64.to_be_bytes());
+        assert!(!folder.path().join(SEGMENT).exists());
+        drop(earlier);
+        assert!(inspect(folder.path()).unwrap().gap().is_none());
+    }
+}
+
+#[test]
+fn a_clean_stop_vouches_for_the_end_of_the_log_only_until_the_next_start() {
+    for starts_again in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let log = open(folder.path());
+        log.upgrade();
+        append(&log, 0..5);
+        log.record_stop().unwrap();
+        drop(log);
+        if starts_again {
+            // As an earlier release does. It may vote afterwards.
+            drop(Rocks::open(folder.path(), LOG).unwrap());
+        }
+        fs::remove_file(folder.path().join(SEGMENT)).unwrap();
+        let last = inspect(folder.path()).ok().map(|log| log.gap().unwrap().last_key);
+        assert_eq!(last, (!starts_again).then_some(4));
+    }
 }

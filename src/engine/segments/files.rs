@@ -1,25 +1,23 @@
 //! [`Segments`]: appends batches to the last segment, reads rows, and deletes old segments.
 
-use std::fs::{self, File};
-use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
-use std::ops::ControlFlow;
-use std::os::unix::fs::FileExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{FallocateFlags, fallocate};
 
-use super::names::{self, NEW, OPEN, SEALED};
-use super::record::{self, END, LARGE, Marks, PREAMBLE_BYTES, Preamble, Record};
-use super::recovery::{Read, Recovered, recover};
+use super::last::{Kept, Last};
+use super::names::{self, SEALED};
+use super::record::{self, PREAMBLE_BYTES, Record};
 use super::rows::Rows;
-use crate::engine::{Batch, Change, Damage, Family, Visit};
+use super::scan::scan;
+use crate::engine::durable::Position;
+use crate::engine::rocks_files::is_shorter;
+use crate::engine::{Batch, Change, Family, Visit};
 
 /// The size of a segment, unless one batch is larger. Space is given back in these units, and each
 /// new segment costs two syncs.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// The least space that is allocated ahead.
-const ALLOCATED_BYTES_MIN: usize = 256 << 10;
 
 /// The segments of one directory. After an error of a write, no further write may follow.
 pub(in crate::engine) struct Segments {
@@ -28,15 +26,8 @@ pub(in crate::engine) struct Segments {
     /// Locked before `rows`, and held during a sync. Readers never wait for it.
     last: Mutex<Last>,
     rows: RwLock<Rows>,
-}
-
-/// The segment that is being written. The position of the file is `end`.
-struct Last {
-    file: File,
-    preamble: Preamble,
-    marks: Marks,
-    end: usize,
-    allocated: usize,
+    /// The loss of an earlier segment has been reported.
+    intact_from: AtomicU64,
 }
 
 impl Segments {
@@ -46,26 +37,14 @@ impl Segments {
         Ok(Segments::new(directory, last, Rows::default()))
     }
 
-    /// Opens the segments of a directory, and removes a torn write.
-    ///
-    /// # Errors
-    /// A segment is missing or damaged, and nothing was changed; or the disk refuses.
-    pub(in crate::engine) fn open(directory: &Path) -> Result<Segments, Damage> {
-        let Recovered { rows, last, bytes, unsealed } = recover(directory)?;
-        let resume = || {
-            let last = Last::resume(directory, &last, &bytes)?;
-            // A killed process may have left the name of the last segment unsynced.
-            File::open(directory)?.sync_all()?;
-            unsealed.into_iter().try_for_each(|number| seal(directory, number))?;
-            names::remove_before(directory, last.marks.oldest)?;
-            Ok(Segments::new(directory, last, rows))
-        };
-        resume().map_err(|why: io::Error| Damage::Io(format!("{}: {why}", directory.display())))
-    }
-
-    fn new(directory: &Path, last: Last, rows: Rows) -> Segments {
-        let (last, rows) = (Mutex::new(last), RwLock::new(rows));
-        Segments { directory: directory.to_owned(), segment_bytes: SEGMENT_BYTES, last, rows }
+    pub(super) fn new(directory: &Path, last: Last, rows: Rows) -> Segments {
+        Segments {
+            directory: directory.to_owned(),
+            segment_bytes: SEGMENT_BYTES,
+            last: Mutex::new(last),
+            rows: RwLock::new(rows),
+            intact_from: AtomicU64::new(0),
+        }
     }
 
     /// Appends a batch. With `sync`, it and all before it are durable on return.
@@ -113,9 +92,14 @@ impl Segments {
 
     fn begin_segment(&self, last: &mut Last) -> io::Result<()> {
         last.sync()?;
+        last.keep(&self.directory)?;
         let (number, head) = (last.preamble.number, self.rows.read().head());
         *last = Last::create(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
-        seal(&self.directory, number)
+        match names::seal(&self.directory, number) {
+            // The next call of `guard` reports it.
+            Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+            sealed => sealed,
+        }
     }
 
     /// Visits rows in ascending order. It ends early if rows are replaced meanwhile.
@@ -125,43 +109,51 @@ impl Segments {
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
-        (from, to): (&[u8], Option<&[u8]>),
+        range: (&[u8], Option<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
-        if family != LARGE {
-            let rows = self.rows.read().small(family, from, to);
-            rows.iter().any(|(key, value)| visit(key, value).is_break());
-            return Ok(());
+        let restore = || self.last.lock().keep(&self.directory).map(drop);
+        scan((&self.directory, &self.rows), family, range, visit, &restore)
+    }
+
+    /// Returns the synced end. The rows in it may be those of later, unsynced batches.
+    pub(in crate::engine) fn position(&self) -> Position {
+        let last = self.last.lock();
+        let rows = self.rows.read();
+        Position {
+            segment: last.preamble.number,
+            salt: last.preamble.salt,
+            end: record::short(last.marks.synced),
+            last_key: rows.last_key().unwrap_or(0),
+            small: rows.all_small(),
         }
-        let (mut from, mut bytes, mut rewrites) = (from.to_vec(), Vec::new(), None);
-        loop {
-            let rows = self.rows.read();
-            let is_same = *rewrites.get_or_insert(rows.rewrites) == rows.rewrites;
-            let span = rows.span(&from, to);
-            let Some((first, last)) = span.first().zip(span.last()).filter(|_| is_same) else {
-                return Ok(());
-            };
-            // Under the lock, so that the file is not deleted before.
-            let file = names::open(&self.directory, first.segment)?;
-            drop(rows);
-            bytes.resize((last.end - first.start) as usize, 0);
-            file.read_exact_at(&mut bytes, first.start.into())?;
-            for place in &span {
-                let [start, end] = [place.start, place.end].map(|at| (at - first.start) as usize);
-                if crc32c::crc32c(&bytes[start..end]) != place.checksum {
-                    let why = format!(
-                        "bad checksum at byte {} of segment {}",
-                        place.start, place.segment
-                    );
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, why));
-                }
-                let (key, value) = bytes[start..end].split_at(place.key.len());
-                if visit(key, value) == ControlFlow::Break(()) {
-                    return Ok(());
-                }
-            }
-            from = [&last.key[..], &[0]].concat();
+    }
+
+    /// Looks for segments that another program has deleted or emptied, and makes sure that later
+    /// batches and the small rows reach a file. Returns whether records were lost.
+    pub(in crate::engine) fn guard(&self) -> io::Result<bool> {
+        let mut last = self.last.lock();
+        let kept = last.keep(&self.directory)?;
+        if kept == Kept::Emptied {
+            self.begin_segment(&mut last)?;
         }
+        let (oldest, end) = (last.marks.oldest, last.preamble.number);
+        drop(last);
+        let is_lost = |number: &u64| {
+            let path = names::path(&self.directory, *number, SEALED);
+            is_shorter(&path, PREAMBLE_BYTES as u64) || (kept == Kept::Emptied && number + 1 == end)
+        };
+        let lost = (oldest.max(self.intact_from.load(Ordering::Relaxed))..end).rfind(is_lost);
+        // It may have been released meanwhile.
+        let Some(lost) = lost.filter(|lost| *lost >= self.last.lock().marks.oldest) else {
+            return Ok(kept != Kept::Whole);
+        };
+        self.intact_from.store(lost + 1, Ordering::Relaxed);
+        let file = names::path(&self.directory, lost, "*").display().to_string();
+        let text =
+            "another program has deleted or emptied a file of the raft log; flushing the store";
+        tracing::error!(event = "log_file_lost", file, "{text}");
+        Ok(true)
     }
 
     /// Returns the size of all files.
@@ -169,83 +161,4 @@ impl Segments {
         let files = names::list(&self.directory).unwrap_or_default();
         files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum()
     }
-}
-
-impl Last {
-    /// Writes a segment with its head, and makes it durable under its name.
-    fn create(
-        directory: &Path,
-        (number, previous_end): (u64, usize),
-        oldest: u64,
-        head: &Batch,
-    ) -> io::Result<Last> {
-        let salt = getrandom::u32().expect("the system has random numbers");
-        let preamble = Preamble { number, previous_end: previous_end as u64, salt };
-        let mut file = File::create(directory.join(NEW))?;
-        file.write_all(&preamble.encode())?;
-        let marks = Marks { synced: 0, oldest };
-        let mut last = Last { file, preamble, marks, end: PREAMBLE_BYTES, allocated: 0 };
-        last.append(head, 0)?;
-        last.sync()?;
-        fs::rename(directory.join(NEW), names::path(directory, number, OPEN))?;
-        File::open(directory)?.sync_all()?;
-        Ok(last)
-    }
-
-    /// Continues a segment after its last valid record.
-    fn resume(directory: &Path, read: &Read, bytes: &[u8]) -> io::Result<Last> {
-        let &Read { preamble, marks, end, is_torn } = read;
-        let path = names::path(directory, preamble.number, OPEN);
-        let mut file = File::options().write(true).open(&path)?;
-        if is_torn {
-            file.set_len(end as u64)?;
-            let (event, file) = ("torn_write_removed", path.display().to_string());
-            let size = bytes.len();
-            tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
-        }
-        // After a failed sync, the page cache may hold records that it will never write.
-        let unsynced = marks.synced.min(end);
-        file.seek(SeekFrom::Start(unsynced as u64))?;
-        file.write_all(&bytes[unsynced..end])?;
-        file.sync_all()?;
-        let allocated = if is_torn { end } else { bytes.len() };
-        Ok(Last { file, preamble, marks: Marks { synced: end, ..marks }, end, allocated })
-    }
-
-    /// Writes a record, and returns its header and table. Space is allocated ahead up to `ahead`.
-    fn append(&mut self, batch: &Batch, ahead: usize) -> io::Result<Vec<u8>> {
-        let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
-        let end = self.end + record::length(batch);
-        if end > self.allocated && end < ahead {
-            self.allocated = (4 * end).max(ALLOCATED_BYTES_MIN).min(ahead);
-            // Without the space, or the call, the file grows with each write.
-            let (start, length) = (self.end as u64, (self.allocated - self.end) as u64);
-            fallocate(&self.file, FallocateFlags::empty(), start, length).ok();
-        }
-        let mut parts = [&encoded[..], &batch.bytes, &END].map(IoSlice::new);
-        let mut parts = &mut parts[..];
-        while !parts.is_empty() {
-            match self.file.write_vectored(parts) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => IoSlice::advance_slices(&mut parts, written),
-                Err(why) if why.kind() == io::ErrorKind::Interrupted => {}
-                Err(why) => return Err(why),
-            }
-        }
-        self.end = end;
-        Ok(encoded)
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        if self.marks.synced < self.end {
-            self.file.sync_data()?;
-            self.marks.synced = self.end;
-        }
-        Ok(())
-    }
-}
-
-/// Renames a segment whose successor is durable. If the last file is sealed, one is missing.
-fn seal(directory: &Path, number: u64) -> io::Result<()> {
-    fs::rename(names::path(directory, number, OPEN), names::path(directory, number, SEALED))
 }

@@ -31,6 +31,21 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
+/// Tells whether a file has the name of the last segment.
+pub(super) fn is_open(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == OPEN)
+}
+
+/// Tells whether a directory has any segment.
+pub(in crate::engine) fn exist(directory: &Path) -> bool {
+    list(directory).is_ok_and(|files| !files.is_empty())
+}
+
+/// Renames a segment whose successor is durable. If the last file is sealed, one is missing.
+pub(super) fn seal(directory: &Path, number: u64) -> io::Result<()> {
+    fs::rename(path(directory, number, OPEN), path(directory, number, SEALED))
+}
+
 /// Opens a segment for reading, also while it is renamed.
 pub(super) fn open(directory: &Path, number: u64) -> io::Result<File> {
     match File::open(path(directory, number, OPEN)) {

@@ -53,13 +53,10 @@ impl Preamble {
         bytes
     }
 
-    pub(super) fn decode(segment: &[u8]) -> Option<Preamble> {
+    /// Reads the preamble of a segment, which must have this number.
+    pub(super) fn of(segment: &[u8], number: u64) -> Option<Preamble> {
         let bytes = segment.get(..PREAMBLE_BYTES)?;
-        let preamble = Preamble {
-            number: long(bytes, 8),
-            previous_end: long(bytes, 16),
-            salt: word(bytes, 24),
-        };
+        let preamble = Preamble { number, previous_end: long(bytes, 16), salt: word(bytes, 24) };
         (preamble.encode() == bytes).then_some(preamble)
     }
 }

@@ -5,22 +5,23 @@
 //!
 //! | the invalid part | after it | outcome |
 //! |---|---|---|
-//! | any | a header whose `synced` covers it | it was durable: refused |
-//! | reaches the end of the data, or has a sector of zeros | no such header | cut off |
-//! | any other, such as a flipped bit | no such header | refused |
+//! | before the recorded position (`durable.rs`) | any | it was durable: damage |
+//! | any | a header whose `synced` covers it | it was durable: damage |
+//! | reaches the end of the data, or has a sector of zeros | no such header | a torn write |
+//! | any other, such as a flipped bit | no such header | damage |
 //!
-//! Two kinds of damage look like a torn write if no record follows: the last synced record reads as
-//! zeros, or has a flipped bit in a row that also holds a whole sector of zeros.
-//! `consensus/log.rs` then compares the log with the position of the store.
+//! So only damage to the records after the recorded position can pass for a torn write.
+//! `consensus/log.rs` also compares the log with the position of the store.
 
 use std::fs;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::names::{self, OPEN};
+use super::names::{self, is_open};
 use super::record::{Marks, PREAMBLE_BYTES, Preamble, Record, marks_at};
 use super::rows::Rows;
 use crate::engine::Damage;
+use crate::engine::durable::Position;
 
 const SECTOR: usize = 512;
 
@@ -46,23 +47,27 @@ pub(super) struct Read {
     pub(super) is_torn: bool,
 }
 
-/// Reads all segments that are needed, and changes nothing.
+/// Reads all segments that are needed, and changes nothing. They were synced up to `position`.
 ///
 /// # Errors
 /// A segment is missing or damaged, or the disk refuses.
-pub(super) fn recover(directory: &Path) -> Result<Recovered, Damage> {
+pub(super) fn recover(directory: &Path, position: Option<&Position>) -> Result<Recovered, Damage> {
     let io = |path: &Path, why| Damage::Io(format!("{}: {why}", path.display()));
     let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
     let missing = |number| corrupt(&names::path(directory, number, "*"), "the file is missing");
-    let is_open = |path: &PathBuf| path.extension().is_some_and(|it| it == OPEN);
     let files = names::list(directory).map_err(|why| io(directory, why))?;
     let (number, path) =
         files.last().ok_or_else(|| corrupt(directory, "all segments are missing"))?;
-    if !is_open(path) {
+    if !is_open(path) || position.is_some_and(|it| it.segment > *number) {
         return Err(missing(number.saturating_add(1)));
     }
     let bytes = fs::read(path).map_err(|why| io(path, why))?;
     let last = read(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
+    let position = position.filter(|it| (it.segment, it.salt) == (*number, last.preamble.salt));
+    if let Some(synced) = position.map(|it| it.end as usize).filter(|synced| *synced > last.end) {
+        let why = format!("synced data is damaged at byte {} of {synced}", last.end);
+        return Err(corrupt(path, &why));
+    }
     let (mut rows, mut unsealed, mut before) = (Rows::default(), Vec::new(), None::<(Read, &Path)>);
     for wanted in last.marks.oldest.min(*number)..=*number {
         let found = files.binary_search_by_key(&wanted, |(number, _)| *number);
@@ -93,9 +98,18 @@ pub(super) fn read(
     number: u64,
     visit: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Read, String> {
-    let preamble = Preamble::decode(bytes).filter(|preamble| preamble.number == number);
-    let preamble = preamble.ok_or("synced data is damaged at byte 0")?;
-    let (mut end, mut marks) = (PREAMBLE_BYTES, None);
+    let preamble = Preamble::of(bytes, number).ok_or("synced data is damaged at byte 0")?;
+    read_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
+}
+
+/// Does the same as [`read`] from `end` on. `marks` are those of the record that ends there.
+pub(super) fn read_from(
+    bytes: &[u8],
+    preamble: Preamble,
+    mut end: usize,
+    mut marks: Option<Marks>,
+    visit: &mut dyn FnMut(&Record<'_>),
+) -> Result<Read, String> {
     let invalid = loop {
         match Record::decode(bytes, preamble.salt, end) {
             Ok(record) => {
@@ -118,7 +132,7 @@ pub(super) fn read(
 }
 
 /// Returns the length without the zeros at the end.
-fn written_length(bytes: &[u8]) -> usize {
+pub(super) fn written_length(bytes: &[u8]) -> usize {
     let zeros = bytes.rchunks_exact(SECTOR).take_while(|sector| **sector == [0; SECTOR]).count();
     let rest = &bytes[..bytes.len() - zeros * SECTOR];
     rest.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)

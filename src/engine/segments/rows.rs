@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::record::{LARGE, Record, Row, short};
+use crate::engine::durable::SmallRow;
 use crate::engine::{Batch, Change, Family};
 
 /// Bytes of neighbouring rows that are read from a file at once.
@@ -84,6 +85,35 @@ impl Rows {
         if self.large.capacity() > 4 * self.large.len() + 1024 {
             self.large.shrink_to(2 * self.large.len());
         }
+    }
+
+    /// Forgets all rows of the first family.
+    pub(super) fn forget_large(&mut self) {
+        self.large.clear();
+    }
+
+    /// Returns the last key of the first family.
+    pub(super) fn last_key(&self) -> Option<u64> {
+        self.large.back().map(|place| u64::from_be_bytes(place.key))
+    }
+
+    /// Returns all rows of the other families.
+    pub(super) fn all_small(&self) -> Vec<SmallRow> {
+        let rows = self.small.iter().map(|((family, key), value)| SmallRow {
+            family: family.0.into(),
+            key: key.clone(),
+            value: value.to_vec(),
+        });
+        rows.collect()
+    }
+
+    /// Replaces all rows of the other families.
+    pub(super) fn set_small(&mut self, rows: &[SmallRow]) {
+        let rows = rows.iter().filter_map(|SmallRow { family, key, value }| {
+            let family = Family(u8::try_from(*family).ok()?);
+            Some(((family, key.clone()), Bytes::copy_from_slice(value)))
+        });
+        self.small = rows.collect();
     }
 
     /// Returns the number of the oldest segment that holds a row of the first family.

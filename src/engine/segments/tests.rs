@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::record::{LARGE, PREAMBLE_BYTES};
 use super::recovery::read;
-use super::{Segments, names};
+use super::{Found, Segments, names};
 use crate::engine::{Batch, Damage, Engine, Family, Memory, Options};
 
 const SMALL: Family = Family(1);
@@ -21,6 +21,15 @@ fn create(segment_bytes: usize) -> (TempDir, Segments) {
     let mut segments = Segments::create(folder.path()).unwrap();
     segments.segment_bytes = segment_bytes;
     (folder, segments)
+}
+
+/// Opens segments that have no damage.
+fn open(folder: &Path) -> Result<Segments, Damage> {
+    let found = Found::read(folder, None, false)?;
+    match found.gap() {
+        Some(gap) => Err(Damage::Corrupt(gap.damage)),
+        None => Ok(found.resume(&Batch::default()).unwrap()),
+    }
 }
 
 fn entry(index: u64, bytes: usize) -> Batch {
@@ -44,7 +53,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn count(folder: &Path) -> Result<usize, Damage> {
-    Segments::open(folder).map(|segments| rows(&segments, LARGE).len())
+    open(folder).map(|segments| rows(&segments, LARGE).len())
 }
 
 /// The bytes of a segment with `synced` durable entries and then `unsynced` others, and the end
@@ -90,7 +99,7 @@ proptest! {
             segments.write(&batch, number % 2 == 0).unwrap();
             memory.write(batch);
             if number % 5 == 4 {
-                segments = Segments::open(folder.path()).unwrap();
+                segments = open(folder.path()).unwrap();
                 segments.segment_bytes = 600;
             }
             for family in [LARGE, SMALL] {
@@ -102,6 +111,56 @@ proptest! {
                 prop_assert_eq!(rows(&segments, family), expected);
             }
         }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 200,
+        failure_persistence: None,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..<_>::default()
+    })]
+
+    #[test]
+    fn damage_is_refused_or_leaves_the_small_rows_and_a_true_end_of_the_others(
+        indexes in prop::collection::vec(1..4_u64, 4..12),
+        (file, at, length) in (0..99_usize, 0..1500_usize, 1..700_usize),
+        (way, is_final) in (0..4_u8, any::<bool>()),
+    ) {
+        let (folder, segments) = create(1500);
+        let mut index = 10;
+        for (number, step) in indexes.into_iter().enumerate() {
+            // A step of 1 replaces the last two entries, as a new leader does.
+            index = if step == 1 { index - 1 } else { index + 1 };
+            let mut batch = Batch::default();
+            batch.delete_range(LARGE, &(index + 10_u64).to_be_bytes(), &[0xff; 8]);
+            batch.put(LARGE, &(index + 10).to_be_bytes(), &number.to_be_bytes().repeat(40));
+            batch.put(SMALL, &[u8::try_from(step).unwrap()], &number.to_be_bytes());
+            segments.write(&batch, true).unwrap();
+        }
+        let (large, small) = (rows(&segments, LARGE), rows(&segments, SMALL));
+        let (position, all) = (segments.position(), files(folder.path()));
+        let path = &all[file % all.len()];
+        let mut bytes = fs::read(path).unwrap();
+        let at = at % bytes.len();
+        match way {
+            0 => bytes[at] ^= 1,
+            1 => bytes.truncate(at),
+            _ => bytes[at..].iter_mut().take(length).for_each(|byte| *byte = 0),
+        }
+        if way == 3 { fs::remove_file(path) } else { fs::write(path, bytes) }.unwrap();
+        let Ok(found) = Found::read(folder.path(), Some(&position), is_final) else {
+            prop_assert!(!is_final && Some(path) == all.last());
+            return Ok(());
+        };
+        let gap = found.gap();
+        drop(found.resume(&Batch::default()).unwrap());
+        let segments = open(folder.path()).unwrap();
+        let left = rows(&segments, LARGE);
+        prop_assert_eq!(rows(&segments, SMALL), small);
+        prop_assert!(large.ends_with(&left) && (gap.is_some() || left == large));
+        prop_assert!(gap.is_none_or(|gap| gap.last_key == index + 10));
     }
 }
 
@@ -159,7 +218,7 @@ fn writes_continue_after_a_torn_one_was_removed() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(names::path(folder.path(), 1, names::OPEN), bytes).unwrap();
     // As long as the lost one, so that the next of the old records would follow it.
-    Segments::open(folder.path()).unwrap().write(&entry(2, 2000), true).unwrap();
+    open(folder.path()).unwrap().write(&entry(2, 2000), true).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 3);
 }
 
@@ -193,9 +252,9 @@ fn discarded_segments_are_deleted_and_do_no_harm_if_a_power_cut_brings_one_back(
     fs::write(&first, bytes).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 4);
     assert!(!first.exists());
-    let segments = Segments::open(folder.path()).unwrap();
+    let segments = open(folder.path()).unwrap();
     segments.discard(&7_u64.to_be_bytes()).unwrap();
-    let segments = Segments::open(folder.path()).unwrap();
+    let segments = open(folder.path()).unwrap();
     assert_eq!(rows(&segments, SMALL), [(b"last".to_vec(), 7_u64.to_be_bytes().to_vec())]);
 }
 

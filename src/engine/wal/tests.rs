@@ -1,7 +1,6 @@
 //! What a power cut can leave is repaired; damage to synced data never is.
 
 use proptest::prelude::*;
-use tempfile::TempDir;
 
 use super::*;
 use crate::engine::{Batch, Engine as _, Family, Options, Rocks};
@@ -40,6 +39,10 @@ fn written(unsynced: usize) -> Written {
     }
     let bytes = fs::read(&path).unwrap();
     Written { folder, bytes, ends, synced }
+}
+
+fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
+    check_files(paths, has_marks)?.map_or(Ok(()), |torn| torn.remove())
 }
 
 fn length(path: &Path) -> usize {

@@ -1,7 +1,7 @@
 //! `kat-agent snapshot save`: writes the store of a node as a file that etcd's tools read.
 //!
 //! A running node sends its store over the admin socket; of a stopped one the data directory is
-//! opened. Neither needs a quorum.
+//! opened. Neither needs a quorum. If the raft log is damaged, the store is read without it.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
@@ -15,7 +15,7 @@ use http::Method;
 use crate::agent::admin::Admin;
 use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report, quoted};
-use crate::agent::member::{Lock, StoppedMember};
+use crate::agent::member::{Lock, Salvaged, StoppedMember};
 use crate::agent::node::backup::check::{Hash, check};
 use crate::agent::node::backup::directory::of_node;
 use crate::agent::node::backup::names::Owner;
@@ -59,15 +59,27 @@ pub async fn save(
     target: Target,
     progress: Progress,
 ) -> Result<Option<Saved>, Failure> {
+    let (saved, warning) = save_with_warning(inputs, target, progress).await?;
+    if let Some(warning) = warning {
+        tracing::warn!(event = "snapshot_incomplete", "{warning}");
+    }
+    Ok(saved)
+}
+
+/// Does the same as [`save`], and returns a warning if the snapshot may lack acknowledged writes.
+pub(crate) async fn save_with_warning(
+    inputs: Inputs,
+    target: Target,
+    progress: Progress,
+) -> Result<(Option<Saved>, Option<String>), Failure> {
     let place = of_node(inputs)?;
     let named = match target {
         Target::Stream(mut out) => {
-            copy(&place, &mut out, Path::new("standard output"), &progress).await?;
-            return Ok(None);
+            let name = Path::new("standard output");
+            return Ok((None, copy(&place, &mut out, name, &progress).await?));
         }
         Target::File(path) if is_stream(&path) => {
-            copy(&place, open_stream(&path)?, &path, &progress).await?;
-            return Ok(None);
+            return Ok((None, copy(&place, open_stream(&path)?, &path, &progress).await?));
         }
         Target::File(path) => Some(path),
         Target::Backups => None,
@@ -95,7 +107,7 @@ pub async fn save(
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    copy(&place, Eager::new(partial.file()), partial.path(), &progress).await?;
+    let warning = copy(&place, Eager::new(partial.file()), partial.path(), &progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let model = named.as_deref().map_or(Some(place.paths.data_dir.as_path()), Path::parent);
     if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
@@ -107,7 +119,7 @@ pub async fn save(
         (None, Some((owner, time))) => place.paths.backup_path.join(owner.file(time, revision)),
         (None, None) => unreachable!("a file without a name was refused"),
     };
-    Ok(Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?))
+    Ok((Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?), warning))
 }
 
 /// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
@@ -126,16 +138,21 @@ fn open_stream(path: &Path) -> Result<File, Report> {
     }
 }
 
+/// Copies the store of a node, and returns the warning of a salvaged one.
 async fn copy(
     place: &Place,
     out: impl Write + Send,
     path: &Path,
     progress: &Progress,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let source = Source::find(place)?;
     let copied = source.copy(out, path, progress).await;
-    source.close();
-    copied
+    let warning = match &source {
+        Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
+        Source::Running(_) | Source::Stopped(..) => None,
+    };
+    tokio::task::block_in_place(|| drop(source));
+    copied.map(|()| warning)
 }
 
 /// Reads a file back, and gives it its name.
@@ -160,6 +177,8 @@ enum Source {
     Running(Admin),
     /// The store of a node that does not run.
     Stopped(Box<StoppedMember>, Lock),
+    /// The same without its raft log.
+    Salvaged(Box<Salvaged>, Lock),
 }
 
 impl Source {
@@ -179,11 +198,15 @@ impl Source {
                 // A node that starts now waits: it would change the files that are read.
                 let lock = Lock::share(data_dir)?;
                 let options = replica_options(&place.config, data_dir);
-                let read = || StoppedMember::open(data_dir, &options);
                 let is_node = matches!(place.contents, Contents::Node(_));
                 let advise = |report| if is_node { with_repair(report, data_dir) } else { report };
-                let member = tokio::task::block_in_place(read).map_err(advise)?;
-                Ok(Source::Stopped(Box::new(member), lock))
+                tokio::task::block_in_place(|| match StoppedMember::open(data_dir, &options) {
+                    Ok(member) => Ok(Source::Stopped(Box::new(member), lock)),
+                    Err(refusal) => match Salvaged::open(data_dir, &options.store, &refusal) {
+                        Some(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
+                        None => Err(advise(refusal).into()),
+                    },
+                })
             }
         }
     }
@@ -198,9 +221,12 @@ impl Source {
         let failed = |why: io::Error| progress.or_interrupted(cannot_write(path, &why));
         let admin = match self {
             Source::Running(admin) => admin,
-            Source::Stopped(member, _) => {
-                let reader = &member.reader;
-                let written = || write_store(reader, out, progress);
+            Source::Stopped(member, _lock) => {
+                let written = || write_store(&member.reader, out, progress);
+                return Ok(tokio::task::block_in_place(written).map_err(failed)?);
+            }
+            Source::Salvaged(salvaged, _lock) => {
+                let written = || write_store(&salvaged.reader, out, progress);
                 return Ok(tokio::task::block_in_place(written).map_err(failed)?);
             }
         };
@@ -223,13 +249,6 @@ impl Source {
             return Err(cut_off(format!("{received} of {size} bytes have arrived")).into());
         }
         Ok(out.finish().map_err(failed)?)
-    }
-
-    /// Closes the store of a stopped node.
-    fn close(self) {
-        if let Source::Stopped(member, _lock) = self {
-            tokio::task::block_in_place(|| drop(member));
-        }
     }
 }
 

@@ -1,0 +1,69 @@
+//! The RocksDB database that remains beside the segments, for earlier releases.
+//!
+//! One that knows segments deletes them unless it finds the row [`MOVED`]. One that does not reads
+//! the row that names the store, sees the format there, and refuses to start. It also deletes the
+//! stores that the row does not name, so the row is kept up to date, and is invalid while it
+//! changes. The segments have all of this, so a damaged database is created again.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use crate::engine::{Batch, Damage, Engine as _, Family, Options, Rocks, rocks_files};
+
+pub(super) const ENTRIES: Family = Family(0);
+pub(super) const META: Family = Family(1);
+
+/// The row which says that the log is in segments.
+pub(super) const MOVED: &[u8] = b"moved_to_segments";
+
+/// Opens the database in a locked directory, or replaces it by an empty one.
+pub(super) fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
+    if let Err(damage) = Rocks::inspect(path, options).and_then(|rocks| rocks.verify()) {
+        if !is_about_data(&damage) {
+            return Err(damage);
+        }
+        let failed = |why| Damage::Io(format!("{}: {why}", path.display()));
+        rocks_files::remove_all(path).map_err(failed)?;
+        let text = "replaced damaged files beside the raft log; they held no data";
+        tracing::warn!(event = "log_damage_skipped", %damage, "{text}");
+    }
+    Rocks::open_locked(path, options, None)
+}
+
+/// Tells whether a database has lost data. RocksDB reports a missing or unreadable file as an error
+/// of the file system.
+pub(super) fn is_about_data(damage: &Damage) -> bool {
+    match damage {
+        Damage::Corrupt(_) => true,
+        Damage::Io(text) => text.contains("No such file") || text.contains("Input/output error"),
+        Damage::Locked(_) => false,
+    }
+}
+
+/// Makes sure that the database has both rows.
+pub(super) fn mark(rocks: &Rocks, store_row: &[u8], store: Option<&[u8]>) {
+    if rocks.get(META, MOVED).is_none() || rocks.get(META, store_row).as_deref() != store {
+        let mut batch = Batch::default();
+        batch.put(META, MOVED, b"");
+        match store {
+            Some(store) => batch.put(META, store_row, store),
+            None => batch.delete(META, store_row),
+        }
+        rocks.write_synced(batch);
+    }
+}
+
+/// Does the same as [`mark`], and leaves no entries, and no rows in the write-ahead log: a job that
+/// deletes `*.log` would take them.
+pub(super) fn write(rocks: &Rocks, store_row: &[u8], store: Option<&[u8]>) {
+    mark(rocks, store_row, store);
+    let mut has_entries = false;
+    rocks.scan(ENTRIES, &[], None, &mut |_, _| {
+        has_entries = true;
+        ControlFlow::Break(())
+    });
+    if has_entries {
+        rocks.clear(ENTRIES);
+    }
+    rocks.write_tables();
+}

@@ -1,0 +1,107 @@
+//! The files of a RocksDB database, as the file system shows them.
+//!
+//! RocksDB continues to use an open file that was deleted or emptied, and reports no error. The
+//! loss would show only at the next start.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The file that names the MANIFEST. Every database has it.
+pub(super) const CURRENT: &str = "CURRENT";
+const IDENTITY: &str = "IDENTITY";
+
+/// Returns the first file that is missing or too short, among the tables with their sizes and the
+/// files that list them. Other errors of the file system say nothing about a file.
+pub(super) fn first_lost(
+    directory: &Path,
+    tables: impl IntoIterator<Item = (String, u64)>,
+) -> Option<PathBuf> {
+    let current = directory.join(CURRENT);
+    if is_shorter(&current, 1) {
+        return Some(current);
+    }
+    let manifest = fs::read_to_string(current).map(|name| directory.join(name.trim_end()));
+    let manifest = manifest.ok().filter(|path| is_shorter(path, 1) || starts_with_hole(path));
+    manifest.or_else(|| {
+        let tables = tables.into_iter();
+        let mut tables = tables.map(|(name, size)| (directory.join(name.trim_matches('/')), size));
+        tables.find(|(path, size)| is_shorter(path, *size)).map(|(path, _)| path)
+    })
+}
+
+/// Tells whether the write-ahead log is missing or emptied. The caller knows that it has rows.
+pub(super) fn is_wal_lost(directory: &Path) -> bool {
+    wal_files(directory).is_ok_and(|files| {
+        files.iter().all(|path| is_shorter(path, 1)) || files.iter().any(|it| starts_with_hole(it))
+    })
+}
+
+/// Lists the files of the write-ahead log, the oldest first.
+pub(super) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".log"));
+        if let Some(number) = name.and_then(|name| name.parse::<u64>().ok()) {
+            files.push((number, path));
+        }
+    }
+    files.sort();
+    Ok(files.into_iter().map(|(_, path)| path).collect())
+}
+
+/// Tells whether a file is missing, or has fewer bytes.
+pub(super) fn is_shorter(path: &Path, bytes: u64) -> bool {
+    match path.metadata() {
+        Ok(found) => found.len() < bytes,
+        Err(why) => why.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+/// Tells whether a file was emptied before its writer continued at the old position.
+fn starts_with_hole(path: &Path) -> bool {
+    let mut header = [0; 7];
+    File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header == [0; 7]
+}
+
+/// Tells whether an open directory was renamed or unmounted. Its files are intact then.
+pub(super) fn is_moved(path: &Path, directory: &File) -> bool {
+    !path.exists() && directory.metadata().is_ok_and(|found| found.nlink() > 0)
+}
+
+/// Returns a number that differs between databases: RocksDB draws an identity for each.
+pub(super) fn key(directory: &Path) -> u32 {
+    fs::read(directory.join(IDENTITY)).map_or(0, |identity| crc32c::crc32c(&identity))
+}
+
+/// Returns a number that changes whenever a database is opened for writing, which begins a new
+/// MANIFEST.
+pub(super) fn opening(directory: &Path) -> Option<u32> {
+    let current = fs::read(directory.join(CURRENT)).ok()?;
+    Some(crc32c::crc32c_append(key(directory), &current))
+}
+
+/// Writes the file that names the MANIFEST again, if a database has only one of those.
+pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
+    let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
+    match &names.filter(|name| name.starts_with("MANIFEST-")).collect::<Vec<_>>()[..] {
+        [only] => fs::write(directory.join(CURRENT), format!("{only}\n")),
+        _ => Ok(()),
+    }
+}
+
+/// Deletes a database from a directory that also has other files.
+pub(super) fn remove_all(directory: &Path) -> io::Result<()> {
+    let mut files = wal_files(directory)?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let starts = [CURRENT, IDENTITY, "MANIFEST-", "OPTIONS-"];
+        if name.ends_with(".sst") || starts.iter().any(|start| name.starts_with(start)) {
+            files.push(entry.path());
+        }
+    }
+    files.into_iter().try_for_each(fs::remove_file)
+}

@@ -1,0 +1,72 @@
+//! Saves a store whose files another program has deleted, from the files that are still open.
+//!
+//! The rows go into `NAME.saving`, which is renamed to `NAME.saved` when it is durable. The old
+//! engine may write to `NAME` until its process ends, so only the next start puts the copy there.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use super::{Batch, Engine, Family, Options, Rocks};
+
+/// The end of the name of a complete copy.
+pub(super) const SAVED: &str = ".saved";
+const SAVING: &str = ".saving";
+
+/// Bytes of rows that are copied in one batch.
+const COPIED_BYTES: usize = 1 << 20;
+
+/// Returns the directory for the copy of an engine.
+pub(super) fn path(original: &Path) -> PathBuf {
+    beside(original, SAVED)
+}
+
+/// Copies the engine in a directory, and returns the directory of the copy.
+pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> io::Result<PathBuf> {
+    let (saving, saved) = (beside(original, SAVING), path(original));
+    remove(original)?;
+    let copy = Rocks::open(&saving, options).map_err(io::Error::other)?;
+    let (frozen, mut batch) = (engine.freeze(), Batch::default());
+    for family in (0u8..).zip(options.families).map(|(number, _)| Family(number)) {
+        frozen.scan(family, &[], None, &mut |key, value| {
+            batch.put(family, key, value);
+            if batch.bytes() >= COPIED_BYTES {
+                copy.write(std::mem::take(&mut batch));
+            }
+            ControlFlow::Continue(())
+        });
+    }
+    copy.write(batch);
+    copy.flush();
+    drop(copy);
+    fs::rename(saving, &saved)?;
+    saved.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    Ok(saved)
+}
+
+/// Replaces an engine by its copy.
+pub(super) fn adopt(original: &Path) -> io::Result<()> {
+    remove_directory(original)?;
+    fs::rename(path(original), original)?;
+    let directory = original.display().to_string();
+    let text = "continuing with the copy that was saved when files of the store were lost";
+    tracing::warn!(event = "store_restored", directory, "{text}");
+    Ok(())
+}
+
+/// Removes the copy of an engine, whole or not, if there is one.
+pub(super) fn remove(original: &Path) -> io::Result<()> {
+    [SAVING, SAVED].into_iter().try_for_each(|end| remove_directory(&beside(original, end)))
+}
+
+/// Removes a directory with its files, if it exists.
+pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
+    if directory.exists() { fs::remove_dir_all(directory) } else { Ok(()) }
+}
+
+fn beside(original: &Path, end: &str) -> PathBuf {
+    let mut name = original.as_os_str().to_owned();
+    name.push(end);
+    name.into()
+}

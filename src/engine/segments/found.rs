@@ -1,0 +1,145 @@
+//! [`Found`]: the segments of a directory as a start finds them, before any file is changed.
+
+use std::fs::File;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use parking_lot::RwLock;
+
+use super::files::Segments;
+use super::last::Last;
+use super::names;
+use super::record::{self, LARGE, Marks, Record};
+use super::recovery::{Read, Recovered, recover};
+use super::rows::Rows;
+use super::salvage::{Salvaged, skip_damage};
+use super::scan::scan;
+use crate::engine::durable::Position;
+use crate::engine::{Batch, Damage, Family, Gap, Visit};
+
+/// Bytes of rows that are copied in one batch.
+const COPIED_BYTES: usize = 1 << 20;
+
+/// Segments that can be read, and not yet written.
+pub(in crate::engine) struct Found {
+    directory: PathBuf,
+    rows: RwLock<Rows>,
+    state: State,
+}
+
+enum State {
+    /// All synced records are valid.
+    Whole { last: Read, bytes: Vec<u8>, unsealed: Vec<u64> },
+    /// Damage was skipped, in the segments up to `newest`.
+    Damaged { newest: u64, gap: Gap },
+}
+
+impl Found {
+    /// Reads the segments of a directory. They were synced at least up to `position`, and end there
+    /// if `is_final`.
+    ///
+    /// # Errors
+    /// Damage that hides the small rows or the end of the log; or the disk refuses.
+    pub(in crate::engine) fn read(
+        directory: &Path,
+        position: Option<&Position>,
+        is_final: bool,
+    ) -> Result<Found, Damage> {
+        let (rows, state) = match recover(directory, position) {
+            Ok(Recovered { rows, last, bytes, unsealed }) => {
+                (rows, State::Whole { last, bytes, unsealed })
+            }
+            Err(damage) => {
+                let Some(salvaged) = skip_damage(directory, position, is_final) else {
+                    return Err(damage);
+                };
+                let Salvaged { rows, newest, last_key } = salvaged;
+                (rows, State::Damaged { newest, gap: Gap { last_key, damage: damage.to_string() } })
+            }
+        };
+        Ok(Found { directory: directory.to_owned(), rows: RwLock::new(rows), state })
+    }
+
+    /// Stands in for a damaged log that has no segments yet, with the small rows and the last key
+    /// that were recorded for it.
+    pub(in crate::engine) fn of_summary(
+        directory: &Path,
+        summary: &Position,
+        damage: &Damage,
+    ) -> Found {
+        let mut rows = Rows::default();
+        rows.set_small(&summary.small);
+        let gap = Gap { last_key: summary.last_key, damage: damage.to_string() };
+        let state = State::Damaged { newest: 0, gap };
+        Found { directory: directory.to_owned(), rows: RwLock::new(rows), state }
+    }
+
+    pub(in crate::engine) fn gap(&self) -> Option<Gap> {
+        match &self.state {
+            State::Whole { .. } => None,
+            State::Damaged { gap, .. } => Some(gap.clone()),
+        }
+    }
+
+    /// Does the same as [`Segments::scan`].
+    pub(in crate::engine) fn scan(
+        &self,
+        family: Family,
+        range: (&[u8], Option<&[u8]>),
+        visit: &mut Visit<'_>,
+    ) -> io::Result<()> {
+        scan((&self.directory, &self.rows), family, range, visit, &|| Ok(()))
+    }
+
+    /// Removes a torn write or the damaged segments, and writes a batch that puts only small rows.
+    /// This value has no rows afterwards.
+    pub(in crate::engine) fn resume(&self, batch: &Batch) -> io::Result<Segments> {
+        let directory = &*self.directory;
+        match &self.state {
+            State::Whole { last, bytes, unsealed } => {
+                let last = Last::resume(directory, last, bytes)?;
+                // A killed process may have left the name of the last segment unsynced.
+                File::open(directory)?.sync_all()?;
+                unsealed.iter().try_for_each(|number| names::seal(directory, *number))?;
+                names::remove_before(directory, last.marks.oldest)?;
+                let segments =
+                    Segments::new(directory, last, std::mem::take(&mut self.rows.write()));
+                if !batch.is_empty() {
+                    segments.write(batch, true)?;
+                }
+                Ok(segments)
+            }
+            State::Damaged { newest, gap } => {
+                self.rewrite(newest + 1, batch)?;
+                let text = "dropped damaged records of the raft log; the store holds their entries";
+                tracing::warn!(event = "log_damage_skipped", damage = gap.damage, "{text}");
+                let found = Found::read(directory, None, false).map_err(io::Error::other)?;
+                if let Some(gap) = found.gap() {
+                    return Err(io::Error::other(gap.damage));
+                }
+                found.resume(&Batch::default())
+            }
+        }
+    }
+
+    /// Writes the rows that remain after a batch into one segment, which needs no earlier one. Its
+    /// rename is the commit point.
+    fn rewrite(&self, number: u64, batch: &Batch) -> io::Result<()> {
+        let marks = Marks { synced: 0, oldest: number };
+        let encoded = record::encode(batch, marks, 0, 0);
+        self.rows.write().apply(number, &Record::of(&encoded, batch, marks, 0));
+        let mut last = Last::begin(&self.directory, (number, 0), number, &self.rows.read().head())?;
+        let (mut copied, mut written) = (Batch::default(), Ok(()));
+        self.scan(LARGE, (&[], None), &mut |key, value| {
+            copied.put(LARGE, key, value);
+            if copied.bytes() >= COPIED_BYTES {
+                written = last.append(&std::mem::take(&mut copied), 0).map(drop);
+            }
+            if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        written?;
+        last.append(&copied, 0)?;
+        last.publish(&self.directory)
+    }
+}

@@ -1,0 +1,190 @@
+//! [`Last`]: the segment that is being written.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
+use std::path::Path;
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::names::{self, NEW, OPEN};
+use super::record::{self, END, Marks, PREAMBLE_BYTES, Preamble};
+use super::recovery::Read;
+use crate::engine::Batch;
+
+/// The least space that is allocated ahead.
+const ALLOCATED_BYTES_MIN: usize = 256 << 10;
+
+/// The open file of a segment. The position of the file is `end`.
+pub(super) struct Last {
+    file: File,
+    pub(super) preamble: Preamble,
+    pub(super) marks: Marks,
+    pub(super) end: usize,
+    allocated: usize,
+    /// The end when [`Last::keep`] last found the file whole.
+    checked: usize,
+}
+
+/// The state of the file, after [`Last::keep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kept {
+    /// It has its name and its records.
+    Whole,
+    /// It was deleted, and no copy can be written now.
+    Unnamed,
+    /// It has lost records.
+    Emptied,
+}
+
+impl Last {
+    /// Writes a segment with its head, and makes it durable under its name.
+    pub(super) fn create(
+        directory: &Path,
+        place: (u64, usize),
+        oldest: u64,
+        head: &Batch,
+    ) -> io::Result<Last> {
+        let mut last = Last::begin(directory, place, oldest, head)?;
+        last.publish(directory).map(|()| last)
+    }
+
+    /// Writes a segment with its head. It has no name before [`Last::publish`].
+    pub(super) fn begin(
+        directory: &Path,
+        (number, previous_end): (u64, usize),
+        oldest: u64,
+        head: &Batch,
+    ) -> io::Result<Last> {
+        let salt = getrandom::u32().expect("the system has random numbers");
+        let preamble = Preamble { number, previous_end: previous_end as u64, salt };
+        let mut file = create_new(directory)?;
+        file.write_all(&preamble.encode())?;
+        let marks = Marks { synced: 0, oldest };
+        let mut last =
+            Last { file, preamble, marks, end: PREAMBLE_BYTES, allocated: 0, checked: 0 };
+        last.append(head, 0)?;
+        last.checked = last.end;
+        Ok(last)
+    }
+
+    /// Makes a new segment durable under its name.
+    pub(super) fn publish(&mut self, directory: &Path) -> io::Result<()> {
+        self.sync()?;
+        fs::rename(directory.join(NEW), names::path(directory, self.preamble.number, OPEN))?;
+        File::open(directory)?.sync_all()
+    }
+
+    /// Continues a segment after its last valid record.
+    pub(super) fn resume(directory: &Path, read: &Read, bytes: &[u8]) -> io::Result<Last> {
+        let &Read { preamble, marks, end, is_torn } = read;
+        let path = names::path(directory, preamble.number, OPEN);
+        let mut file = File::options().read(true).write(true).open(&path)?;
+        if is_torn {
+            file.set_len(end as u64)?;
+            let (event, file) = ("torn_write_removed", path.display().to_string());
+            let size = bytes.len();
+            tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
+        }
+        // After a failed sync, the page cache may hold records that it will never write.
+        let unsynced = marks.synced.min(end);
+        file.seek(SeekFrom::Start(unsynced as u64))?;
+        file.write_all(&bytes[unsynced..end])?;
+        file.sync_all()?;
+        let allocated = if is_torn { end } else { bytes.len() };
+        let marks = Marks { synced: end, ..marks };
+        Ok(Last { file, preamble, marks, end, allocated, checked: end })
+    }
+
+    /// Writes a record, and returns its header and table. Space is allocated ahead up to `ahead`.
+    pub(super) fn append(&mut self, batch: &Batch, ahead: usize) -> io::Result<Vec<u8>> {
+        let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
+        let end = self.end + record::length(batch);
+        if end > self.allocated && end < ahead {
+            self.allocated = (4 * end).max(ALLOCATED_BYTES_MIN).min(ahead);
+            // Without the space, or the call, the file grows with each write.
+            let (start, length) = (self.end as u64, (self.allocated - self.end) as u64);
+            fallocate(&self.file, FallocateFlags::empty(), start, length).ok();
+        }
+        let mut parts = [&encoded[..], &batch.bytes, &END].map(IoSlice::new);
+        let mut parts = &mut parts[..];
+        while !parts.is_empty() {
+            match self.file.write_vectored(parts) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => IoSlice::advance_slices(&mut parts, written),
+                Err(why) if why.kind() == io::ErrorKind::Interrupted => {}
+                Err(why) => return Err(why),
+            }
+        }
+        self.end = end;
+        Ok(encoded)
+    }
+
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        if self.marks.synced < self.end {
+            self.file.sync_data()?;
+            self.marks.synced = self.end;
+        }
+        Ok(())
+    }
+
+    /// Checks the file, and writes it again if another program has deleted it. Its extension
+    /// attracts jobs that clean up text logs, and earlier releases accept no other.
+    pub(super) fn keep(&mut self, directory: &Path) -> io::Result<Kept> {
+        let own = self.file.metadata()?;
+        if own.len() < self.end as u64 || !self.has_checked_bytes()? {
+            return Ok(Kept::Emptied);
+        }
+        self.checked = self.end;
+        let path = names::path(directory, self.preamble.number, OPEN);
+        let is_named = match path.metadata() {
+            Ok(found) => (found.dev(), found.ino()) == (own.dev(), own.ino()),
+            Err(why) => why.kind() != io::ErrorKind::NotFound,
+        };
+        // A file that has moved with its directory is intact.
+        if is_named || own.nlink() > 0 && !directory.exists() {
+            return Ok(Kept::Whole);
+        }
+        let file = path.display().to_string();
+        match self.copy(directory) {
+            Ok(copy) => (self.file, self.allocated, self.marks.synced) = (copy, self.end, self.end),
+            Err(error) => {
+                fs::remove_file(directory.join(NEW)).ok();
+                let text = "another program has deleted a file of the raft log; cannot restore it";
+                tracing::error!(event = "log_file_lost", file, %error, "{text}");
+                return Ok(Kept::Unnamed);
+            }
+        }
+        self.publish(directory)?;
+        let text = "another program has deleted a file of the raft log; restored it";
+        tracing::warn!(event = "log_file_restored", file, "{text}");
+        Ok(Kept::Whole)
+    }
+
+    /// Tells whether the first and the last bytes of the previous check are there. A write after a
+    /// truncation restores the length, and leaves zeros.
+    fn has_checked_bytes(&self) -> io::Result<bool> {
+        let (mut preamble, mut end) = ([0; PREAMBLE_BYTES], [0]);
+        let read = self.file.read_exact_at(&mut preamble, 0);
+        match read.and_then(|()| self.file.read_exact_at(&mut end, self.checked as u64 - 1)) {
+            Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            read => read.map(|()| preamble[..] == self.preamble.encode() && end == END),
+        }
+    }
+
+    fn copy(&self, directory: &Path) -> io::Result<File> {
+        let mut bytes = vec![0; self.end];
+        self.file.read_exact_at(&mut bytes, 0)?;
+        let mut copy = create_new(directory)?;
+        copy.write_all(&bytes)?;
+        copy.sync_data().map(|()| copy)
+    }
+}
+
+/// Creates the file of a segment that has no name yet. Its directory may have been deleted.
+fn create_new(directory: &Path) -> io::Result<File> {
+    if !directory.exists() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
+    File::options().read(true).write(true).create(true).truncate(true).open(directory.join(NEW))
+}

@@ -1,0 +1,176 @@
+//! Reads the valid records of damaged segments.
+//!
+//! A damaged record may have replaced any earlier row. So of the first family, only the rows after
+//! the last damage count. The small rows come from the head of the last segment, or from the
+//! recorded [`Position`] if the damage is in that segment. Damage after that position cannot be
+//! skipped: it may hide a vote.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+
+use super::names;
+use super::record::{END, LARGE, Marks, PREAMBLE_BYTES, Preamble, Record};
+use super::recovery::{read_from, written_length};
+use super::rows::Rows;
+use crate::engine::durable::Position;
+use crate::engine::{Batch, Change, Engine, Memory, Options};
+
+/// All small rows of a log, and the other rows after its last damage.
+pub(super) struct Salvaged {
+    pub(super) rows: Rows,
+    /// The number of the last segment.
+    pub(super) newest: u64,
+    /// The last key that the first family had.
+    pub(super) last_key: u64,
+}
+
+/// Visits a record with the number of its segment, and whether damage precedes it.
+type VisitRecord<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
+
+/// Reads the segments of a directory, unless their damage hides the small rows or the last key.
+/// With `is_final`, nothing was written after the position.
+pub(super) fn skip_damage(
+    directory: &Path,
+    position: Option<&Position>,
+    is_final: bool,
+) -> Option<Salvaged> {
+    let mut files = names::list(directory).ok()?;
+    let newest = files.last().map(|(number, _)| *number).max(position.map(|it| it.segment))?;
+    let bytes = match files.pop_if(|(number, _)| *number == newest) {
+        Some((_, path)) if names::is_open(&path) => contents(&path)?,
+        // Its successor is missing.
+        Some(_) => return None,
+        None => Vec::new(),
+    };
+    let mut rows = Rows::default();
+    let before = walk_files(&files, None, &mut |number, record, follows_damage| {
+        take(&mut rows, number, record, follows_damage);
+    })?;
+    let preamble = Preamble::of(&bytes, newest);
+    if !continues(preamble, before) {
+        rows.forget_large();
+    }
+    let is_of_segment = |position: &&Position| {
+        position.segment == newest && preamble.is_none_or(|it| it.salt == position.salt)
+    };
+    let Some(position) = position.filter(is_of_segment) else {
+        rows.set_small(&[]);
+        read_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| rows.apply(newest, it))
+            .ok()?;
+        return Some(Salvaged { last_key: rows.last_key()?, rows, newest });
+    };
+    read_last(&bytes, position, is_final, &mut rows)?;
+    Some(Salvaged { last_key: rows.last_key().unwrap_or(position.last_key), rows, newest })
+}
+
+/// Reads the last segment, and skips damage before the position.
+fn read_last(bytes: &[u8], position: &Position, is_final: bool, rows: &mut Rows) -> Option<()> {
+    let (number, salt, synced) = (position.segment, position.salt, position.end as usize);
+    let end = walk(bytes, salt, synced, &mut |record, follows_damage| {
+        take(rows, number, record, follows_damage);
+    });
+    if end != synced {
+        // Damage that reaches the position may have taken later records with it.
+        let ends_before = bytes.get(synced.checked_sub(1)?) == END.first()
+            || Record::decode(bytes, salt, synced).is_ok();
+        if end > synced || !(is_final || ends_before) {
+            return None;
+        }
+        rows.forget_large();
+    }
+    rows.set_small(&position.small);
+    if !is_final {
+        let preamble = Preamble { number, previous_end: 0, salt };
+        let marks = Some(Marks { synced, oldest: number });
+        read_from(bytes, preamble, synced, marks, &mut |record| rows.apply(number, record)).ok()?;
+    }
+    Some(())
+}
+
+fn take(rows: &mut Rows, number: u64, record: &Record<'_>, follows_damage: bool) {
+    if follows_damage {
+        rows.forget_large();
+    }
+    rows.apply(number, record);
+}
+
+/// Visits each run of valid records as an engine with the rows that the run has written, without
+/// those of the first family below `from`.
+pub(in crate::engine) fn visit_runs(
+    directory: &Path,
+    (options, position): (Options, Option<&Position>),
+    from: &[u8],
+    visit: &mut dyn FnMut(&dyn Engine),
+) {
+    let empty = || Memory::new(Options { wal: false, ..options });
+    let (mut run, files) = (empty(), names::list(directory).unwrap_or_default());
+    walk_files(&files, position, &mut |_, record, follows_damage| {
+        if follows_damage {
+            visit(&std::mem::replace(&mut run, empty()));
+        }
+        let mut batch = Batch::default();
+        for row in record.rows() {
+            match row.change {
+                Change::Put(key, _) if row.family == LARGE && key < from => {}
+                Change::Put(key, value) => batch.put(row.family, key, value),
+                Change::Delete(key) => batch.delete(row.family, key),
+                Change::DeleteRange(first, end) => batch.delete_range(row.family, first, end),
+            }
+        }
+        run.write(batch);
+    });
+    visit(&run);
+}
+
+/// The number of a segment, and the end of its last valid record.
+type SegmentEnd = Option<(u64, usize)>;
+
+/// Visits all valid records of some segments. Returns `None` if the file system refuses a read.
+fn walk_files(
+    files: &[(u64, PathBuf)],
+    position: Option<&Position>,
+    visit: &mut VisitRecord<'_>,
+) -> Option<SegmentEnd> {
+    let mut before = None;
+    for (number, path) in files {
+        let bytes = contents(path)?;
+        let preamble = Preamble::of(&bytes, *number);
+        let recorded = position.filter(|it| it.segment == *number).map(|it| it.salt);
+        let mut is_broken = !continues(preamble, before);
+        before = preamble.map(|it| it.salt).or(recorded).and_then(|salt| {
+            let end = walk(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
+                visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
+            });
+            (end > PREAMBLE_BYTES).then_some((*number, end))
+        });
+    }
+    Some(before)
+}
+
+/// Tells whether a segment begins where the valid records of the previous one end.
+fn continues(preamble: Option<Preamble>, before: SegmentEnd) -> bool {
+    preamble.zip(before).is_some_and(|(preamble, (number, end))| {
+        number.checked_add(1) == Some(preamble.number) && end as u64 == preamble.previous_end
+    })
+}
+
+/// Visits the valid records that begin before `limit`, each with whether damage precedes it.
+/// Returns the end of the last one.
+fn walk(bytes: &[u8], salt: u32, limit: usize, visit: &mut dyn FnMut(&Record<'_>, bool)) -> usize {
+    let (limit, mut end) = (limit.min(written_length(bytes)), PREAMBLE_BYTES);
+    while let Some(record) = (end..limit).find_map(|at| Record::decode(bytes, salt, at).ok()) {
+        visit(&record, record.start != end);
+        end = record.end();
+    }
+    end
+}
+
+/// Reads a file. One with a bad sector counts as empty.
+fn contents(path: &Path) -> Option<Vec<u8>> {
+    match fs::read(path) {
+        Err(why) if Errno::from_io_error(&why) == Some(Errno::IO) => Some(Vec::new()),
+        read => read.ok(),
+    }
+}

@@ -1,0 +1,62 @@
+//! Reads rows from the segments that hold them.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use parking_lot::RwLock;
+
+use super::names;
+use super::record::LARGE;
+use super::rows::Rows;
+use crate::engine::{Family, Visit};
+
+/// Visits rows in ascending order. It ends early if rows are replaced meanwhile. `restore` is
+/// called for a missing file, and may bring it back.
+pub(super) fn scan(
+    (directory, all): (&Path, &RwLock<Rows>),
+    family: Family,
+    (from, to): (&[u8], Option<&[u8]>),
+    visit: &mut Visit<'_>,
+    restore: &dyn Fn() -> io::Result<()>,
+) -> io::Result<()> {
+    if family != LARGE {
+        let rows = all.read().small(family, from, to);
+        rows.iter().any(|(key, value)| visit(key, value).is_break());
+        return Ok(());
+    }
+    let (mut from, mut bytes, mut rewrites) = (from.to_vec(), Vec::new(), None);
+    loop {
+        let rows = all.read();
+        let is_same = *rewrites.get_or_insert(rows.rewrites) == rows.rewrites;
+        let span = rows.span(&from, to);
+        let Some((first, last)) = span.first().zip(span.last()).filter(|_| is_same) else {
+            return Ok(());
+        };
+        // Under the lock, so that the file is not deleted before.
+        let file = names::open(directory, first.segment);
+        drop(rows);
+        let file = match file {
+            Err(why) if why.kind() == io::ErrorKind::NotFound => {
+                restore().and_then(|()| names::open(directory, first.segment))?
+            }
+            file => file?,
+        };
+        bytes.resize((last.end - first.start) as usize, 0);
+        file.read_exact_at(&mut bytes, first.start.into())?;
+        for place in &span {
+            let [start, end] = [place.start, place.end].map(|at| (at - first.start) as usize);
+            if crc32c::crc32c(&bytes[start..end]) != place.checksum {
+                let why =
+                    format!("bad checksum at byte {} of segment {}", place.start, place.segment);
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+            let (key, value) = bytes[start..end].split_at(place.key.len());
+            if visit(key, value) == ControlFlow::Break(()) {
+                return Ok(());
+            }
+        }
+        from = [&last.key[..], &[0]].concat();
+    }
+}
