@@ -32,6 +32,7 @@ use crate::api::memory::unsent::Unsent;
 use crate::api::net::authority::AuthorityRewriter;
 use crate::api::net::filter::Filtered;
 use crate::api::net::frames::FrameMerger;
+use crate::api::net::half_close::Responses;
 use crate::api::net::limit::ConnectionSlot;
 use crate::api::net::listener::Protocols;
 use crate::api::options::Options;
@@ -224,9 +225,11 @@ pub(crate) async fn serve<I>(
     let received_bytes = Arc::new(AtomicU64::new(0));
     let io =
         Metered { io, received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
-    let service = service_fn(move |request| {
-        let connection = Arc::clone(&connection);
-        async move { Ok::<_, Infallible>(connection.respond(request).await) }
+    let responses = Responses::default();
+    let io = responses.connection(io);
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
+        async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
     });
     let io =
         TokioIo::new(Filtered::<_, FrameMerger>::new(Filtered::<_, AuthorityRewriter>::new(io)));

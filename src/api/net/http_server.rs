@@ -21,6 +21,7 @@ use crate::api::memory::unsent::Unsent;
 use crate::api::net::authority::AuthorityRewriter;
 use crate::api::net::connection::{self, protocol};
 use crate::api::net::filter::Filtered;
+use crate::api::net::half_close::Responses;
 use crate::api::net::handshake::identify;
 use crate::api::net::limit::ConnectionLimit;
 use crate::api::net::listener::{Accepted, Listener, ListenerConfig};
@@ -104,9 +105,10 @@ async fn serve_connection(
     // A connection without requests is closed: there are few slots, and probes need one.
     let (received, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let (has_request, asked) = (Arc::clone(&received), Arc::clone(&requests));
-    let counted = Arc::clone(&usage);
+    let (counted, responses) = (Arc::clone(&usage), Responses::default());
+    let io = responses.connection(io);
     let service = service_fn(move |mut request: http::Request<Incoming>| {
-        let open = OpenRequest::new(&counted);
+        let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
         if client.is_secured {
@@ -117,7 +119,7 @@ async fn serve_connection(
             unsent.has_room().await;
             let Ok(response) = routes.oneshot(request).await;
             let body = |page| Body::Other(tonic::body::Body::new(Counted::new(page, open)));
-            Ok::<_, Infallible>(count(&unsent, response.map(body)))
+            Ok::<_, Infallible>(due.with(count(&unsent, response.map(body))))
         }
     });
     let protocol = protocol(&Options { streams_max: limits.streams, ..Options::default() });

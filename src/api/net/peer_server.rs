@@ -21,6 +21,7 @@ use tower::ServiceExt as _;
 use crate::api::client::ClientInfo;
 use crate::api::http::guard::Secured;
 use crate::api::net::connection::{self, protocol};
+use crate::api::net::half_close::Responses;
 use crate::api::net::handshake::identify;
 use crate::api::net::limit::ConnectionLimit;
 use crate::api::net::listener::{Accepted, Listener};
@@ -93,9 +94,10 @@ async fn serve_connection(
     usage: Arc<Usage>,
     stop: CancellationToken,
 ) {
-    let counted = Arc::clone(&usage);
+    let (counted, responses) = (Arc::clone(&usage), Responses::default());
+    let io = responses.connection(io);
     let service = service_fn(move |mut request: http::Request<Incoming>| {
-        let open = OpenRequest::new(&counted);
+        let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
         if client.is_secured {
             request.extensions_mut().insert(Secured);
         }
@@ -105,7 +107,7 @@ async fn serve_connection(
         let response = routes.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
-            Ok::<_, Infallible>(response.map(|page| Counted::new(page, open)))
+            Ok::<_, Infallible>(due.with(response.map(|page| Counted::new(page, open))))
         }
     });
     let protocol = protocol(&Options { streams_max: STREAMS_MAX, ..Options::default() });
