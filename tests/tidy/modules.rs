@@ -69,6 +69,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "connector",
             "dial",
             "blocking io refusals resolver respond tls version",
+            "dns",
         ],
     ),
 ];

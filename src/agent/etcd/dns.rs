@@ -1,12 +1,14 @@
-//! Looks up SRV records. This is the only module that names the resolver crate.
+//! Looks up SRV records. This is the only module that names the crate that decodes them.
 //!
-//! It asks the name servers of `/etc/resolv.conf`, with the search list and the timeouts there.
-//! The addresses of hosts are not looked up here, but by the system's resolver.
+//! `net/dns.rs` asks the name servers. The addresses of hosts are not looked up here, but by the
+//! system's resolver.
 
-use hickory_resolver::proto::rr::{Name, RData};
-use hickory_resolver::{ResolverBuilder, TokioResolver};
+use futures::future::join_all;
+use hickory_resolver::proto::op::Message;
+use hickory_resolver::proto::rr::{RData, RecordType};
 
 use crate::endpoint::{Endpoint, Socket};
+use crate::net::dns::NameServers;
 
 /// The services of a cluster in a DNS domain.
 #[derive(Clone, Debug)]
@@ -39,12 +41,13 @@ impl Domain {
     /// Returns the records of a service with TLS, then those without. Each kind is sorted, so all
     /// members see the same order. It is an error only if neither kind has a record.
     pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
-        let resolver = TokioResolver::builder_tokio().and_then(ResolverBuilder::build);
-        let resolver = resolver.map_err(|why| format!("cannot use /etc/resolv.conf: {why}"))?;
+        let servers = NameServers::of_system();
+        let queries = [true, false].map(|is_secure| (self.query(service, is_secure), is_secure));
+        let lookups = queries.iter().map(|(query, is_secure)| look_up(&servers, query, *is_secure));
+        let outcomes = join_all(lookups).await;
         let (mut records, mut errors) = (Vec::new(), Vec::new());
-        for is_secure in [true, false] {
-            let query = self.query(service, is_secure);
-            match Box::pin(look_up(&resolver, &query, is_secure)).await {
+        for ((query, _), outcome) in queries.iter().zip(outcomes) {
+            match outcome {
                 Ok(found) => records.extend(found),
                 Err(why) => {
                     tracing::info!(query, error = why, "found no SRV records");
@@ -59,18 +62,29 @@ impl Domain {
     }
 }
 
+/// Returns the records of the first name in the search list that has some.
 async fn look_up(
-    resolver: &TokioResolver,
+    servers: &NameServers,
     query: &str,
     is_secure: bool,
 ) -> Result<Vec<Record>, String> {
-    let name = Name::from_str_relaxed(query).map_err(|why| why.to_string())?;
-    let found = resolver.srv_lookup(name).await.map_err(|why| match why.is_no_records_found() {
-        true => "no such host".to_owned(),
-        false => why.to_string(),
-    })?;
+    let mut failure = None;
+    for name in servers.full_names(query) {
+        let decode = |response: &[u8]| Message::from_vec(response).ok();
+        match servers.ask(&name, RecordType::SRV.into(), decode).await {
+            Ok(found) if found.answers.iter().any(|it| matches!(it.data, RData::SRV(_))) => {
+                return records_in(&found, is_secure);
+            }
+            Ok(_) => {}
+            Err(why) => failure = failure.or(Some(why)),
+        }
+    }
+    Err(failure.map_or_else(|| "no such host".to_owned(), |why| why.to_string()))
+}
+
+fn records_in(response: &Message, is_secure: bool) -> Result<Vec<Record>, String> {
     let mut records = Vec::new();
-    for answer in found.answers() {
+    for answer in &response.answers {
         let RData::SRV(srv) = &answer.data else { continue };
         let Some(host) = host(&srv.target.to_ascii()) else { continue };
         let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, srv.port) };
