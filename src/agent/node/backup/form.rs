@@ -1,6 +1,8 @@
 //! Recognises the format of a file by its first bytes. File names are not trusted: downloads and
 //! pipes have none that means anything.
 
+use super::tar_entry::is_header;
+
 /// The number of bytes that [`Form::of`] needs: one header of tar.
 pub(super) const HEAD_BYTES: usize = 512;
 
@@ -49,6 +51,9 @@ const FOREIGN: &[(&[u8], &str, Option<&str>)] = &[
     (b"\x1f\x9d", "compressed with compress", Some("gzip -dc")),
     (b"7z\xbc\xaf\x27\x1c", "a compressed 7z archive", Some("7z x -so")),
     (b"Rar!\x1a\x07", "a compressed RAR archive", Some("unrar p -inul")),
+    (b"07070", "a cpio archive", Some("bsdtar -xOf")),
+    (b"\xc7\x71", "a cpio archive", Some("bsdtar -xOf")),
+    (b"\x71\xc7", "a cpio archive", Some("bsdtar -xOf")),
     (b"age-encryption.org/", "encrypted with age", Some("age -d -i KEY")),
     (b"-----BEGIN AGE ENCRYPTED", "encrypted with age", Some("age -d -i KEY")),
     (b"-----BEGIN PGP MESSAGE", "encrypted with OpenPGP", Some("gpg -d")),
@@ -84,7 +89,7 @@ impl Form {
             return Form::Zip;
         }
         // Before the table: a tar archive begins with a file name, which may be any text.
-        if field(head, TAR_MAGIC_AT) == Some(*b"ustar") {
+        if field(head, TAR_MAGIC_AT) == Some(*b"ustar") || is_header(head) {
             return Form::Tar;
         }
         match FOREIGN.iter().find(|(magic, ..)| head.starts_with(magic)) {

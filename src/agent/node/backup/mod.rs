@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   save      schedule.rs, routes.rs ─ write.rs ─ partial.rs ─ check.rs
-//!   list      directory.rs ─ names.rs
+//!   list      directory.rs ─ claims.rs ─ names.rs
 //!   delete    retention.rs, reclaim.rs
-//!   read      input.rs ─ unpack.rs ─ form.rs
+//!   read      input.rs ─ unpack.rs ─ form.rs ─ tar_entry.rs
 //!   restore   keys.rs, revision.rs, destination.rs ─ swap.rs
 //! ```
 //!
@@ -20,6 +20,7 @@
 //! progress of a command.
 
 pub(super) mod check;
+mod claims;
 pub(super) mod destination;
 pub(super) mod directory;
 mod form;
@@ -35,6 +36,7 @@ pub(super) mod revision;
 pub(super) mod routes;
 mod schedule;
 pub(super) mod swap;
+mod tar_entry;
 mod unpack;
 pub(super) mod write;
 

@@ -6,7 +6,6 @@
 //! - Depth, entries, headers and sizes are limited, and the copy stops before its disk is full.
 //! - An archive must hold exactly one snapshot: no guess decides what is restored.
 
-use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::path::PathBuf;
@@ -17,14 +16,13 @@ use rawzip::{CompressionMethod, MAX_CENTRAL_DIRECTORY_RECORD_SIZE, ZipArchive};
 
 use super::form::{Foreign, Form, HEAD_BYTES};
 use super::progress::Progress;
+use super::tar_entry::{cut_off, next_entry};
 use crate::agent::node::space::measure;
 
 /// Layers around a snapshot; a `.tar.gz` in a `.zip` has three.
 const DEPTH_MAX: usize = 4;
 /// Entries of all archives together.
 const ENTRIES_MAX: usize = 100_000;
-/// Headers in front of one entry of tar, which are kept in memory.
-const TAR_HEADER_BYTES_MAX: u64 = 1 << 20;
 /// Bytes that are read besides the snapshot.
 const SKIPPED_BYTES_MAX: u64 = 16 << 30;
 /// A database may be twice as long as its first page declares, and this much more: the file of a
@@ -60,7 +58,10 @@ pub(super) enum UnpackError {
 
 impl From<io::Error> for UnpackError {
     fn from(why: io::Error) -> UnpackError {
-        UnpackError::Read(why)
+        match why.kind() {
+            io::ErrorKind::Unsupported => UnpackError::Unsupported(why.to_string()),
+            _ => UnpackError::Read(why),
+        }
     }
 }
 
@@ -120,17 +121,16 @@ impl<'a> Unpacker<'a> {
     }
 
     fn tar(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
-        let left = Cell::new(TAR_HEADER_BYTES_MAX);
-        let mut archive = tar::Archive::new(Metered { input, left: &left });
         let mut choice = Choice::default();
-        for entry in archive.entries()? {
-            let mut entry = entry?;
+        while let Some(entry) = next_entry(input)? {
             self.count_entry()?;
-            left.set(u64::MAX);
-            let name = text(&entry.path_bytes());
-            choice.add(name, self.stream(&mut entry, depth))?;
-            self.skip(&mut entry)?;
-            left.set(TAR_HEADER_BYTES_MAX);
+            let (name, mut stored) = (text(&entry.name), input.take(entry.stored_bytes));
+            let found = self.stream(&mut entry.content(&mut stored), depth);
+            choice.add(name, found)?;
+            self.skip(&mut stored)?;
+            if stored.limit() > 0 {
+                return Err(cut_off().into());
+            }
         }
         choice.finish()
     }
@@ -274,21 +274,6 @@ impl<R: Read> Read for GzipMembers<R> {
             self.0 = rest.map(GzDecoder::new);
         }
         Ok(0)
-    }
-}
-
-/// A reader that fails after `left` bytes.
-struct Metered<'a> {
-    input: &'a mut dyn Read,
-    left: &'a Cell<u64>,
-}
-
-impl Read for Metered<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.input.read(buffer)?;
-        let left = self.left.get().checked_sub(length as u64);
-        self.left.set(left.ok_or_else(|| io::Error::other("tar: a header is too long"))?);
-        Ok(length)
     }
 }
 

@@ -105,3 +105,68 @@ fn a_damaged_layer_never_yields_other_bytes() {
         }
     }
 }
+
+/// A database in which there are more holes than one header can list.
+fn database_with_holes() -> Vec<u8> {
+    let value = [[7; 4096], [0; 4096], [0; 4096]].concat().repeat(60);
+    let fill = |file: &mut Writer<'_>| file.bucket(b"key", |file| file.put(b"a", &value));
+    [bolt::write(fill, |_| Vec::new()).unwrap(), vec![0; 16384]].concat()
+}
+
+#[test]
+fn archives_are_read_as_their_programs_write_them() {
+    let (folder, database) = (tempfile::tempdir().unwrap(), database_with_holes());
+    let long = format!("{}/s.db", "d".repeat(120));
+    std::fs::write(folder.path().join("whole"), &database).unwrap();
+    let shell = |line: &str| {
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", line]).env("LONG", &long).current_dir(folder.path()).output().unwrap()
+    };
+    let prepare = "mkdir ${LONG%/*} && cp --sparse=always whole s.db && cp s.db $LONG && \
+                   ln s.db link && ln -s $LONG soft && truncate -s 20G hole && echo a >text";
+    assert!(shell(prepare).status.success());
+    for (line, name) in [
+        ("tar -c --format=v7 text s.db", "s.db"),
+        ("tar -c --format=ustar $LONG", &long),
+        ("tar -cS --format=oldgnu s.db link", "s.db"),
+        ("tar -cS --format=gnu -V label soft hole ${LONG%/*}", &long),
+        ("tar -c -g increments ${LONG%/*}", &long),
+        ("tar -c --format=posix -V label --pax-option='comment:=a\n\nb' $LONG", &long),
+        ("tar -cS --format=posix --sparse-version=0.0 s.db text", "s.db"),
+        ("tar -cS --format=posix --sparse-version=0.1 $LONG text", &long),
+        ("tar -czS --format=posix --sparse-version=1.0 hole $LONG text", &long),
+        ("bsdtar -cf - hole s.db link soft", "s.db"),
+        ("bsdtar -czf - --format=pax $LONG", &long),
+        ("bsdtar -cf - --format=zip text s.db", "s.db"),
+        ("pax -w text $LONG", &long),
+        ("pax -w -x tar text s.db", "s.db"),
+    ] {
+        let output = shell(line);
+        if output.status.code() == Some(127) {
+            eprintln!("SKIPPED: no program for {line}");
+            continue;
+        }
+        let (bytes, found) =
+            unpack(&*output.stdout).unwrap_or_else(|why| panic!("{line}: {why:?}"));
+        assert!(bytes == database && found.as_deref() == Some(name), "{line}: {found:?}");
+        let half = &output.stdout[..output.stdout.len() / 2];
+        assert!(matches!(unpack(half), Err(UnpackError::Read(_))), "{line}");
+    }
+    assert!(shell("tar -cM -L 600 -f one -f two -f three whole").status.success());
+    let later = File::open(folder.path().join("two")).unwrap();
+    assert!(matches!(unpack(later), Err(UnpackError::Unsupported(_))));
+}
+
+#[test]
+fn a_sparse_map_must_fit_its_data() {
+    for map in ["0,2,1,2", "0,3", "0,2,9,2", "0,2,18446744073709551615,2", "0,x"] {
+        let mut builder = tar::Builder::new(Vec::new());
+        let records = [("GNU.sparse.size", &b"10"[..]), ("GNU.sparse.map", map.as_bytes())];
+        builder.append_pax_extensions(records).unwrap();
+        let mut header = tar::Header::new_ustar();
+        header.set_size(4);
+        builder.append_data(&mut header, "a", &b"abcd"[..]).unwrap();
+        let failed = format!("{:?}", unpack(&*builder.into_inner().unwrap()).unwrap_err());
+        assert!(failed.contains("is malformed"), "{map}: {failed}");
+    }
+}

@@ -1,0 +1,273 @@
+//! Reads the entries of a tar archive, in the forms that GNU tar, bsdtar and pax write.
+//!
+//! The crate `tar` decodes the fields of a header. Its own reader lacks the sparse files of the pax
+//! format, which bsdtar writes by default, as well as volume labels and binary pax values.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+
+use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
+
+const BLOCK_BYTES: usize = 512;
+/// The position of the checksum in a header.
+const CHECKSUM: std::ops::Range<usize> = 148..156;
+/// The headers and the sparse map in front of one entry, which are kept in memory.
+const HEADER_BYTES_MAX: u64 = 8 << 20;
+
+/// An entry whose headers were read.
+#[derive(Default)]
+pub(super) struct Entry {
+    pub(super) name: Vec<u8>,
+    /// The bytes up to the next header.
+    pub(super) stored_bytes: u64,
+    /// The offset and the length of each part of the file that is stored. Zeros lie between them.
+    parts: VecDeque<(u64, u64)>,
+    file_bytes: u64,
+}
+
+/// What extension headers say about the next entry.
+#[derive(Default)]
+struct Extensions {
+    name: Option<Vec<u8>>,
+    /// The name of a sparse file; its header has a made-up one.
+    sparse_name: Option<Vec<u8>>,
+    size: Option<u64>,
+    sparse_size: Option<u64>,
+    /// Offsets and lengths in turn.
+    map: Vec<u64>,
+    /// Whether the map is at the beginning of the data: version 1.0 of sparse files.
+    has_map_in_data: bool,
+}
+
+/// Whether a block is a header. The oldest format and volume labels have no magic number.
+pub(super) fn is_header(block: &[u8]) -> bool {
+    let sum = |value: fn(u8) -> i64| -> i64 {
+        let blank = |(at, byte): (usize, &u8)| if CHECKSUM.contains(&at) { b' ' } else { *byte };
+        block.iter().enumerate().map(blank).map(value).sum()
+    };
+    // Old programs add signed bytes.
+    let sums = [sum(i64::from), sum(|byte| byte.cast_signed().into())];
+    block.len() == BLOCK_BYTES
+        && Header::from_byte_slice(block).cksum().is_ok_and(|found| sums.contains(&found.into()))
+}
+
+/// Reads the headers of the next entry; `None` at the end of the archive.
+pub(super) fn next_entry(input: &mut dyn Read) -> io::Result<Option<Entry>> {
+    let mut input = input.take(HEADER_BYTES_MAX);
+    let entry = read_headers(&mut input);
+    if input.limit() == 0 { Err(invalid("a header is too long")) } else { entry }
+}
+
+fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
+    let mut extensions = Extensions::default();
+    loop {
+        let mut block = Vec::new();
+        input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        if block.iter().all(|byte| *byte == 0) {
+            return Ok(None);
+        }
+        if !is_header(&block) {
+            return Err(invalid("a header is damaged"));
+        }
+        let header = Header::from_byte_slice(&block);
+        match header.entry_type().as_byte() {
+            // A volume label, whose size may be blank.
+            b'V' => {}
+            b'M' => {
+                let why = "it is a later volume of a tar archive";
+                return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            }
+            b'x' | b'X' => extensions.add_records(&read_data(input, header.entry_size()?)?)?,
+            b'L' => {
+                let name = read_data(input, header.entry_size()?)?;
+                extensions.name = name.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
+            }
+            // The target of a link, and values for the whole archive.
+            b'K' | b'g' => drop(read_data(input, header.entry_size()?)?),
+            _ => return Entry::read(header, extensions, input).map(Some),
+        }
+    }
+}
+
+/// Reads so many bytes, and the padding after them.
+fn read_data(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut data = Vec::new();
+    input.take(bytes).read_to_end(&mut data)?;
+    let padding = padded(bytes)? - bytes;
+    let skipped = io::copy(&mut input.take(padding), &mut io::sink())?;
+    if (data.len() as u64, skipped) == (bytes, padding) { Ok(data) } else { Err(cut_off()) }
+}
+
+impl Extensions {
+    /// Takes the records of a pax header. Each is `LENGTH KEY=VALUE\n`, with any bytes as value.
+    fn add_records(&mut self, mut records: &[u8]) -> io::Result<()> {
+        let malformed = || invalid("a pax header is malformed");
+        while records.first().is_some_and(|byte| *byte != 0) {
+            let (digits, _) = split(records, b' ').ok_or_else(malformed)?;
+            let length = usize::try_from(number(digits)?).ok();
+            let parts = length.and_then(|length| records.split_at_checked(length));
+            let (record, rest) = parts.ok_or_else(malformed)?;
+            let pair = record.get(digits.len() + 1..).and_then(|pair| pair.strip_suffix(b"\n"));
+            let (key, value) = pair.and_then(|pair| split(pair, b'=')).ok_or_else(malformed)?;
+            self.set(key, value)?;
+            records = rest;
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        match key {
+            _ if value.is_empty() => {}
+            b"path" => self.name = Some(value.to_vec()),
+            b"size" => self.size = Some(number(value)?),
+            b"GNU.sparse.name" => self.sparse_name = Some(value.to_vec()),
+            b"GNU.sparse.size" | b"GNU.sparse.realsize" => self.sparse_size = Some(number(value)?),
+            b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
+                for digits in value.split(|byte| *byte == b',') {
+                    self.map.push(number(digits)?);
+                }
+            }
+            b"GNU.sparse.major" => match value {
+                b"0" => {}
+                b"1" => self.has_map_in_data = true,
+                _ => {
+                    let why = "the tar archive has a sparse file of an unknown version";
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+                }
+            },
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Entry {
+    /// Reads what lies between the last header of an entry and its data.
+    fn read(header: &Header, extensions: Extensions, input: &mut dyn Read) -> io::Result<Entry> {
+        let Extensions { name, sparse_name, size, mut sparse_size, mut map, has_map_in_data } =
+            extensions;
+        let mut bytes = match header.entry_type().as_byte() {
+            // A directory has no data, whatever its size.
+            b'5' => 0,
+            _ => size.map_or_else(|| header.entry_size(), Ok)?,
+        };
+        if let Some(gnu) = header.as_gnu().filter(|_| header.entry_type().is_gnu_sparse()) {
+            sparse_size = Some(gnu.real_size()?);
+            add_parts(&mut map, &gnu.sparse)?;
+            let mut has_more = gnu.is_extended();
+            while has_more {
+                let mut more = GnuExtSparseHeader::new();
+                input.read_exact(more.as_mut_bytes())?;
+                add_parts(&mut map, more.sparse())?;
+                has_more = more.is_extended();
+            }
+        } else if has_map_in_data {
+            map = read_map(input, &mut bytes)?;
+        }
+        if sparse_size.is_none() {
+            map = vec![0, bytes];
+        }
+        let entry = Entry {
+            name: sparse_name.or(name).unwrap_or_else(|| header.path_bytes().into_owned()),
+            stored_bytes: padded(bytes)?,
+            parts: map.chunks_exact(2).map(|part| (part[0], part[1])).collect(),
+            file_bytes: sparse_size.unwrap_or(bytes),
+        };
+        if entry.holds(bytes) { Ok(entry) } else { Err(invalid("a sparse map is malformed")) }
+    }
+
+    /// Whether the parts are in order, lie within the file, and have so many bytes together.
+    fn holds(&self, bytes: u64) -> bool {
+        let add = |(end, sum): (u64, u64), &(offset, length): &(u64, u64)| {
+            let next_end = offset.checked_add(length).filter(|_| end <= offset)?;
+            Some((next_end, sum + length))
+        };
+        let totals = self.parts.iter().try_fold((0, 0), add);
+        totals.is_some_and(|(end, sum)| end <= self.file_bytes && sum == bytes)
+    }
+
+    /// Returns the content of the file, which is read from the stored bytes.
+    pub(super) fn content(self, stored: &mut dyn Read) -> impl Read {
+        Content { entry: self, stored, at: 0 }
+    }
+}
+
+fn add_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result<()> {
+    for part in parts.iter().filter(|part| !part.is_empty()) {
+        map.extend([part.offset()?, part.length()?]);
+    }
+    Ok(())
+}
+
+/// Reads the map at the beginning of the data, and subtracts its blocks from `bytes`. It has one
+/// number in each line: the count of parts, then their offsets and lengths.
+fn read_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
+    let (mut numbers, mut digits) = (Vec::new(), Vec::new());
+    loop {
+        let left = bytes.checked_sub(BLOCK_BYTES as u64);
+        *bytes = left.ok_or_else(|| invalid("a sparse map is malformed"))?;
+        for byte in read_data(input, BLOCK_BYTES as u64)? {
+            if byte != b'\n' {
+                digits.push(byte);
+                continue;
+            }
+            numbers.push(number(&std::mem::take(&mut digits))?);
+            if (numbers.len() - 1) as u64 == numbers[0].saturating_mul(2) {
+                return Ok(numbers.split_off(1));
+            }
+        }
+    }
+}
+
+/// The content of a file: its stored parts, and zeros for its holes.
+struct Content<'a> {
+    entry: Entry,
+    stored: &'a mut dyn Read,
+    at: u64,
+}
+
+impl Read for Content<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Entry { parts, file_bytes, .. } = &mut self.entry;
+        while parts.front().is_some_and(|(offset, length)| offset + length <= self.at) {
+            parts.pop_front();
+        }
+        let (offset, length) = parts.front().copied().unwrap_or((*file_bytes, 0));
+        let is_hole = self.at < offset;
+        let left = if is_hole { offset - self.at } else { offset + length - self.at };
+        let mut count = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        if is_hole {
+            buffer[..count].fill(0);
+        } else if count > 0 {
+            count = self.stored.read(&mut buffer[..count])?;
+            if count == 0 {
+                return Err(cut_off());
+            }
+        }
+        self.at += count as u64;
+        Ok(count)
+    }
+}
+
+fn split(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let at = bytes.iter().position(|byte| *byte == separator)?;
+    Some((&bytes[..at], &bytes[at + 1..]))
+}
+
+fn number(digits: &[u8]) -> io::Result<u64> {
+    let number = str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
+    number.ok_or_else(|| invalid("a number is malformed"))
+}
+
+fn padded(bytes: u64) -> io::Result<u64> {
+    bytes.checked_next_multiple_of(BLOCK_BYTES as u64).ok_or_else(|| invalid("a size is too large"))
+}
+
+fn invalid(why: &str) -> io::Error {
+    io::Error::other(format!("tar: {why}"))
+}
+
+/// The error for an archive that ends within an entry.
+pub(super) fn cut_off() -> io::Error {
+    invalid("the archive is cut off, or continues in another volume")
+}
