@@ -5,6 +5,7 @@
 
 mod access;
 mod alerts;
+mod backup_places;
 mod catching_up;
 mod commands;
 mod crashes;

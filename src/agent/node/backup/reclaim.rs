@@ -9,6 +9,7 @@ use std::path::Path;
 use jiff::Timestamp;
 
 use super::check::{Hash, check};
+use super::directory;
 use super::names::{Backup, Owner};
 use super::progress::Progress;
 use super::retention::Retention;
@@ -42,9 +43,10 @@ pub(in crate::agent::node) fn reclaimable(paths: &Paths) -> u64 {
 
 /// The backups of this node, the newest first; none if they are on another disk than the store.
 fn beside_the_store(paths: &Paths) -> io::Result<Vec<Backup>> {
+    let directory = directory::own(paths);
     match inspect(&paths.data_dir) {
-        Ok(Contents::Node(record)) if are_on_one_disk(&paths.data_dir, &paths.backup_path) => {
-            Owner::of(&record).backups(&paths.backup_path, Timestamp::now())
+        Ok(Contents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
+            Owner::of(&record).backups(&directory, Timestamp::now())
         }
         _ => Ok(Vec::new()),
     }

@@ -31,6 +31,7 @@ use super::write::{Paced, in_background, write_store};
 use crate::agent::errors::{Kind, Report};
 use crate::agent::member::MEMBER;
 use crate::agent::node::context::node::NodeContext;
+use crate::agent::node::data_dir::paths::Paths;
 use crate::agent::node::space::{are_on_one_disk, measure};
 use crate::replica::Replica;
 
@@ -41,7 +42,7 @@ const EMPTY_REVISION: i64 = 1;
 const LOOK_FOR_KEYS_EVERY: Duration = Duration::from_secs(1);
 /// How often the node looks for its newest backup: a command may have saved one.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// The part of a file system that backups leave to the store, if it is on the same one.
+/// The part of a file system that backups leave free, if the store or the system is on it.
 const RESERVED_PART: u64 = 10;
 /// The most that they leave.
 const RESERVED_BYTES_MAX: u64 = 1 << 30;
@@ -53,6 +54,8 @@ struct Earlier {
     checked: Option<Checked>,
     /// Whether old backups were deleted and there is still too little space.
     is_space_held: bool,
+    /// Whether it was logged that `backupPath` belongs to another node.
+    has_given_way: bool,
     /// The failure that was logged last, unless a backup has succeeded since.
     failure: Option<String>,
 }
@@ -101,7 +104,9 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
     let _stop = progress.drop_guard();
     let begin = Instant::now();
     let (attempt, mut found) = (Attempt::new(local, progress), earlier.clone());
-    let work = move || attempt.map(|attempt| (attempt.run(&mut found), found));
+    let work = move || {
+        attempt.map(|attempt| (attempt.in_own_directory(&mut found).run(&mut found), found))
+    };
     let done = in_background("kat-backup", work).await.unwrap_or_else(|_| Err(no_thread()));
     let outcome = done.and_then(|(outcome, found)| {
         // An attempt that fails has found something, too.
@@ -135,9 +140,13 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
 async fn look(local: &NodeContext) {
     export(local);
     let Ok(record) = local.record() else { return };
-    let directory = local.paths.backup_path.clone();
+    let paths = Paths::clone(&local.paths);
     let find = move || {
-        let newest = Owner::of(&record).backups(&directory, Timestamp::now())?.into_iter().next();
+        let (owner, directory) = (Owner::of(&record), directory::own(&paths));
+        if directory.is_dir() && directory::check_mounted(&directory, &paths.data_dir).is_ok() {
+            claim(&paths, &directory, &owner);
+        }
+        let newest = owner.backups(&directory, Timestamp::now())?.into_iter().next();
         let told = newest.map(|Backup { path, time: made, revision, .. }| {
             let (bytes, revision) = (fs::metadata(path)?.len(), Some(revision));
             io::Result::Ok(crate::agent::node::context::facts::Backup { made, bytes, revision })
@@ -151,6 +160,16 @@ async fn look(local: &NodeContext) {
         findings.backed_up = findings.backed_up.max(made);
         findings.backup = newest;
     });
+}
+
+/// Marks the directory of backups as this node's, if it is `backupPath`.
+fn claim(paths: &Paths, directory: &Path, owner: &Owner) {
+    if directory == paths.backup_path
+        && let Err(why) = directory::claim(paths, owner)
+    {
+        // A backup reports the same error.
+        tracing::debug!(%why, "cannot claim the directory of backups");
+    }
 }
 
 /// Tells Prometheus when the store was last backed up. For a node without any backup that is the
@@ -218,7 +237,7 @@ enum Outcome {
 struct Attempt {
     replica: Replica,
     owner: Owner,
-    data_dir: PathBuf,
+    paths: Paths,
     directory: PathBuf,
     retention: Retention,
     progress: Progress,
@@ -229,11 +248,28 @@ impl Attempt {
         Ok(Attempt {
             replica: local.replica.clone(),
             owner: Owner::of(&local.record()?),
-            data_dir: local.paths.data_dir.clone(),
+            paths: Paths::clone(&local.paths),
             directory: local.paths.backup_path.clone(),
             retention: Retention::of(&local.config.spec),
             progress,
         })
+    }
+
+    /// Turns to another directory if `backupPath` belongs to the node that this one is a copy of.
+    fn in_own_directory(self, earlier: &mut Earlier) -> Attempt {
+        let directory = directory::own(&self.paths);
+        let gives_way = directory != self.directory;
+        if gives_way && !earlier.has_given_way {
+            let (taken, own) = (self.directory.display(), directory.display());
+            tracing::warn!(
+                event = "backups_elsewhere",
+                hint =
+                    "if this node replaces that one, delete that one, and the .owner files there",
+                "{taken} has the backups of another data directory: this node saves to {own}"
+            );
+        }
+        earlier.has_given_way = gives_way;
+        Attempt { directory, ..self }
     }
 
     fn run(&self, earlier: &mut Earlier) -> Result<Outcome, Report> {
@@ -241,9 +277,11 @@ impl Attempt {
             return Ok(Outcome::NoVoter);
         }
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
+        directory::check_mounted(&self.directory, &self.paths.data_dir)?;
         // An existing directory keeps its mode: it may be shared.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.directory);
         created.map_err(failed)?;
+        claim(&self.paths, &self.directory, &self.owner);
         for path in self.owner.partial_files(&self.directory).map_err(failed)? {
             if let Err(why) = remove_abandoned(&path) {
                 // It may belong to another user, and is not in the way.
@@ -296,7 +334,8 @@ impl Attempt {
     fn missing_space(&self) -> u64 {
         // A file system that does not report its space gets the chance to take the file.
         let Ok((size, free)) = measure(&self.directory) else { return 0 };
-        let reserved = match self.is_beside_the_store() {
+        let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
+        let reserved = match self.is_beside_the_store() || is_on_root {
             true => (size / RESERVED_PART).min(RESERVED_BYTES_MAX),
             false => 0,
         };
@@ -304,7 +343,7 @@ impl Attempt {
     }
 
     fn is_beside_the_store(&self) -> bool {
-        are_on_one_disk(&self.directory, &self.data_dir)
+        are_on_one_disk(&self.directory, &self.paths.data_dir)
     }
 
     /// About how large a backup is.

@@ -17,7 +17,7 @@ use crate::agent::config::Inputs;
 use crate::agent::errors::{Failure, Kind, Report, quoted};
 use crate::agent::member::{Lock, Salvaged, StoppedMember};
 use crate::agent::node::backup::check::{Hash, check};
-use crate::agent::node::backup::directory::of_node;
+use crate::agent::node::backup::directory::{check_mounted, of_node};
 use crate::agent::node::backup::names::Owner;
 use crate::agent::node::backup::ownership::User;
 use crate::agent::node::backup::partial::{Partial, cannot_write};
@@ -96,6 +96,7 @@ pub(crate) async fn save_with_warning(
         }
         (None, Contents::Node(record)) => {
             let (owner, directory) = (Owner::of(record), &place.paths.backup_path);
+            check_mounted(directory, &place.paths.data_dir)?;
             let created = User::of(&place.paths.data_dir).and_then(|user| user.create(directory));
             let begin = || Partial::of_backup(directory, &owner);
             let begun = created.and_then(|()| tokio::task::block_in_place(begin));

@@ -1,6 +1,7 @@
 //! The data directory of a node: its location, and the node's own state files in it.
 //!
 //! - `paths.rs`: chooses the system or user directories.
+//! - `mounts.rs`: finds a mount point that lacks its disk.
 //! - `place.rs`: resolves the data directory of a command.
 //! - `state_file.rs`: reads and writes `kat-state.json`.
 //! - `remember.rs`: merges that file into the configuration.
@@ -8,6 +9,7 @@
 //! - `refusals.rs`: the errors for an unusable directory.
 
 pub(super) mod lineage;
+pub(super) mod mounts;
 pub(super) mod paths;
 pub(super) mod place;
 pub(super) mod refusals;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
+use super::mounts::absent_mount;
 use crate::agent::config::{Config, Invalid, Kind, Problem, Purpose, Spec, are_nested};
 use crate::agent::errors::{Failure, disk};
 use crate::agent::member::{NODE_RECORD, PKI, SOCKET};
@@ -147,7 +148,9 @@ impl Paths {
     /// A directory cannot be created.
     pub fn create(&self) -> Result<(), Failure> {
         let private = [&self.data_dir, &self.backup_path, &self.pki_dir, &self.volume_base_path];
-        for path in private {
+        // The node creates the directory of backups once its disk is mounted.
+        let lacks_disk = absent_mount(&self.backup_path, &self.data_dir, None).is_some();
+        for path in private.into_iter().filter(|path| !lacks_disk || **path != self.backup_path) {
             create(path, 0o700)?;
         }
         self.socket.parent().map_or(Ok(()), |parent| create(parent, 0o755))
