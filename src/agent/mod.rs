@@ -37,6 +37,7 @@ mod units;
 
 pub use crate::api::ETCD_VERSION;
 pub use errors::{Failure, Report, quoted};
+pub(crate) use etcd::run_proxy_until_signal;
 pub use etcd::{
     Ended, FlagError, Flags, Settings, help as etcd_help, is_proxy,
     log_refusal as log_etcd_refusal, proxy_help, run_proxy, serve as serve_etcd,
@@ -68,6 +69,7 @@ pub(crate) use node::{Reconnection, reconnect};
 pub(crate) use node::{RemoteTls, init_with_tls, run_with_tls};
 pub(crate) use node::{join_and_exit, read_token, save_with_warning};
 pub use process::{exit_on_panic, raise_open_files, yield_to_others};
+pub(crate) use process::{exit_on_signals, take_over_signals};
 pub use units::{duration, size};
 // The names in release fe73450.
 pub use node::{JoinProgress as News, OnJoinProgress as OnNews};

@@ -49,6 +49,7 @@ pub use self::net::listener::{Listener, ListenerConfig, Protocols, probe};
 #[cfg(test)]
 pub(crate) use self::net::peer_server::serve_peers;
 pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
+pub(crate) use self::proxy::{Advertised, Registry, serve_proxy_as};
 pub use self::proxy::{Upstream, serve_proxy};
 pub use self::server::Api;
 pub use self::tokens::jwt::Jwt;

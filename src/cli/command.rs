@@ -22,7 +22,7 @@ use super::snapshot::{self, SnapshotArgs};
 use super::status::{self, StatusArgs};
 use super::token::{self, TokenArgs};
 use super::version::{self, VersionArgs};
-use crate::agent::{Failure, exit_on_panic, raise_open_files};
+use crate::agent::{Failure, exit_on_panic, exit_on_signals, raise_open_files};
 
 const EXAMPLES: &str = "Examples:
   kat-agent init --config cluster.kat    create a cluster and run its first node
@@ -93,6 +93,7 @@ enum Command {
 /// Runs the command line of this process, and returns its exit code.
 pub fn main() -> ExitCode {
     exit_on_panic();
+    exit_on_signals();
     raise_open_files();
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();

@@ -6,7 +6,7 @@ use super::global::{block_on, environment, print, print_error};
 use super::version;
 use crate::agent::{
     Ended, FlagError, Flags, Settings, etcd_help, is_proxy, log_etcd_refusal, proxy_help,
-    run_proxy, serve_etcd, start_etcd_log,
+    run_proxy_until_signal, serve_etcd, start_etcd_log,
 };
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -21,12 +21,12 @@ pub(super) fn run(arguments: &[String]) -> ExitCode {
             print(help.trim_end());
             return ExitCode::SUCCESS;
         }
-        return match block_on(run_proxy(arguments)) {
+        return match block_on(run_proxy_until_signal(arguments)) {
             Ok(Err(error)) => {
                 print_error(format_args!("Error: {error}"));
                 ExitCode::FAILURE
             }
-            Ok(Ok(never)) => match never {},
+            Ok(Ok(signal)) => end_by_signal(signal),
             Err(failure) => {
                 print_error(failure);
                 ExitCode::FAILURE

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::agent::{Failure, Progress, Report};
+use crate::agent::{Failure, Progress, Report, take_over_signals};
 
 /// How often the line on a terminal changes.
 const CHANGE_EVERY: Duration = Duration::from_millis(100);
@@ -31,6 +31,7 @@ pub(super) async fn run<T: Send + 'static>(
     };
     let (mut interrupt, mut terminate) =
         (catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?);
+    take_over_signals();
     let mut work = tokio::spawn(work);
     let mut line = Line::new();
     let mut ended_by = None;
@@ -73,9 +74,11 @@ pub(super) async fn read_line() -> String {
         stdin().read_line(&mut line).ok();
         line.trim().to_owned()
     });
+    let terminated = async { signal(SignalKind::terminate()).ok()?.recv().await };
     tokio::select! {
         line = read => line.unwrap_or_default(),
         _ = tokio::signal::ctrl_c() => signal_hook::low_level::exit(INTERRUPTED.into()),
+        Some(()) = terminated => signal_hook::low_level::exit(TERMINATED.into()),
     }
 }
 

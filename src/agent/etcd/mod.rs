@@ -54,6 +54,7 @@ pub(crate) use self::flags::{flag_rows, gate_rows};
 pub use self::log_output::start_log;
 pub use self::messages::log_refusal;
 pub use self::parse::Flags;
+pub(crate) use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};
 pub(super) use self::serve::{Stage, run_member};

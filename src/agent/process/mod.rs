@@ -1,12 +1,14 @@
 //! Process-wide concerns: signals, resource limits, panics and systemd.
 //!
 //! - `signals.rs`: SIGTERM and SIGINT stop the process; other signals do not.
+//! - `default_action.rs`: they also end a command without a handler that is process 1.
 //! - `notify.rs`: reports readiness to systemd.
 //! - `open_files.rs`: raises the open file limit.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
+mod default_action;
 mod notify;
 mod open_files;
 mod panic;
@@ -14,6 +16,7 @@ mod priority;
 mod service;
 mod signals;
 
+pub(crate) use default_action::{exit_on_signals, take_over_signals};
 pub(super) use notify::notify;
 pub(super) use open_files::check_open_files;
 pub use open_files::raise_open_files;

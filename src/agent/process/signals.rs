@@ -43,6 +43,7 @@ impl Stop {
         };
         let mut terminate = catch(SignalKind::terminate())?;
         let mut interrupt = catch(SignalKind::interrupt())?;
+        super::take_over_signals();
         let hangup = Some(SignalKind::hangup()).filter(|_| second == SecondSignal::Exits);
         // Once a handler was installed, the default action never returns.
         let ignored = [

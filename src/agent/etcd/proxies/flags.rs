@@ -24,6 +24,8 @@ const GATEWAY: &[(&str, &str)] = &[("retry-delay", "1m0s")];
 const GRPC: &[(&str, &str)] = &[
     ("endpoints-auto-sync-interval", "0s"),
     ("advertise-client-url", "127.0.0.1:23790"),
+    ("resolver-prefix", ""),
+    ("resolver-ttl", "0"),
     ("data-dir", "default.proxy"),
     ("cert", ""),
     ("key", ""),
@@ -103,6 +105,12 @@ impl ProxyFlags {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    /// Whether a flag has its default value.
+    pub(super) fn is_default(&self, name: &str) -> bool {
+        let mut all = BOTH.iter().chain(GATEWAY).chain(GRPC);
+        all.any(|(flag, default)| *flag == name && *default == self.text(name))
+    }
+
     /// The parts of a list.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let parts = self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty());
@@ -123,11 +131,11 @@ impl ProxyFlags {
     }
 
     /// Returns the flags that are set and have no effect: the gateway does not look into
-    /// connections, and the gRPC proxy neither registers itself nor makes certificates.
+    /// connections, and the gRPC proxy makes no certificates.
     pub(super) fn without_effect(&self, proxy: &str) -> Vec<&'static str> {
         let idle: &[&str] = match proxy {
             "gateway" => &["trusted-ca-file"],
-            _ => &["advertise-client-url", "data-dir"],
+            _ => &["data-dir"],
         };
         let set = known(proxy).filter(|(name, default)| self.text(name) != *default);
         set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()

@@ -1,6 +1,7 @@
 //! `etcd gateway`: forwards TCP connections to the endpoints in turn, whatever they carry.
 //!
-//! Endpoints from SRV records are used by priority, and share connections by weight.
+//! Endpoints from SRV records are used by priority, and share connections by weight. Members that
+//! cannot serve come last, and their connections are closed once another member can replace them.
 
 use std::convert::Infallible;
 use std::io;
@@ -10,8 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sd_notify::NotifyState;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
 use super::srv::discover;
@@ -19,7 +22,9 @@ use crate::agent::etcd::dns::Record;
 use crate::agent::etcd::flag_error::FlagError;
 use crate::agent::etcd::sockets::{host_and_port, listen_on_host};
 use crate::agent::etcd::url::authority;
+use crate::agent::process::notify;
 use crate::api::{dial, probe};
+use crate::net::forwarder::{Backends, State};
 
 /// The pause after an error of `accept`: usually no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -34,6 +39,8 @@ struct Endpoints {
 
 struct Endpoint {
     address: String,
+    /// The address with the scheme that it was given, if any.
+    url: String,
     host: String,
     port: u16,
     priority: u16,
@@ -61,12 +68,15 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     }
     let addresses: Vec<_> = endpoints.all.iter().map(|it| it.address.as_str()).collect();
     tracing::info!(endpoints = addresses.join(","), "ready to proxy client requests");
+    notify(&[NotifyState::Ready]);
+    let urls: Vec<_> = endpoints.all.iter().map(|endpoint| endpoint.url.clone()).collect();
+    let backends = Backends::blind(&urls);
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
-                let endpoints = Arc::clone(&endpoints);
+                let (endpoints, backends) = (Arc::clone(&endpoints), Arc::clone(&backends));
                 tokio::spawn(async move {
-                    if let Err(why) = endpoints.forward(client).await {
+                    if let Err(why) = endpoints.forward(client, &backends).await {
                         tracing::debug!(%why, "a connection has failed");
                     }
                 });
@@ -97,20 +107,24 @@ impl Endpoints {
         Ok(())
     }
 
-    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
-        let mut member = self.connect().await?;
+    async fn forward(&self, mut client: TcpStream, backends: &Backends) -> io::Result<()> {
+        let (mut member, left) = self.connect(backends).await?;
         client.set_nodelay(true)?;
         member.set_nodelay(true)?;
         probe(&client)?;
         probe(&member)?;
-        copy_bidirectional(&mut client, &mut member).await.map(drop)
+        let copied = left.run_until_cancelled(copy_bidirectional(&mut client, &mut member)).await;
+        copied.transpose().map(drop)
     }
 
-    /// Orders the endpoints for the next connection. Those that failed lately come last, and
-    /// within a priority those without a weight.
-    fn next_order(&self) -> Vec<&Endpoint> {
+    /// Orders the endpoints for the next connection. Those that are down come last, before them
+    /// those that failed lately, and within a priority those without a weight.
+    fn next_order(&self, state: impl Fn(&Endpoint) -> Option<State>) -> Vec<&Endpoint> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let rank = |it: &Endpoint| (it.has_failed(self.retry_delay), it.priority, it.weight == 0);
+        let rank = |it: &Endpoint| {
+            let down = state(it).filter(|state| state.is_down());
+            (down, it.has_failed(self.retry_delay), it.priority, it.weight == 0)
+        };
         let mut ranked: Vec<_> = self.all.iter().map(|it| (rank(it), it)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
         let mut order = Vec::new();
@@ -123,14 +137,17 @@ impl Endpoints {
         order
     }
 
-    /// Connects to the next endpoint that accepts it.
-    async fn connect(&self) -> io::Result<TcpStream> {
+    /// Connects to the next endpoint that accepts it. The token is cancelled when the connection
+    /// must leave that endpoint.
+    async fn connect(&self, backends: &Backends) -> io::Result<(TcpStream, CancellationToken)> {
+        let known = backends.ranked().await;
+        let backend = |endpoint: &Endpoint| known.iter().find(|it| it.url == endpoint.url);
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);
-        for endpoint in self.next_order() {
+        for endpoint in self.next_order(|endpoint| backend(endpoint).map(|it| it.state())) {
             match dial(&endpoint.host, endpoint.port, None).await {
                 Ok(stream) => {
                     *endpoint.failed.lock() = None;
-                    return Ok(stream);
+                    return Ok((stream, backend(endpoint).map(|it| it.left()).unwrap_or_default()));
                 }
                 Err(why) => {
                     tracing::warn!(address = endpoint.address, %why, "deactivated endpoint");
@@ -162,14 +179,18 @@ impl Endpoint {
         Ok(Endpoint { priority: record.priority, weight: record.weight, ..endpoint })
     }
 
-    /// Parses `host:port`, or a URL of which nothing else counts.
+    /// Parses `host:port`, or a URL of which only that and the scheme count.
     fn parse(url: &str) -> Result<Endpoint, FlagError> {
         let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
         let (host, port) = host_and_port(address)
             .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
         let host = host.replacen("%25", "%", 1);
+        let url = match url.split_once("://") {
+            Some((scheme, _)) => format!("{}://{address}", scheme.to_ascii_lowercase()),
+            None => address.to_owned(),
+        };
         let (address, failed) = (address.to_owned(), Mutex::new(None));
-        Ok(Endpoint { address, host, port, priority: 0, weight: 0, failed })
+        Ok(Endpoint { address, url, host, port, priority: 0, weight: 0, failed })
     }
 
     fn has_failed(&self, within: Duration) -> bool {
@@ -193,7 +214,7 @@ mod tests {
     }
 
     fn ports(endpoints: &Endpoints) -> Vec<u16> {
-        endpoints.next_order().iter().map(|endpoint| endpoint.port).collect()
+        endpoints.next_order(|_| None).iter().map(|endpoint| endpoint.port).collect()
     }
 
     #[test]
@@ -202,6 +223,14 @@ mod tests {
         assert_eq!([ports(&endpoints), ports(&endpoints)], [[1, 2, 0], [2, 1, 0]]);
         *endpoints.all[1].failed.lock() = Some(Instant::now());
         assert_eq!(ports(&endpoints), [2, 0, 1]);
+    }
+
+    #[test]
+    fn a_member_that_cannot_serve_comes_last_whatever_its_priority() {
+        let endpoints = endpoints(&[(1, 0), (1, 0), (2, 0), (3, 0)]);
+        let states = [State::Silent, State::Failing, State::Opaque, State::Serving];
+        let order = endpoints.next_order(|endpoint| Some(states[usize::from(endpoint.port)]));
+        assert_eq!(order.iter().map(|endpoint| endpoint.port).collect::<Vec<_>>(), [2, 3, 1, 0]);
     }
 
     #[test]

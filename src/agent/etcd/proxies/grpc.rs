@@ -1,7 +1,6 @@
 //! `etcd grpc-proxy`: forwards gRPC calls to the members of a cluster, with TLS on either side.
 
-use std::convert::Infallible;
-
+use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
@@ -10,13 +9,30 @@ use crate::agent::etcd::flag_error::FlagError;
 use crate::agent::etcd::sockets::listen_on_host;
 use crate::agent::etcd::tls::for_client;
 use crate::agent::etcd::url::client_url;
+use crate::agent::process::notify;
 use crate::api::{
-    BadTls, ClientTls, Listener, ListenerConfig, Protocols, Tls, TlsOptions, TlsVersion, Upstream,
-    common_name, serve_proxy,
+    Advertised, BadTls, ClientTls, Listener, ListenerConfig, Protocols, Registry, Tls, TlsOptions,
+    TlsVersion, Upstream, common_name, serve_proxy_as,
 };
 
-/// Forwards calls. Returns only with an error.
-pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
+/// A proxy that listens.
+pub(super) struct Proxy {
+    listener: Listener,
+    upstream: Upstream,
+    advertised: Option<Advertised>,
+}
+
+impl Proxy {
+    /// Forwards calls until `stop`. Open calls then have a second to finish.
+    pub(super) async fn serve(self, stop: &CancellationToken) {
+        notify(&[NotifyState::Ready]);
+        serve_proxy_as(self.listener, self.upstream, self.advertised, stop.clone()).await;
+    }
+}
+
+/// Finds the members, and binds the port.
+pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
+    let advertised = advertised(flags)?;
     let refused = |why: BadTls| FlagError::new(why.to_string());
     if let Some(cert) = flags.path("cert") {
         // The members would take the proxy's name for the user of every call.
@@ -51,9 +67,26 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
     let listener = listen_on_host(address).await?;
     let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };
     tracing::info!(address, endpoints = upstream.endpoints.join(","), "started gRPC proxy");
-    let listener = Listener::from(listener).with(config);
-    serve_proxy(listener, upstream, CancellationToken::new()).await;
-    Err(FlagError::new("the proxy has stopped"))
+    Ok(Proxy { listener: Listener::from(listener).with(config), upstream, advertised })
+}
+
+/// What the proxy lists as members; `None` for the real ones.
+fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
+    let [url, prefix, ttl] =
+        ["advertise-client-url", "resolver-prefix", "resolver-ttl"].map(|flag| flags.text(flag));
+    let invalid = |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.text(flag)));
+    let registry = match (prefix, ttl.parse::<i64>()) {
+        ("", Ok(..=0)) => None,
+        ("", Ok(_)) => return Err(invalid("resolver-prefix")),
+        (_, Ok(..=0) | Err(_)) => return Err(invalid("resolver-ttl")),
+        _ if url.is_empty() => return Err(invalid("advertise-client-url")),
+        (_, Ok(ttl_seconds)) => Some(Registry { prefix: prefix.to_owned(), ttl_seconds }),
+    };
+    if flags.is_default("advertise-client-url") && !flags.is_default("listen-addr") {
+        let hint = "set --advertise-client-url to the address at which clients reach the proxy";
+        tracing::warn!(url, hint, "the member list names the default address of a proxy");
+    }
+    Ok((!url.is_empty()).then(|| Advertised::new(url, registry)))
 }
 
 /// TLS with the members.

@@ -1,7 +1,8 @@
 //! etcd's proxies: `etcd gateway` and `etcd grpc-proxy`.
 //!
-//! Scripts and end-to-end tests start them from the server binary. Both are stateless and exit
-//! immediately on a signal.
+//! Scripts and end-to-end tests start them from the server binary. Both are stateless services:
+//! they report readiness to systemd, end on a signal, and use the members that `net/forwarder/`
+//! finds able to serve.
 //!
 //! - `start.rs` starts the requested proxy.
 //! - `flags.rs` parses its arguments, and `srv.rs` finds its endpoints in DNS.
@@ -14,4 +15,5 @@ mod grpc;
 mod srv;
 mod start;
 
+pub(crate) use self::start::run_proxy_until_signal;
 pub use self::start::{is_proxy, proxy_help, run_proxy};

@@ -1,7 +1,8 @@
 //! [`serve_proxy`]: serves clients with the members of a cluster elsewhere: `etcd grpc-proxy`.
 //!
 //! Calls and their responses pass through as they are, with their metadata. So the members
-//! check users and permissions, and nothing is kept here between two calls.
+//! check users and permissions, and nothing is kept here between two calls. Only the member list
+//! may be the proxy's own (`advertise.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,14 @@ use http::header::CONTENT_TYPE;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::advertise::Advertised;
 use crate::api::net::http_server::serve_calls;
 use crate::api::net::listener::Listener;
 use crate::net::forwarder::Forwarder;
 use crate::net::respond::{PLAIN, not_found, refuse, respond};
 use crate::net::tls::ClientTls;
+
+const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 
 /// Where a proxy finds the members.
 #[derive(Clone, Debug)]
@@ -33,20 +37,38 @@ pub struct Upstream {
 
 /// Serves clients on a listener until `stop`.
 pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: CancellationToken) {
+    serve_proxy_as(listener, upstream, None, stop).await;
+}
+
+/// The same; with `advertised`, the member list names proxies instead of members.
+pub(crate) async fn serve_proxy_as(
+    listener: Listener,
+    upstream: Upstream,
+    advertised: Option<Advertised>,
+    stop: CancellationToken,
+) {
     let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
-    let routes = Router::new()
+    let advertised = advertised.map(Arc::new);
+    let mut routes = Router::new()
         .route("/health", routing::get(health))
         .route("/proxy/health", routing::get(health))
-        .fallback(forward)
-        .with_state(Arc::clone(&forwarder));
-    let serving = serve_calls(listener, routes, stop);
-    match upstream.update_every {
-        None => serving.await,
-        Some(every) => tokio::select! {
-            () = serving => {}
-            () = update(&forwarder, every) => {}
-        },
+        .fallback(forward);
+    if let Some(advertised) = advertised.clone() {
+        let list = move |request: Request| async move { advertised.list(request).await };
+        routes = routes.route(MEMBER_LIST, routing::post(list));
     }
+    let serving = serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
+    let updating = async {
+        if let Some(every) = upstream.update_every {
+            stop.run_until_cancelled(update(&forwarder, every)).await;
+        }
+    };
+    let registering = async {
+        if let Some(advertised) = &advertised {
+            advertised.register(&forwarder, &stop).await;
+        }
+    };
+    tokio::join!(serving, updating, registering);
 }
 
 async fn update(forwarder: &Forwarder, every: Duration) {

@@ -1,0 +1,143 @@
+//! [`Replay`]: the body of a request that can be sent again, as long as no member has accepted it.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::body::Frame;
+use parking_lot::Mutex;
+
+/// The most that is kept of a request, as in gRPC's own retries. A longer one is sent only once.
+const KEPT_BYTES_MAX: usize = 256 << 10;
+/// What each chunk counts beyond its length.
+const CHUNK_BYTES: usize = 64;
+
+/// A request body, and a copy of what was read of it. The copy ends with the value.
+pub(super) struct Replay(Arc<Mutex<Recording>>);
+
+struct Recording {
+    rest: Body,
+    chunks: Vec<Bytes>,
+    bytes: usize,
+    /// Whether another attempt may follow, for which `chunks` has all that was read.
+    is_kept: bool,
+    /// The number of the attempt that may read, and of the chunks that it has read.
+    attempt: u64,
+    read: usize,
+}
+
+/// The body for one attempt.
+struct Attempt {
+    recording: Arc<Mutex<Recording>>,
+    number: u64,
+}
+
+impl Replay {
+    pub(super) fn new(rest: Body) -> Replay {
+        let chunks = Vec::new();
+        let recording = Recording { rest, chunks, bytes: 0, is_kept: true, attempt: 0, read: 0 };
+        Replay(Arc::new(Mutex::new(recording)))
+    }
+
+    /// Returns the body from its beginning.
+    pub(super) fn attempt(&self) -> Body {
+        let mut recording = self.0.lock();
+        recording.attempt += 1;
+        recording.read = 0;
+        Body::new(Attempt { recording: Arc::clone(&self.0), number: recording.attempt })
+    }
+
+    /// Ends the last attempt, and returns whether another one is safe and possible. It is safe if
+    /// the member has refused the call, or has got no byte of a message.
+    pub(super) fn withdraw(&self, is_refused: bool) -> bool {
+        let mut recording = self.0.lock();
+        recording.attempt += 1;
+        recording.is_kept && (is_refused || recording.read == 0)
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        let mut recording = self.0.lock();
+        recording.is_kept = false;
+        if recording.read >= recording.chunks.len() {
+            recording.chunks = Vec::new();
+        }
+    }
+}
+
+impl hyper::body::Body for Attempt {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let mut recording = self.recording.lock();
+        if recording.attempt != self.number {
+            return Poll::Ready(Some(Err(axum::Error::new("the call has left this member"))));
+        }
+        if let Some(chunk) = recording.chunks.get(recording.read).cloned() {
+            recording.read += 1;
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
+        }
+        let frame = ready!(Pin::new(&mut recording.rest).poll_frame(cx));
+        if let Some(frame) = &frame {
+            let chunk = frame.as_ref().ok().and_then(Frame::data_ref);
+            recording.record(chunk);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let recording = self.recording.lock();
+        recording.attempt == self.number
+            && recording.read >= recording.chunks.len()
+            && recording.rest.is_end_stream()
+    }
+}
+
+impl Recording {
+    /// Notes a frame that was read: a chunk, or else trailers or an error, which end the copy.
+    fn record(&mut self, chunk: Option<&Bytes>) {
+        self.read = self.read.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(CHUNK_BYTES + chunk.map_or(0, Bytes::len));
+        match chunk {
+            Some(chunk) if self.is_kept && self.bytes <= KEPT_BYTES_MAX => {
+                self.chunks.push(chunk.clone());
+            }
+            _ => (self.is_kept, self.chunks) = (false, Vec::new()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::body::to_bytes;
+    use futures::StreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_is_repeated_whole_and_only_if_that_is_safe() {
+        let chunks = futures::stream::iter(["a", "b", "c"].map(Ok::<_, Infallible>));
+        let replay = Replay::new(Body::from_stream(chunks));
+        let unread = replay.attempt();
+        assert!(replay.withdraw(false), "nothing was sent");
+        assert!(to_bytes(unread, 9).await.is_err(), "an attempt that has ended sends nothing");
+        replay.attempt().into_data_stream().next().await.unwrap().unwrap();
+        assert!(!replay.withdraw(false) && replay.withdraw(true));
+        let last = replay.attempt();
+        drop(replay);
+        assert_eq!(to_bytes(last, 9).await.unwrap(), "abc");
+
+        let long = Replay::new(Body::from(vec![0; KEPT_BYTES_MAX]));
+        assert_eq!(to_bytes(long.attempt(), usize::MAX).await.unwrap().len(), KEPT_BYTES_MAX);
+        assert!(!long.withdraw(true));
+    }
+}
