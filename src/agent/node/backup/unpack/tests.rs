@@ -149,7 +149,8 @@ fn archives_are_read_as_their_programs_write_them() {
         let (bytes, found) =
             unpack(&*output.stdout).unwrap_or_else(|why| panic!("{line}: {why:?}"));
         assert!(bytes == database && found.as_deref() == Some(name), "{line}: {found:?}");
-        let half = &output.stdout[..output.stdout.len() / 2];
+        let unpadded = output.stdout.iter().rposition(|byte| *byte != 0).unwrap();
+        let half = &output.stdout[..unpadded / 2];
         assert!(matches!(unpack(half), Err(UnpackError::Read(_))), "{line}");
     }
     assert!(shell("tar -cM -L 600 -f one -f two -f three whole").status.success());
