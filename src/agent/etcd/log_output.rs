@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -81,7 +80,8 @@ fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
         let file = Rotating::open(path, rotation.clone())?;
         return Ok(Output::Rotating(Arc::new(Mutex::new(file))));
     }
-    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    // The umask decides who reads it, as in etcd: a log shipper may run as another user.
+    let file = File::options().create(true).append(true).open(path)?;
     Ok(Output::File(Arc::new(Mutex::new(file))))
 }
 

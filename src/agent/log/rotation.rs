@@ -3,10 +3,15 @@
 //! The renamed file stays in the same directory, with the time of the rotation in its
 //! name. The operator chooses how many are kept, for how long, and whether they are
 //! compressed; by default all are kept. Files with other names are left alone.
+//!
+//! The first file is private. Each later one, compressed or not, gets the owner, the group and the
+//! mode of the file that it replaces, so that a log shipper keeps its access.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
+};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -95,18 +100,29 @@ impl Rotating {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        let before = self.file.metadata()?;
         match fs::rename(&self.path, rotated_name(&self.path, self.rotation.now())) {
             // The operator has moved or removed the file: logging continues in a new one.
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
             Ok(()) | Err(_) => {}
         }
         let file = Rotating::open(&self.path, self.rotation.clone())?;
+        inherit(&file.file, &before);
         *self = Rotating { bytes_max: self.bytes_max, ..file };
         let (path, rotation) = (self.path.clone(), self.rotation.clone());
         // Compression takes long, and writers of the log must not wait for it.
         std::thread::spawn(move || clean_up(&path, &rotation).ok());
         Ok(())
     }
+}
+
+/// Gives a file the owner, the group and the mode of another, as far as this process may. A group
+/// that is not the same gets no access.
+fn inherit(file: &File, from: &Metadata) {
+    let (owner, group) = (Some(from.uid()), Some(from.gid()));
+    let owned = fchown(file, owner, group).or_else(|_| fchown(file, None, group));
+    let mode = from.mode() & if owned.is_ok() { 0o777 } else { 0o707 };
+    file.set_permissions(Permissions::from_mode(mode)).ok();
 }
 
 /// The new name of a file that is rotated at a time.
@@ -162,6 +178,7 @@ fn compress(old: &Path) -> io::Result<()> {
     name.push(".gz");
     let compressed =
         OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&name)?;
+    inherit(&compressed, &fs::metadata(old)?);
     let mut encoder = GzEncoder::new(compressed, Compression::default());
     io::copy(&mut File::open(old)?, &mut encoder)?;
     encoder.finish()?;
@@ -216,6 +233,23 @@ mod tests {
         fs::remove_file(&path).unwrap();
         again.write("goes on\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "goes on\n");
+    }
+
+    #[test]
+    fn new_and_compressed_files_keep_the_owner_and_the_mode() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.log");
+        let mut log = Rotating { bytes_max: 1, ..Rotating::open(&path, rotation("{}")).unwrap() };
+        // Only root may do this; another user checks its own ids.
+        fchown(&log.file, Some(1), Some(4)).ok();
+        log.file.set_permissions(Permissions::from_mode(0o640)).unwrap();
+        let access = |path: &Path| fs::metadata(path).map(|it| (it.uid(), it.gid(), it.mode()));
+        let before = access(&path).unwrap();
+        log.write("first\n").unwrap();
+        log.write("second\n").unwrap();
+        assert_eq!(access(&path).unwrap(), before);
+        compress(&rotated_files(&path).unwrap()[0].1).unwrap();
+        assert_eq!(access(&rotated_files(&path).unwrap()[0].1).unwrap(), before);
     }
 
     #[test]
