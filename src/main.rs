@@ -12,6 +12,7 @@ static MEMORY: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// be closing a store that is already on disk, and would abort on a destroyed mutex.
 fn main() {
     let exit = kat::cli::main();
+    kat::agent::flush_log();
     std::io::stdout().flush().ok();
     let code = (0..=u8::MAX).find(|code| ExitCode::from(*code) == exit);
     signal_hook::low_level::exit(code.map_or(1, i32::from));

@@ -45,6 +45,7 @@ pub use etcd::{
 };
 #[cfg(test)]
 pub(crate) use etcd::{flag_rows as etcd_flag_rows, gate_rows as etcd_gate_rows};
+pub use log::flush as flush_log;
 pub(crate) use log::printable;
 #[cfg(test)]
 pub(crate) use node::combine;

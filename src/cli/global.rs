@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 
 use crate::agent::config::{ConfigSource, Inputs, Override};
-use crate::agent::{Failure, Report, printable};
+use crate::agent::{Failure, Report, flush_log, printable};
 
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
@@ -120,5 +120,6 @@ pub(super) fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let done = runtime.block_on(work);
     // Tasks that still run have been asked to stop, and can be dropped safely.
     runtime.shutdown_background();
+    flush_log();
     Ok(done)
 }

@@ -10,6 +10,7 @@
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 
 use jiff::Timestamp;
@@ -23,6 +24,7 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use super::printable::{Printable, printable};
 use super::rotation::Rotating;
+use super::spool::Spool;
 use crate::agent::config::LogFormat;
 
 /// The target of the event that says why the process ends.
@@ -84,7 +86,7 @@ pub(crate) fn start(format: LogFormat, level: &str) {
 #[cfg(feature = "program")]
 pub(crate) fn write_to_journal(filter: EnvFilter) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
-    install(filter, Printable(journal.with_field_prefix(None)));
+    install(filter, Printable::new(Registry::default().with(journal.with_field_prefix(None))));
     true
 }
 
@@ -139,7 +141,7 @@ fn wants_colour() -> bool {
 
 /// The layer that writes events as lines. Repetitions of a line are counted.
 struct Lines {
-    outputs: Vec<Output>,
+    outputs: Vec<(Output, Arc<Spool>)>,
     form: Form,
     last_line: Mutex<Option<LastLine>>,
 }
@@ -162,6 +164,7 @@ impl<S: Subscriber> Layer<S> for Lines {
 
 impl Lines {
     fn new(outputs: Vec<Output>, form: Form) -> Lines {
+        let outputs = outputs.into_iter().map(|output| (output, Spool::start())).collect();
         Lines { outputs, form, last_line: Mutex::new(None) }
     }
 
@@ -188,14 +191,16 @@ impl Lines {
         let mut line = self.form.line(metadata, message, now);
         line.push('\n');
         let is_etcd = matches!(self.form, Form::Etcd | Form::EtcdConsole);
-        for output in &self.outputs {
-            // A line that cannot be written is lost. The drop-in for etcd also ends when
-            // the reader of its output has gone: test harnesses rely on that to stop it.
-            let written = output.write(&line);
-            let has_no_reader = written.is_err_and(|why| why.kind() == io::ErrorKind::BrokenPipe);
-            if is_etcd && has_no_reader {
-                signal_hook::low_level::emulate_default_handler(SIGPIPE).ok();
-            }
+        for (output, spool) in &self.outputs {
+            let (output, line) = (output.clone(), line.clone());
+            spool.push(line.len(), move || {
+                // A line that cannot be written is lost. The drop-in for etcd also ends when
+                // the reader of its output has gone: test harnesses rely on that to stop it.
+                let written = output.write(&line);
+                if is_etcd && written.is_err_and(|why| why.kind() == io::ErrorKind::BrokenPipe) {
+                    signal_hook::low_level::emulate_default_handler(SIGPIPE).ok();
+                }
+            });
         }
     }
 }
@@ -217,12 +222,24 @@ impl LastLine {
 impl Output {
     fn write(&self, line: &str) -> io::Result<()> {
         match self {
-            Output::Stderr => io::stderr().lock().write_all(line.as_bytes()),
-            Output::Stdout => io::stdout().lock().write_all(line.as_bytes()),
+            Output::Stderr => write_unlocked(&io::stderr(), line),
+            Output::Stdout => write_unlocked(&io::stdout(), line),
             Output::File(file) => file.lock().write_all(line.as_bytes()),
             Output::Rotating(file) => file.lock().write(line),
         }
     }
+}
+
+/// Writes without the lock of a standard stream, for which the end of the process would wait.
+fn write_unlocked(stream: &impl AsFd, line: &str) -> io::Result<()> {
+    let mut rest = line.as_bytes();
+    while !rest.is_empty() {
+        match rustix::io::retry_on_intr(|| rustix::io::write(stream, rest))? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => rest = &rest[written..],
+        }
+    }
+    Ok(())
 }
 
 impl Form {
@@ -362,8 +379,10 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         let output = Output::File(Arc::new(Mutex::new(file.try_clone().unwrap())));
         let lines = Lines::new(vec![output], form);
+        let spool = Arc::clone(&lines.outputs[0].1);
         let subscriber = Registry::default().with(filter(level)).with(lines);
         tracing::subscriber::with_default(subscriber, log);
+        spool.flush(std::time::Instant::now() + std::time::Duration::from_secs(60));
         let mut text = String::new();
         io::Seek::rewind(&mut file).unwrap();
         io::Read::read_to_string(&mut file, &mut text).unwrap();

@@ -3,13 +3,16 @@
 //! - `lines.rs` formats events: as text, as JSON, in etcd's format, or for journald.
 //! - `printable.rs` escapes control characters in text that comes from clients.
 //! - `rotation.rs` rotates the log file at its size limit.
+//! - `spool.rs` writes on a thread for each output, so that a blocked output stops no member.
 
 mod lines;
 mod printable;
 mod rotation;
+mod spool;
 
 pub(super) use lines::{
     FATAL, Form, Output, change_level, filter, start, write_to, write_to_journal,
 };
 pub(crate) use printable::printable;
 pub(super) use rotation::{Rotating, Rotation};
+pub use spool::flush;

@@ -7,12 +7,14 @@
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use tracing::field::{Field, Value, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
+use super::spool::Spool;
 use crate::agent::config::is_invisible;
 
 /// The largest number of fields of an event, which `tracing` sets.
@@ -39,33 +41,42 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// A layer that escapes the text of events for a layer that does not.
-pub(crate) struct Printable<L>(pub(super) L);
+/// A layer that escapes the text of events, and passes them through a spool to a subscriber that
+/// does neither.
+pub(super) struct Printable<T> {
+    output: Arc<T>,
+    spool: Arc<Spool>,
+}
 
-impl<S: Subscriber, L: Layer<S>> Layer<S> for Printable<L> {
-    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut texts = Texts::default();
-        event.record(&mut texts);
-        if !texts.needs_escape {
-            return self.0.on_event(event, context);
-        }
-        // The new event has the same fields, all of them as text.
-        let fields = event.metadata().fields();
-        let first = fields.iter().next().expect("an event has fields");
-        let mut values: [(&Field, Option<&dyn Value>); FIELDS_MAX] = [(&first, None); FIELDS_MAX];
-        for (place, (field, text)) in values.iter_mut().zip(&texts.found) {
-            *place = (field, Some(text as &dyn Value));
-        }
-        self.0.on_event(&Event::new(event.metadata(), &fields.value_set(&values)), context);
+impl<T> Printable<T> {
+    pub(super) fn new(output: T) -> Printable<T> {
+        Printable { output: Arc::new(output), spool: Spool::start() }
     }
 }
 
-/// The fields of an event as escaped text, and whether any needed escaping.
-#[derive(Default)]
-struct Texts {
-    found: Vec<(Field, String)>,
-    needs_escape: bool,
+impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for Printable<T> {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut texts = Texts::default();
+        event.record(&mut texts);
+        let (metadata, output) = (event.metadata(), Arc::clone(&self.output));
+        let bytes = texts.0.iter().map(|found| size_of_val(found) + found.1.len()).sum();
+        self.spool.push(bytes, move || {
+            // The new event has the same fields, all of them as text.
+            let fields = metadata.fields();
+            let Some(first) = fields.iter().next() else { return };
+            let mut values: [(&Field, Option<&dyn Value>); FIELDS_MAX] =
+                [(&first, None); FIELDS_MAX];
+            for (place, (field, text)) in values.iter_mut().zip(&texts.0) {
+                *place = (field, Some(text as &dyn Value));
+            }
+            output.event(&Event::new(metadata, &fields.value_set(&values)));
+        });
+    }
 }
+
+/// The fields of an event as escaped text.
+#[derive(Default)]
+struct Texts(Vec<(Field, String)>);
 
 impl Visit for Texts {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
@@ -73,15 +84,13 @@ impl Visit for Texts {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        let text = printable(value);
-        self.needs_escape |= matches!(text, Cow::Owned(_));
-        self.found.push((field.clone(), text.into_owned()));
+        self.0.push((field.clone(), printable(value).into_owned()));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::time::{Duration, Instant};
 
     use parking_lot::Mutex;
     use tracing_subscriber::Registry;
@@ -120,11 +129,14 @@ mod tests {
     #[test]
     fn the_next_layer_gets_escaped_text() {
         let recorded = Arc::new(Mutex::new(Vec::new()));
-        let subscriber = Registry::default().with(Printable(Recorder(recorded.clone())));
+        let layer = Printable::new(Registry::default().with(Recorder(recorded.clone())));
+        let spool = Arc::clone(&layer.spool);
+        let subscriber = Registry::default().with(layer);
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(count = 1, name = "a", "plain");
             tracing::info!(count = 2, name = "a\nb", "line {}", "c\u{1b}d");
         });
+        spool.flush(Instant::now() + Duration::from_secs(60));
         let expected = [
             "message=plain",
             "count=1",

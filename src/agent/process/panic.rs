@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crate::agent::errors::{Kind, REPAIR, Report};
-use crate::agent::log::FATAL;
+use crate::agent::log::{self, FATAL};
 
 /// A failure of a disk, after which a supervisor restarts the process unless the disk is broken
 /// or has lost data.
@@ -122,6 +122,7 @@ pub fn exit_on_panic() {
         if !tracing::dispatcher::has_been_set() {
             writeln!(std::io::stderr(), "kat-agent: {text} ({place})").ok();
         }
+        log::flush();
         if let Some(failure) = failure {
             signal_hook::low_level::exit(failure.exit);
         }

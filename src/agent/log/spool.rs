@@ -1,0 +1,168 @@
+//! [`Spool`]: writes to one output of the log on a thread of its own.
+//!
+//! An output can block for ever: a pipe without a reader, a stopped terminal, a hung file system,
+//! journald. Every thread of a member logs, so none of them may write there itself.
+//!
+//! A caller still waits for its line while the output is quick, so that the line is written before
+//! the response that follows it, and before a crash. That wait has a budget.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+/// Bytes of lines that wait for an output. Further lines are dropped and counted.
+const WAITING_BYTES_MAX: usize = 4 << 20;
+/// The longest wait for one line. No caller waits while a write has lasted longer.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+/// Callers wait for an eighth of the time at most, and can save up this much.
+const BUDGET_MAX: Duration = Duration::from_millis(500);
+const BUDGET_SHARE: u32 = 8;
+/// How long the end of the process waits for one write, and for all.
+const LAST_WRITE_MAX: Duration = Duration::from_millis(500);
+const FLUSH_MAX: Duration = Duration::from_secs(2);
+
+const THREAD: &str = "kat-log";
+
+/// The spools of the process.
+static SPOOLS: Mutex<Vec<Arc<Spool>>> = Mutex::new(Vec::new());
+
+type Write = Box<dyn FnOnce() + Send>;
+
+/// The queue of one output.
+pub(super) struct Spool {
+    state: Mutex<State>,
+    queued: Condvar,
+    written: Condvar,
+}
+
+struct State {
+    waiting: VecDeque<(usize, Write)>,
+    bytes: usize,
+    /// Lines that were queued, written, and dropped since the last report.
+    queued: u64,
+    written: u64,
+    dropped: u64,
+    /// When the current write began.
+    writing_since: Option<Instant>,
+    /// How long callers may wait, as of an instant.
+    budget: (Duration, Instant),
+    has_thread: bool,
+}
+
+impl Spool {
+    /// Starts the thread of an output. If the system refuses it, callers write by themselves.
+    pub(super) fn start() -> Arc<Spool> {
+        let state = Mutex::new(State {
+            waiting: VecDeque::new(),
+            bytes: 0,
+            queued: 0,
+            written: 0,
+            dropped: 0,
+            writing_since: None,
+            budget: (BUDGET_MAX, Instant::now()),
+            has_thread: false,
+        });
+        let spool = Arc::new(Spool { state, queued: Condvar::new(), written: Condvar::new() });
+        let own = Arc::clone(&spool);
+        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(move || own.run());
+        spool.state.lock().has_thread = thread.is_ok();
+        SPOOLS.lock().push(Arc::clone(&spool));
+        spool
+    }
+
+    /// Queues the write of a line of so many bytes, and waits for it if the budget allows.
+    pub(super) fn push(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+        let mut state = self.state.lock();
+        if !state.has_thread {
+            drop(state);
+            return write();
+        }
+        if state.bytes > WAITING_BYTES_MAX {
+            state.dropped += 1;
+            return;
+        }
+        state.waiting.push_back((bytes, Box::new(write)));
+        (state.bytes, state.queued) = (state.bytes + bytes, state.queued + 1);
+        self.queued.notify_one();
+        if state.is_blocked(WAIT_MAX) || thread::current().name() == Some(THREAD) {
+            return;
+        }
+        let (begin, number) = (Instant::now(), state.queued);
+        let (left, since) = state.budget;
+        let budget = (left + begin.saturating_duration_since(since) / BUDGET_SHARE).min(BUDGET_MAX);
+        self.written.wait_while_for(&mut state, |it| it.written < number, budget.min(WAIT_MAX));
+        state.budget = (budget.saturating_sub(begin.elapsed()), Instant::now());
+    }
+
+    fn run(&self) {
+        loop {
+            let mut state = self.state.lock();
+            self.queued.wait_while(&mut state, |state| state.waiting.is_empty());
+            let Some((bytes, write)) = state.waiting.pop_front() else { continue };
+            state.writing_since = Some(Instant::now());
+            drop(state);
+            write();
+            let mut state = self.state.lock();
+            (state.bytes, state.written) = (state.bytes - bytes, state.written + 1);
+            state.writing_since = None;
+            let has_room = state.bytes <= WAITING_BYTES_MAX / 2;
+            let lines = if has_room { std::mem::take(&mut state.dropped) } else { 0 };
+            drop(state);
+            self.written.notify_all();
+            if lines > 0 {
+                let text = "an output of the log was blocked, and has lost lines";
+                tracing::warn!(event = "log_lines_dropped", lines, "{text}");
+            }
+        }
+    }
+
+    /// Waits until all lines are written, the output is blocked, or the deadline has passed.
+    pub(super) fn flush(&self, deadline: Instant) {
+        let mut state = self.state.lock();
+        while state.written < state.queued
+            && !state.is_blocked(LAST_WRITE_MAX)
+            && Instant::now() < deadline
+        {
+            self.written.wait_for(&mut state, WAIT_MAX);
+        }
+    }
+}
+
+impl State {
+    fn is_blocked(&self, limit: Duration) -> bool {
+        self.writing_since.is_some_and(|since| since.elapsed() >= limit)
+    }
+}
+
+/// Writes the lines of the log that still wait, before the process ends. It gives up on an output
+/// that is blocked.
+pub fn flush() {
+    let (spools, deadline) = (SPOOLS.lock().clone(), Instant::now() + FLUSH_MAX);
+    spools.iter().for_each(|spool| spool.flush(deadline));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_blocked_output_blocks_no_caller_and_loses_only_what_does_not_fit() {
+        let spool = Spool::start();
+        let (unblock, blocked) = mpsc::channel::<()>();
+        spool.push(0, move || blocked.recv().unwrap_or_default());
+        let (output, written) = mpsc::channel();
+        for line in 0..10_000 {
+            let output = output.clone();
+            spool.push(1 << 10, move || output.send(line).unwrap());
+        }
+        spool.flush(Instant::now() + Duration::from_secs(3600));
+        assert_eq!(spool.state.lock().dropped, 10_000 - 4097);
+        drop((unblock, output));
+        assert!(written.iter().eq(0..4097));
+    }
+}
