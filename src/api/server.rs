@@ -18,7 +18,7 @@ use crate::api::net::listener::Listener;
 use crate::api::net::peer_server::serve_peers;
 use crate::api::net::workers::Workers;
 use crate::api::options::Options;
-use crate::replica::Replica;
+use crate::replica::{Part, Replica};
 use crate::transport::Transport;
 
 /// The API of one member; cheap to clone.
@@ -47,6 +47,7 @@ impl Api {
             Ok(workers) => workers,
             Err(error) => panic!("cannot start the threads of the API: {error}"),
         };
+        workers.spawn_on_each(|| self.shared.services.member.replica.pulse(Part::Clients));
         let (shared, config) = (&self.shared, listener.config.clone());
         let spawn = |connections: &TaskTracker, accepted, slot, stop| {
             let (shared, config) = (Arc::clone(shared), config.clone());

@@ -29,6 +29,7 @@ use super::logger::logger;
 use super::options::{MESSAGE_BYTES_MAX, Options};
 use super::retention::Durable;
 use super::rows::Identity;
+use super::stalls::{Condition, Stalls};
 use super::stock_reads::{self, StockReads};
 use super::succession::{advance, hurry, successor};
 use super::turn::{ReadReady, Role, Turn, parse_round};
@@ -51,6 +52,7 @@ pub struct Core {
     durable: Durable,
     /// Which members still need the log of this leader.
     followers: Followers,
+    stalls: Stalls,
     cut: Option<(u64, u64)>,
     /// The generation of the state engine that holds the snapshot which raft has taken,
     /// until it is handed to the writer.
@@ -99,6 +101,7 @@ impl Core {
             member,
             durable: Durable::new(options.retention),
             followers: Followers::default(),
+            stalls: Stalls::default(),
             cut: None,
             restoring: None,
             is_restoring: false,
@@ -151,6 +154,11 @@ impl Core {
         advance(&mut self.node.raft);
     }
 
+    /// Reports whether the work of this member advances. The next tick acts on it.
+    pub(crate) fn set_condition(&mut self, condition: Condition) {
+        self.stalls.condition = condition;
+    }
+
     /// One tick of the member's clock.
     pub fn tick(&mut self) {
         self.durable_commit.tick();
@@ -165,7 +173,9 @@ impl Core {
             return;
         }
         self.followers.before_tick(raft);
-        self.node.tick();
+        if self.stalls.before_tick(&mut self.node, &self.followers) {
+            self.node.tick();
+        }
         if let Some(departure) = &self.departure {
             self.messages.extend(departure.messages(self.role()));
         }
@@ -181,7 +191,8 @@ impl Core {
             tracing::debug!(to = message.to, "a message is not for this member");
             return;
         }
-        if self.is_restoring && message.r#type() == peer::MessageType::MsgTimeoutNow {
+        let is_asked_to_lead = message.r#type() == peer::MessageType::MsgTimeoutNow;
+        if is_asked_to_lead && (self.is_restoring || self.stalls.condition == Condition::Stuck) {
             return;
         }
         if self.is_gone(message.from) {
@@ -208,7 +219,7 @@ impl Core {
              truncated, or lost?",
             message.commit
         );
-        self.followers.on_message(message.from);
+        self.followers.on_message(&self.node.raft, &message);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
         }
@@ -482,6 +493,7 @@ impl Core {
             turn.committed = std::mem::take(&mut self.committed);
         }
         turn.messages = join(turn.messages, MESSAGE_BYTES_MAX);
+        self.stalls.mark(&mut turn.messages);
         turn.fetches = self.node.mut_store().take_wanted();
         turn
     }

@@ -4,6 +4,7 @@ use raft::{Progress, ProgressState, Raft, StateRole};
 
 use super::log::Log;
 use crate::ids::MemberId;
+use crate::proto::kat::peer::{Message, MessageType};
 
 /// Which members still answer.
 #[derive(Debug, Default)]
@@ -12,6 +13,8 @@ pub(super) struct Followers {
     answered: Vec<u64>,
     /// Those to which a message was lost, and that have sent nothing since.
     unreachable: Vec<u64>,
+    /// Those whose last heartbeat response said that their work pauses (`stalls.rs`).
+    slow: Vec<u64>,
 }
 
 impl Followers {
@@ -22,8 +25,18 @@ impl Followers {
     }
 
     /// A member has sent a message.
-    pub(super) fn on_message(&mut self, from: u64) {
+    pub(super) fn on_message(&mut self, raft: &Raft<Log>, message: &Message) {
+        let from = message.from;
         self.unreachable.retain(|id| *id != from);
+        if message.r#type() == MessageType::MsgHeartbeatResponse {
+            self.slow.retain(|id| *id != from && raft.prs().get(*id).is_some());
+            self.slow.extend(message.reject.then_some(from));
+        }
+    }
+
+    /// Whether a member is reachable, and has not said that its work pauses.
+    pub(super) fn is_well(&self, member: u64) -> bool {
+        self.is_reachable(member) && !self.slow.contains(&member)
     }
 
     /// Whether no message to a member is known to be lost since its last one.
@@ -42,6 +55,7 @@ impl Followers {
     pub(super) fn before_tick(&mut self, raft: &Raft<Log>) {
         if raft.state != StateRole::Leader {
             self.answered.clear();
+            self.slow.clear();
         } else if raft.election_elapsed + 1 >= raft.election_timeout() {
             let answered = raft.prs().iter().filter(|(_, progress)| progress.recent_active);
             self.answered = answered.map(|(id, _)| *id).collect();

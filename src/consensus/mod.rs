@@ -45,6 +45,7 @@ mod options;
 mod remains;
 mod retention;
 mod rows;
+mod stalls;
 mod stock_reads;
 mod succession;
 pub(crate) mod transfer;
@@ -64,5 +65,6 @@ pub(crate) use self::rows::GENERATION_ROW;
 pub use self::rows::{
     Damaged, FAMILIES, Identity, former_clusters, generation, identity, last_entry, rename_cluster,
 };
+pub(crate) use self::stalls::Condition;
 pub use self::turn::{ReadReady, Role, Turn};
 pub use self::write::{LogWrite, Persisted, persist};

@@ -37,20 +37,32 @@ pub(super) fn hurry(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     true
 }
 
-/// The voter that can lead next without a delay: of those that answer, the one that has most of
-/// the log. `None` where this member does not lead.
+/// The voter that can lead next without a delay: of those that answer and are well, the one that
+/// has most of the log. `None` where this member does not lead.
 ///
 /// A member that was stopped a moment ago has answered, too, and may have the whole log.
 pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<MemberId> {
     if raft.state != StateRole::Leader {
         return None;
     }
+    answering_voters(raft, followers).pop().map(MemberId)
+}
+
+/// The other voters that answer a leader and are well. The best successor is the last.
+pub(super) fn well_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
+    answering_voters(raft, followers).into_iter().filter(|id| followers.is_well(*id)).collect()
+}
+
+/// The other voters that answer a leader. The best successor is the last.
+fn answering_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
     let voters = raft.prs().conf().voters();
     let able = raft.prs().iter().filter(|(id, progress)| {
         **id != raft.id && voters.contains(**id) && followers.has_answered(**id, progress)
     });
-    let best = able.max_by_key(|(id, progress)| {
-        (followers.is_reachable(**id), progress.recent_active, progress.matched, **id)
+    let mut able: Vec<_> = able.collect();
+    able.sort_by_key(|(id, progress)| {
+        let state = (followers.is_reachable(**id), followers.is_well(**id));
+        (state, progress.recent_active, progress.matched, **id)
     });
-    best.map(|(id, _)| MemberId(*id))
+    able.into_iter().map(|(id, _)| *id).collect()
 }

@@ -20,6 +20,7 @@ use super::reads::Reads;
 use super::received::{Received, Restored};
 use super::shared::Shared;
 use super::status::Status;
+use super::watchdog::Watchdog;
 use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn, transfer};
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::proto::kat::log::{LeaseExpire, command::Request};
@@ -73,6 +74,9 @@ pub struct Driver {
     /// The weight of the writes that the log's disk has not reported.
     unwritten: usize,
     lag: Lag,
+    watchdog: Watchdog,
+    /// Whether raft hears of stalls.
+    acts_on_stalls: bool,
     /// The last term in which the raft leader was known to answer reads.
     asked_in: Term,
     next_tick: Duration,
@@ -106,6 +110,8 @@ impl Driver {
             shared,
             unwritten: 0,
             lag: Lag::default(),
+            watchdog: Watchdog::default(),
+            acts_on_stalls: true,
             asked_in: Term::default(),
             next_tick,
             next_expiry: now,
@@ -115,6 +121,11 @@ impl Driver {
             alone_since: None,
             stop_by: None,
         }
+    }
+
+    /// Keeps stalls from raft, for a simulation that repeats a run in which raft knew of none.
+    pub fn ignore_stalls(&mut self) {
+        self.acts_on_stalls = false;
     }
 
     /// How long there is nothing to do, if nothing comes in.
@@ -137,6 +148,7 @@ impl Driver {
                 Input::Persisted(mut persisted) => {
                     outbox.messages.append(&mut persisted.messages);
                     self.unwritten -= persisted.weight;
+                    self.watchdog.on_persisted();
                     self.core.on_persisted(&persisted);
                     if persisted.is_restored {
                         outbox.restored = self.restoring.take().map(Received::into_restored);
@@ -164,7 +176,9 @@ impl Driver {
         self.propose(proposals);
         self.keep_leases(now);
         let mut turn = self.run_core(now);
-        self.shared.progress.expect(turn.committed.iter().map(weight).sum());
+        let committed = turn.committed.iter().map(weight).sum();
+        self.shared.progress.expect(committed);
+        self.watchdog.on_turn(&turn, committed);
         self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
         self.publish_status();
         outbox.messages.append(&mut turn.messages);
@@ -205,7 +219,10 @@ impl Driver {
         match input {
             Input::Message(message) => self.on_message(message, now),
             Input::Durable(index, free) => self.core.on_durable(index, free),
-            Input::Fetched(fetched) => self.core.on_fetched(fetched),
+            Input::Fetched(fetched) => {
+                self.watchdog.on_fetched();
+                self.core.on_fetched(fetched);
+            }
             Input::Change(change, proposal) => self.changes.push(change, proposal),
             Input::Finish(members, proposal) => {
                 self.changes.finish(&members, proposal, &mut self.core, &self.shared);
@@ -324,6 +341,10 @@ impl Driver {
         if now < self.next_tick {
             return;
         }
+        let condition = self.watchdog.on_tick(&self.shared, self.unwritten > 0, now);
+        if self.acts_on_stalls {
+            self.core.set_condition(condition);
+        }
         self.core.tick();
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.maybe_yield();
@@ -353,7 +374,10 @@ impl Driver {
     fn maybe_yield(&mut self) {
         let role = self.core.role();
         let leads = role.is_leader && !self.core.is_sole_voter();
-        let is_slow = self.lag.on_tick(self.core.written().0, leads.then_some(role.commit.0));
+        // A writer that applies a long entry is late through no fault of the disk.
+        let applies = self.shared.progress.vitals.writer_applies();
+        let written = if applies { role.commit } else { self.core.written() };
+        let is_slow = self.lag.on_tick(written.0, leads.then_some(role.commit.0));
         if is_slow && !self.core.is_transferring() && self.hand_over() {
             tracing::warn!(
                 "the disk of this member is slower than those of the others; transferring \

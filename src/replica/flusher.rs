@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::inbox::Input;
 use super::shared::Shared;
+use super::stall::Part;
 use crate::engine::Engine;
 use crate::ids::LogIndex;
 use crate::store::SEGMENTS_FORMAT;
@@ -50,7 +51,9 @@ impl Flusher {
         let upgrades = self.is_upgrade_due();
         let applied = shared.progress.applied();
         if applied > self.durable || upgrades {
+            let flushing = shared.progress.vitals.watch(Part::Flush);
             shared.reader.flush();
+            drop(flushing);
             self.durable = applied;
             shared.inbox.push(Input::Durable(applied, self.log.free_bytes()));
         }

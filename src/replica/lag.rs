@@ -9,6 +9,7 @@ const LATE_MAX: u32 = 10;
 
 /// Ticks for which a member does not hand leadership over again: five minutes. If all disks
 /// are slow at times, leadership must not go round, because each new leader renews all leases.
+/// A disk that stands still has no such limit (`watchdog.rs`).
 const REST: u32 = 3000;
 
 /// Compares a raft leader with what is committed, tick by tick.

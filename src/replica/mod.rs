@@ -30,6 +30,7 @@
 //! - Time comes only from [`Clock`], randomness only from raft's election timeout.
 //! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
 //!   A member that is far behind gets a snapshot (`snapshots.rs`).
+//! - A member whose work stands still gives up leadership, and reports it (`watchdog.rs`).
 //! - A panic, such as that of a disk failure, stops the member (`crash.rs`).
 //!
 //! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
@@ -73,10 +74,12 @@ mod replica;
 mod runtime;
 mod shared;
 mod snapshots;
+mod stall;
 mod status;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod watchdog;
 mod watchers;
 mod workers;
 mod writer;
@@ -102,6 +105,7 @@ pub(crate) use self::runtime::start_with_limits;
 pub use self::runtime::{Running, start};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::snapshots::import_etcd;
+pub(crate) use self::stall::Part;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
 pub(crate) use self::workers::LOADER;

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::failure::Unavailable;
+use super::stall::Vitals;
 use crate::ids::{LogIndex, Term};
 
 /// The applied index, the bytes on their way to it, and the reads that wait for
@@ -23,6 +24,8 @@ pub(super) struct Progress {
     waiters: Mutex<Waiters>,
     /// Notified when the term or the status changes, or a purge ends.
     changed: Notify,
+    /// Whether the other work of the member advances.
+    pub(super) vitals: Vitals,
 }
 
 /// The calls that wait, by the entry that each waits for and a number of its own.
@@ -61,6 +64,7 @@ impl Progress {
             waiting: AtomicUsize::new(0),
             waiters: Mutex::default(),
             changed: Notify::new(),
+            vitals: Vitals::default(),
         }
     }
 

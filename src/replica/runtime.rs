@@ -21,6 +21,7 @@
 //!   taken under the applier's, so that it stays in order.
 
 use std::collections::VecDeque;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -39,12 +40,17 @@ use super::queue::Queue;
 use super::received::Restored;
 use super::replica::Replica;
 use super::shared::Shared;
+use super::stall::Part;
 use super::writer::Writer;
 use crate::consensus::Fetch;
 use crate::engine::Engine;
 use crate::ids::MemberId;
 use crate::proto::kat::peer::MessageType;
 use crate::store::etcd::Limits;
+
+/// How long a stop waits without progress, and how long if the member is stuck already.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member with its threads.
 pub struct Running {
@@ -65,8 +71,34 @@ impl Running {
     }
 
     /// Stops the threads and flushes the state, so that a restart replays
-    /// nothing. Blocks until done.
+    /// nothing. Blocks until done, or until that makes no progress: then the member counts as
+    /// crashed, and a thread that is stuck keeps the engines open until it returns.
     pub fn stop(self) {
+        // The threads of connections take no part in this.
+        let delays = |part| !matches!(part, Part::Peers | Part::Listeners | Part::Clients);
+        let stall = self.replica().stall().filter(|stall| delays(stall.part));
+        let shared = self.shared.clone();
+        let (stopping, stopped) = mpsc::channel::<()>();
+        let stop = move || {
+            self.stop_threads();
+            drop(stopping);
+        };
+        let stopper = thread::Builder::new().name("kat-stopper".to_owned()).spawn(stop);
+        stopper.unwrap_or_else(|why| panic!("cannot start thread kat-stopper: {why}"));
+        let limit = if stall.is_some() { STUCK_STOP_TIMEOUT } else { STOP_TIMEOUT };
+        let progress = || (shared.progress.applied(), shared.reader.steps());
+        let mut before = None;
+        while before.replace(progress()) != before {
+            if stopped.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+        let why = stall.map_or("its threads have not stopped".to_owned(), |it| it.to_string());
+        shared.crash.record(&format!("the member is stuck, and its store is not flushed: {why}"));
+        shared.end();
+    }
+
+    fn stop_threads(self) {
         let Running { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } = self;
         shared.inbox.push(Input::Stop);
         join(driver);
@@ -121,6 +153,7 @@ pub(crate) fn start_with_limits(
         shared: shared.clone(),
     });
     member.peers.spawn(Box::pin(take_messages(Arc::downgrade(&member), shared.inbox.clone())));
+    member.peers.spawn(Box::pin(replica.pulse(Part::Peers)));
     let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
     let for_fetcher = member;
     let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
@@ -263,7 +296,10 @@ impl Threads {
     /// these entries too.
     fn apply_small(&self) {
         let Some(mut applier) = self.applier.try_lock() else { return };
+        let vitals = &self.shared.progress.vitals;
+        vitals.set_writer_applies(true);
         self.apply_committed(&mut applier);
+        vitals.set_writer_applies(false);
         if applier.has_chores() {
             self.shared.committed.wake();
         }
@@ -365,8 +401,8 @@ mod tests {
 
     use super::*;
     use crate::proto::kat::peer::Message;
-    use crate::replica::SystemClock;
     use crate::replica::tests::{Disk, follow, options, put, submit, until};
+    use crate::replica::{NoPeers, SystemClock};
 
     /// The other voters, which answer at once.
     #[derive(Default)]
@@ -408,5 +444,27 @@ mod tests {
         disk.log.open();
         running.stop();
         assert!(asked.is_ok(), "no other member was asked to lead");
+    }
+
+    #[tokio::test]
+    async fn the_stop_of_a_stuck_member_returns_and_fails_its_callers() {
+        let disk = Disk::of(1);
+        let running = start(disk.engines(), Arc::new(SystemClock), Arc::new(NoPeers), &options());
+        let running = running.unwrap();
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        disk.log.shut();
+        let outcome = submit(&replica, put("a", 1));
+        let mut polls = tokio::time::interval(Duration::from_millis(50));
+        let reported = async {
+            while replica.stall().is_none_or(|stall| stall.part != Part::LogWrites) {
+                polls.tick().await;
+            }
+        };
+        timeout(Duration::from_secs(120), reported).await.unwrap();
+        running.stop();
+        assert!(replica.crash_reason().is_some_and(|why| why.contains("stuck")));
+        assert!(!outcome.await.is_ok_and(|outcome| outcome.is_ok()));
+        disk.log.open();
     }
 }

@@ -100,12 +100,17 @@ impl Shared {
     pub(super) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let done = self.crash.contain(work);
         if done.is_none() {
-            self.only_member.set(None);
-            self.inbox.end();
-            self.committed.end();
-            self.release_callers();
+            self.end();
         }
         done
+    }
+
+    /// Ends the threads of a member that has crashed, and fails all calls.
+    pub(super) fn end(&self) {
+        self.only_member.set(None);
+        self.inbox.end();
+        self.committed.end();
+        self.release_callers();
     }
 
     /// Fails all calls that wait for the member, and ends all watches.

@@ -40,7 +40,7 @@ impl Gated {
         Gated { memory, gate: Mutex::new((true, 0)), moved: Condvar::new(), shuts_at_write }
     }
 
-    fn shut(&self) {
+    pub(super) fn shut(&self) {
         self.gate.lock().0 = false;
     }
 

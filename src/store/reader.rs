@@ -63,6 +63,11 @@ impl Reader {
         self.shared().state.read().published.applied
     }
 
+    /// A number that changes while a long entry is applied.
+    pub(crate) fn steps(&self) -> u64 {
+        self.shared().steps.load(Ordering::Relaxed)
+    }
+
     /// The revision of the keyspace.
     pub fn revision(&self) -> i64 {
         self.shared().state.read().published.revision

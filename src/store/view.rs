@@ -16,7 +16,7 @@
 //! them along ([`Source::unwritten`]).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -60,6 +60,8 @@ pub(super) struct Shared {
     pub(super) has_learner: AtomicBool,
     /// Whether stock etcd may be a member, as of the last published entry.
     pub(super) is_compatible: AtomicBool,
+    /// Counts the bounded steps in which entries are applied.
+    pub(super) steps: AtomicU64,
     pub(super) state: RwLock<State>,
     pub(super) hashes: Mutex<Kept>,
     pub(super) pins: Mutex<Pins>,
@@ -112,6 +114,7 @@ impl Shared {
             is_auth_on: AtomicBool::new(state.accounts.is_on()),
             has_learner: AtomicBool::new(state.members.has_learner()),
             is_compatible: AtomicBool::new(state.members.is_compatible),
+            steps: AtomicU64::new(0),
             state: RwLock::new(state),
             hashes: Mutex::new(Kept::default()),
             pins: Mutex::new(Pins::default()),
@@ -131,9 +134,15 @@ impl Shared {
         quota > 0 && self.state.read().in_use() > quota / 2
     }
 
+    /// Counts a step of the applier, which is the only writer of the number.
+    pub(super) fn step(&self) {
+        self.steps.store(self.steps.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+    }
+
     /// The newest state, with the changes of the entry that is being applied; only the
     /// applier may ask for it.
     pub(super) fn tip<'a>(&'a self, work: &'a Work) -> Source<'a> {
+        self.step();
         Source { shared: self, unwritten: &work.unwritten, at: TIP, pace: None }
     }
 
@@ -238,7 +247,15 @@ pub(super) struct Source<'a> {
 impl Source<'_> {
     /// Whether a long read is to go on; asked without a lock.
     pub(super) fn goes_on(&self) -> bool {
+        self.step();
         self.pace.is_none_or(|pace| pace())
+    }
+
+    /// Counts a step if the applier reads.
+    fn step(&self) {
+        if self.at == TIP {
+            self.shared.step();
+        }
     }
 
     /// One key.
@@ -280,6 +297,7 @@ impl Source<'_> {
             }
         }
         for part in absent.chunks(FETCH_MAX) {
+            self.step();
             let keys: Vec<&[u8]> = part.iter().map(|(_, key)| &**key).collect();
             let bodies = self.shared.engine.get_many(REVISIONS, &keys);
             for ((place, _), body) in part.iter().zip(bodies) {

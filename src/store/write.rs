@@ -112,6 +112,7 @@ impl<'a> Write<'a> {
     /// Deletes keys that live, each perhaps with the body that it had.
     fn delete(&mut self, keys: impl Iterator<Item = (Bytes, Option<Bytes>)>) {
         let shared = self.shared;
+        shared.step();
         let mut state = shared.state.write();
         for (key, fetched) in keys {
             let version = self.next(true);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a property that must always hold | add a checker to `checkers/`, and call it in `record.rs` |
 //! | a fault of disk, network or process | `world.rs` (`maybe_fault`); how often: `plan.rs` |
+//! | a member that stands still | `world/stalls.rs` |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | a change of members | `operator.rs` |
 //! | a seed that once failed | add it to `REGRESSIONS` below |
@@ -49,6 +50,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use plan::Scenario;
 use trace::Trace;
 use world::{Sum, run};
 
@@ -59,6 +61,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Seeds in every run of the tests, and in the long one.
 const SEEDS: u64 = 1_000;
 const SEEDS_SLOW: u64 = 200_000;
+/// The stalls run with one seed for so many of those.
+const STALL_SHARE: u64 = 16;
 
 /// Seeds that once found something, and what.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -74,8 +78,8 @@ const REGRESSIONS: &[(u64, &str)] = &[
 const LINES: usize = 400;
 
 /// Runs a seed; a failure names it.
-fn try_seed(seed: u64) -> Result<Sum, String> {
-    let run_it = || run(seed, Trace::default());
+fn try_seed(seed: u64, scenario: Scenario) -> Result<Sum, String> {
+    let run_it = || run(seed, scenario, Trace::default());
     match catch_unwind(AssertUnwindSafe(run_it)) {
         Ok((_, outcome)) => outcome.map_err(|why| format!("SEED={seed}: {why}")),
         Err(panic) => {
@@ -86,7 +90,7 @@ fn try_seed(seed: u64) -> Result<Sum, String> {
 }
 
 /// Runs seeds on all cores until one fails, and adds up what happened.
-fn try_seeds(seeds: Range<u64>) -> Sum {
+fn try_seeds(seeds: Range<u64>, scenario: Scenario) -> Sum {
     let next = AtomicU64::new(seeds.start);
     let work = || {
         let mut all = Sum::default();
@@ -95,7 +99,7 @@ fn try_seeds(seeds: Range<u64>) -> Sum {
             if seed >= seeds.end {
                 return Ok(all);
             }
-            match try_seed(seed) {
+            match try_seed(seed, scenario) {
                 Ok(sum) => all.add(&sum),
                 Err(why) => {
                     next.store(seeds.end, Ordering::Relaxed);
@@ -128,8 +132,8 @@ fn chosen_seeds() -> Range<u64> {
 }
 
 /// Runs a seed again, to see how it came about.
-fn explain(seed: u64) {
-    let (trace, outcome) = run(seed, Trace::kept());
+fn explain(seed: u64, scenario: Scenario) {
+    let (trace, outcome) = run(seed, scenario, Trace::kept());
     let lines = trace.lines();
     let last = lines[lines.len().saturating_sub(LINES)..].join("\n");
     outcome.unwrap_or_else(|why| panic!("{last}\nSEED={seed}: {why}"));
@@ -138,10 +142,10 @@ fn explain(seed: u64) {
 #[test]
 fn no_seed_violates_a_property() {
     if let Ok(seed) = std::env::var("SEED") {
-        return explain(seed.parse().expect("SEED is a number"));
+        return explain(seed.parse().expect("SEED is a number"), Scenario::Faults);
     }
     let seeds = chosen_seeds();
-    let all = try_seeds(seeds.clone());
+    let all = try_seeds(seeds.clone(), Scenario::Faults);
     let seeds = seeds.end - seeds.start;
     println!("{seeds} seeds: {all:?}");
     // A world in which nothing happens keeps every promise.
@@ -152,17 +156,35 @@ fn no_seed_violates_a_property() {
 }
 
 #[test]
+fn a_healthy_majority_serves_whatever_the_others_do() {
+    if let Ok(seed) = std::env::var("SEED") {
+        return explain(seed.parse().expect("SEED is a number"), Scenario::Stalls);
+    }
+    let Range { start, end } = chosen_seeds();
+    let seeds = (end - start).div_ceil(STALL_SHARE);
+    let all = try_seeds(start..start + seeds, Scenario::Stalls);
+    assert!(all.leaders as u64 > 3 * seeds, "{all:?}");
+}
+
+#[test]
+fn the_check_of_stalls_fails_without_the_watchdog() {
+    let failure = (1..10).find_map(|seed| try_seed(seed, Scenario::StallsWithoutWatchdog).err());
+    assert!(failure.is_some_and(|why| why.contains("has granted and renewed no lease")));
+}
+
+#[test]
 fn no_regression_comes_back() {
     for (seed, fault) in REGRESSIONS {
         println!("{seed}: {fault}");
-        try_seed(*seed).unwrap();
+        try_seed(*seed, Scenario::FaultsWithoutWatchdog).unwrap();
+        try_seed(*seed, Scenario::Faults).unwrap();
     }
 }
 
 #[test]
 fn a_seed_determines_the_whole_run() {
     for seed in [3, 14, 15] {
-        let (first, second) = (run(seed, Trace::kept()).0, run(seed, Trace::kept()).0);
+        let [first, second] = [(); 2].map(|()| run(seed, Scenario::Faults, Trace::kept()).0);
         let differ = first.lines().iter().zip(second.lines()).find(|(a, b)| a != b);
         assert_eq!(differ, None, "SEED={seed}");
         assert_eq!(first.lines().len(), second.lines().len(), "SEED={seed}");

@@ -54,6 +54,16 @@ pub struct Step {
     pub received: Vec<MemberId>,
 }
 
+/// What stands still in a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hang {
+    Log,
+    Store,
+    /// The log and the store.
+    Disk,
+    Process,
+}
+
 /// One member, running or down.
 pub struct Member {
     id: MemberId,
@@ -64,6 +74,7 @@ pub struct Member {
     plan: Plan,
     stalled_until: Duration,
     paused_until: Duration,
+    is_store_stuck: bool,
     running: Option<Running>,
 }
 
@@ -108,6 +119,7 @@ impl Member {
             plan: plan.clone(),
             stalled_until: Duration::ZERO,
             paused_until: Duration::ZERO,
+            is_store_stuck: false,
             running: None,
         }
     }
@@ -141,7 +153,11 @@ impl Member {
             retention: self.plan.retention,
         };
         let parts = replica::open(self.disk.engines(), self.clock.clone(), &options);
-        let parts = parts.unwrap_or_else(|why| panic!("member {} does not start: {why}", self.id));
+        let mut parts =
+            parts.unwrap_or_else(|why| panic!("member {} does not start: {why}", self.id));
+        if !self.plan.acts_on_stalls {
+            parts.driver.ignore_stalls();
+        }
         self.running = Some(Running {
             parts,
             inputs: Vec::new(),
@@ -190,6 +206,16 @@ impl Member {
         self.paused_until = until;
     }
 
+    /// A part of it stands still until the member is healed.
+    pub fn hang(&mut self, hang: Hang) {
+        self.is_store_stuck = matches!(hang, Hang::Store | Hang::Disk);
+        match hang {
+            Hang::Log | Hang::Disk => self.stall(Duration::MAX),
+            Hang::Process => self.pause(Duration::MAX),
+            Hang::Store => {}
+        }
+    }
+
     /// Whether its process does not run.
     pub fn is_paused(&self, now: Duration) -> bool {
         now < self.paused_until
@@ -199,6 +225,7 @@ impl Member {
     pub fn heal(&mut self) {
         (self.stalled_until, self.paused_until) = (Duration::ZERO, Duration::ZERO);
         self.plan.sync_max = Duration::from_millis(5);
+        self.is_store_stuck = false;
         self.plan.apply_pause = 0;
         self.plan.is_disk_full = false;
     }
@@ -273,8 +300,10 @@ impl Member {
         if self.running.is_some() {
             self.write(now, &mut step);
             self.drive(&mut step);
-            self.apply(&mut step, seen);
-            self.maybe_flush();
+            if !self.is_store_stuck {
+                self.apply(&mut step, seen);
+                self.maybe_flush();
+            }
         }
         step
     }

@@ -14,6 +14,20 @@ pub const STEP: Duration = Duration::from_millis(5);
 /// A clock runs at most so much faster or slower than true, in thousandths.
 pub const SKEW_MAX: u64 = 50;
 
+/// What goes wrong in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// Faults of all kinds.
+    Faults,
+    /// The same, and members do not act on their stalls. A seed then has the history that it had
+    /// before they did.
+    FaultsWithoutWatchdog,
+    /// A minority of the members hangs, and all else works (`world/stalls.rs`).
+    Stalls,
+    /// The same, and members do not act on their stalls.
+    StallsWithoutWatchdog,
+}
+
 /// The parameters of one run; chances are in thousandths.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -57,6 +71,8 @@ pub struct Plan {
     pub skew: u64,
     /// Whether the cluster begins as one that was taken over from etcd.
     pub migrates: bool,
+    /// Whether members act on their stalls.
+    pub acts_on_stalls: bool,
 }
 
 impl Plan {
@@ -93,6 +109,31 @@ impl Plan {
             skew,
             // No seed of the regressions is among these.
             migrates: seed % 5 == 2,
+            acts_on_stalls: true,
+        }
+    }
+
+    /// Adapts the plan to a scenario.
+    pub fn of(self, scenario: Scenario, seed: u64) -> Plan {
+        match scenario {
+            Scenario::Faults => self,
+            Scenario::FaultsWithoutWatchdog => Plan { acts_on_stalls: false, ..self },
+            Scenario::StallsWithoutWatchdog => {
+                Plan { acts_on_stalls: false, ..self.of(Scenario::Stalls, seed) }
+            }
+            Scenario::Stalls => Plan {
+                members: [3, 5, 3, 7][usize::try_from(seed % 4).expect("a small number")],
+                change_every: None,
+                transfer_max: Duration::from_millis(100),
+                trouble: Duration::ZERO,
+                loss: 0,
+                late: 0,
+                late_max: Duration::ZERO,
+                sync_max: self.sync_max / 5,
+                apply_pause: self.apply_pause / 2,
+                crash_after_vote: 0,
+                ..self
+            },
         }
     }
 }

@@ -4,6 +4,8 @@
 //! members must agree, and no acknowledged write may be lost. At the end all members lose
 //! their power at the same time.
 
+mod stalls;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use crate::audience::Audience;
 use crate::member::Member;
 use crate::network::{self, Network};
 use crate::operator::{NEVER_STARTS, Operator};
-use crate::plan::{Plan, STEP};
+use crate::plan::{Plan, STEP, Scenario};
 use crate::record::Record;
 use crate::rng::Rng;
 use crate::trace::Trace;
@@ -72,9 +74,11 @@ impl Sum {
 ///
 /// # Errors
 /// What a checker found.
-pub fn run(seed: u64, trace: Trace) -> (Trace, Result<Sum, String>) {
-    let mut world = World::new(seed, trace);
-    let outcome = world.live();
+pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, String>) {
+    let mut world = World::new(seed, scenario, trace);
+    let stalls = matches!(scenario, Scenario::Stalls | Scenario::StallsWithoutWatchdog);
+    let stalled = if stalls { world.stall_members() } else { Ok(()) };
+    let outcome = stalled.and_then(|()| world.live());
     // The entry that finishes a migration is the only one that sets a version.
     let is_finished = world.newest().is_some_and(|reader| reader.cluster_version().is_some());
     let record = world.record;
@@ -128,9 +132,9 @@ struct Fate {
 }
 
 impl World {
-    fn new(seed: u64, trace: Trace) -> World {
+    fn new(seed: u64, scenario: Scenario, trace: Trace) -> World {
         let mut rng = Rng::new(seed);
-        let plan = Plan::draw(seed, &mut rng);
+        let plan = Plan::draw(seed, &mut rng).of(scenario, seed);
         let ids: Vec<MemberId> = (1..=plan.members as u64).map(MemberId).collect();
         let found = |id: &MemberId| {
             let mut member = Member::new(*id, &ids, &plan, rng.fork());

@@ -17,6 +17,7 @@ mod joining;
 mod leading;
 mod operating;
 mod recovery;
+mod stalls;
 mod upgrading;
 
 use std::ops::{Deref, DerefMut};

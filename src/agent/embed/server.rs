@@ -104,7 +104,8 @@ impl Server {
     /// and releases the ports and the data directory.
     ///
     /// # Errors
-    /// The member had stopped before, or its disk fails now.
+    /// The member had stopped before, or its disk fails or hangs now. After a hang the data
+    /// directory stays in use until the disk answers.
     pub async fn stop(self) -> Result<(), Failure> {
         drop(self.stop);
         Ok(outcome(self.phase).await?)
@@ -166,7 +167,11 @@ async fn close(replica: Replica) {
     if timeout(CLOSE_WITHIN, released).await.is_err() {
         tracing::warn!("an open call keeps the store of the stopped member open");
     }
-    tokio::task::spawn_blocking(move || drop(replica)).await.ok();
+    // Not on a thread of the host's runtime, whose shutdown would wait for a disk that hangs.
+    let (closing, closed) = oneshot::channel::<()>();
+    let closer = std::thread::Builder::new().name("kat-closer".to_owned());
+    closer.spawn(move || drop((replica, closing))).ok();
+    timeout(CLOSE_WITHIN, closed).await.ok();
 }
 
 /// Compiles the example of the manual.

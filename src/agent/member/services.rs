@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::Router;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::compaction::{self, History};
@@ -16,6 +17,11 @@ use super::corruption::{self, Checks};
 use super::member::Member;
 use super::{usage, versions};
 use crate::api::Listener;
+use crate::replica::Part;
+
+/// How long the stop waits for the tasks of clients, and then for the others. The API ends its
+/// requests sooner, unless a thread is blocked.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The listeners of a member. They are bound before anything is written to disk, and
 /// accept no connection until the member serves them.
@@ -81,6 +87,7 @@ impl Services {
         };
         services.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         services.spawn(usage::run(replica.clone()));
+        services.spawn(replica.pulse(Part::Listeners));
         services.spawn(versions::run(replica.clone(), others.clone()));
         services.spawn(corruption::run(replica.clone(), others.clone(), upkeep.checks));
         for listener in peers {
@@ -113,9 +120,10 @@ impl Services {
     /// Other members are served until then: a write needs them.
     pub(crate) async fn stop(mut self) {
         self.stop_clients.cancel();
-        while self.clients.join_next().await.is_some() {}
+        let drained = async { while self.clients.join_next().await.is_some() {} };
+        timeout(STOP_TIMEOUT, drained).await.ok();
         self.stop_others.cancel();
-        self.others.shutdown().await;
+        timeout(STOP_TIMEOUT, self.others.shutdown()).await.ok();
     }
 }
 

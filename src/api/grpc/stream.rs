@@ -89,7 +89,9 @@ pub(crate) async fn end_of_stream(
         let mut missed = 0;
         while missed < LEADERLESS_MAX {
             tokio::time::sleep(member.options.election_timeout).await;
-            let has_leader = member.replica.status().leader.is_some();
+            // The watchers of a stuck member get no events either, and must move to another one.
+            let replica = &member.replica;
+            let has_leader = replica.status().leader.is_some() && replica.stall().is_none();
             missed = if has_leader { 0 } else { missed + 1 };
         }
     };

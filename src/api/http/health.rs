@@ -53,8 +53,11 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     read.err().map(|error| format!("RANGE ERROR:{}", error.message()))
 }
 
-/// Reads a key, which need not exist.
+/// Reads a key, which need not exist. A stuck member fails, although its memory could answer.
 async fn read(member: &Member, is_serializable: bool) -> Result<(), Status> {
+    if let Some(stall) = member.replica.stall() {
+        return Err(Status::unavailable(format!("the member is stuck: {stall}")));
+    }
     if !is_serializable {
         member.replica.linearize().await?;
     }

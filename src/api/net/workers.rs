@@ -8,9 +8,10 @@
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::JoinHandle;
+use std::sync::mpsc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -23,16 +24,16 @@ const WORKERS_MAX: usize = 8;
 /// How long reads on these threads may take to end at the stop.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long the stop waits for the threads. One that is blocked is left behind.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The threads. Dropping this ends them, and all tasks on them.
 pub(crate) struct Workers {
-    workers: Vec<Worker>,
+    workers: Vec<Handle>,
+    /// Disconnected when all threads have ended.
+    ended: Mutex<mpsc::Receiver<()>>,
     next: AtomicUsize,
     stop: CancellationToken,
-}
-
-struct Worker {
-    handle: Handle,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl Workers {
@@ -40,20 +41,28 @@ impl Workers {
     pub(crate) fn start() -> io::Result<Workers> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let stop = CancellationToken::new();
-        let mut workers = Vec::new();
+        let (mut workers, (running, ended)) = (Vec::new(), mpsc::channel());
         for number in 0..cores.min(WORKERS_MAX) {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = runtime.handle().clone();
-            let stop = stop.clone();
-            let thread =
-                std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
-                    runtime.block_on(stop.cancelled());
-                    // A read whose client has disconnected ends soon, and may be aborted.
-                    runtime.shutdown_timeout(END_TIMEOUT);
-                })?;
-            workers.push(Worker { handle, thread: Some(thread) });
+            let (stop, running) = (stop.clone(), running.clone());
+            std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
+                runtime.block_on(stop.cancelled());
+                // A read whose client has disconnected ends soon, and may be aborted.
+                runtime.shutdown_timeout(END_TIMEOUT);
+                drop(running);
+            })?;
+            workers.push(handle);
         }
-        Ok(Workers { workers, next: AtomicUsize::new(0), stop })
+        Ok(Workers { workers, ended: Mutex::new(ended), next: AtomicUsize::new(0), stop })
+    }
+
+    /// Runs a task on each thread, until the threads end.
+    pub(crate) fn spawn_on_each<F>(&self, task: impl Fn() -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.workers.iter().for_each(|worker| drop(worker.spawn(task())));
     }
 
     /// Serves a connection on the next thread, in turns.
@@ -74,7 +83,7 @@ impl Workers {
                 Err(error) => tracing::debug!(%error, "a connection failed before it was served"),
             }
         };
-        connections.spawn_on(connection, &self.workers[turn].handle);
+        connections.spawn_on(connection, &self.workers[turn]);
         Ok(())
     }
 }
@@ -82,10 +91,6 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.stop.cancel();
-        for worker in &mut self.workers {
-            if let Some(thread) = worker.thread.take() {
-                thread.join().expect("the runtime catches the panics of its tasks");
-            }
-        }
+        self.ended.get_mut().recv_timeout(JOIN_TIMEOUT).ok();
     }
 }

@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::kat::log::MemberAdd;
 use crate::proto::kat::peer::{Message, MessageType};
 use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
-use crate::replica::{Clock as _, GENESIS, Options, Parts, Replica, open};
+use crate::replica::{Clock as _, GENESIS, Options, Part, Parts, Replica, open};
 
 /// A member whose turns a test runs.
 struct Stepped {
@@ -71,6 +71,35 @@ impl Stepped {
             answers = messages.iter().filter_map(follow).map(Input::Message).collect();
         }
         assert!(self.replica().status().is_leader);
+    }
+
+    /// Lets ticks pass, in which `answer` speaks for the others. Returns what this member sent.
+    fn pass(&mut self, ticks: usize, answer: impl Fn(&Message) -> Option<Message>) -> Vec<Message> {
+        let mut sent = Vec::new();
+        for _ in 0..ticks {
+            self.clock.push(options().timings.heartbeat);
+            let mut messages = self.work(Vec::new());
+            for _ in 0..2 {
+                let answers = messages.iter().filter_map(&answer).map(Input::Message).collect();
+                sent.append(&mut messages);
+                messages = self.work(answers);
+            }
+            sent.append(&mut messages);
+        }
+        sent
+    }
+
+    /// A leader of three whose store has an entry to apply, and stands still.
+    fn stuck_leader() -> Stepped {
+        let mut member = Stepped::of(3);
+        member.lead();
+        member.applies = false;
+        drop(submit(&member.replica(), put("a", 1)));
+        member
+    }
+
+    fn stalled_part(&self) -> Option<Part> {
+        self.replica().stall().map(|stall| stall.part)
     }
 }
 
@@ -224,4 +253,102 @@ fn a_follower_whose_disk_stands_still_takes_a_bounded_number_of_appends() {
         let acknowledged: Vec<_> = member.work(append(last)).iter().map(|it| it.index).collect();
         assert_eq!(acknowledged, [last + 1]);
     }
+}
+
+/// The ticks after which a stall is reported, with the timings of these tests.
+const REPORTED: usize = 160;
+
+fn asked_to_lead(sent: &[Message]) -> Vec<u64> {
+    sent.iter().filter(|it| it.r#type() == MessageType::MsgTimeoutNow).map(|it| it.to).collect()
+}
+
+#[test]
+fn a_stuck_leader_asks_two_voters_to_lead_and_then_steps_down() {
+    let mut member = Stepped::stuck_leader();
+    assert!(asked_to_lead(&member.pass(14, follow)).is_empty());
+    assert_eq!(asked_to_lead(&member.pass(14, follow)), [3, 2]);
+    assert!(!member.replica().status().is_leader);
+    assert!(member.pass(30, |_| None).is_empty(), "it leaves the election to the others");
+    assert!(!member.pass(25, |_| None).is_empty(), "but not for ever");
+}
+
+#[test]
+fn a_stuck_leader_stays_unless_a_majority_is_well() {
+    let slow = |message: &Message| {
+        let reject = message.to == 3 && message.r#type() == MessageType::MsgHeartbeat;
+        follow(message).map(|answer| Message { reject, ..answer })
+    };
+    let mut member = Stepped::stuck_leader();
+    assert!(asked_to_lead(&member.pass(REPORTED, slow)).is_empty());
+    assert!(member.replica().status().is_leader);
+    assert_eq!(member.stalled_part(), Some(Part::Store));
+    assert_eq!(member.parts.driver.core.successor(), Some(MemberId(2)));
+    member.applies = true;
+    member.pass(1, slow);
+    assert_eq!(member.stalled_part(), None);
+}
+
+#[test]
+fn a_stuck_follower_says_so_and_refuses_to_lead() {
+    let mut member = Stepped::stuck_leader();
+    member.pass(30, follow);
+    let term = member.replica().status().term.0 + 1;
+    let mut answers = |kind: MessageType| {
+        let message = Message { r#type: kind.into(), from: 2, to: 1, term, ..Message::default() };
+        member.work(vec![Input::Message(message)]).iter().map(|it| it.reject).collect::<Vec<_>>()
+    };
+    assert_eq!(answers(MessageType::MsgHeartbeat), [true]);
+    assert!(answers(MessageType::MsgTimeoutNow).is_empty());
+}
+
+#[test]
+fn a_read_of_the_log_that_never_returns_is_a_stall() {
+    let mut member = Stepped::of(3);
+    let without_third = |message: &Message| follow(message).filter(|_| message.to != 3);
+    member.pass(30, without_third);
+    // More than the log keeps in memory. No test runs the reads that a turn asks for.
+    for _ in 0..6 {
+        drop(submit(&member.replica(), put("a", 1 << 20)));
+        member.pass(1, without_third);
+    }
+    assert_eq!(member.stalled_part(), None);
+    member.pass(REPORTED, follow);
+    assert_eq!(member.stalled_part(), Some(Part::LogReads));
+}
+
+#[test]
+fn threads_that_do_not_run_are_stalls_and_an_idle_member_has_none() {
+    let mut member = Stepped::of(1);
+    let shared = member.replica().shared().clone();
+    member.pass(REPORTED, follow);
+    assert_eq!(member.stalled_part(), None);
+    for part in [Part::Flush, Part::Peers, Part::Listeners, Part::Clients] {
+        let pulse = shared.progress.vitals.watch(part);
+        member.pass(part.leniency() * REPORTED * 3 / 4, follow);
+        assert_eq!(member.stalled_part(), None);
+        member.pass(part.leniency() * REPORTED / 4, follow);
+        assert_eq!(member.stalled_part(), Some(part));
+        pulse.beat();
+        member.pass(1, follow);
+        assert_eq!(member.stalled_part(), None);
+    }
+    member.clock.push(Duration::from_secs(60));
+    assert_eq!(member.stalled_part(), Some(Part::Driver));
+    member.pass(1, follow);
+    assert_eq!(member.stalled_part(), None, "a pause of the whole process is over at once");
+}
+
+#[test]
+fn a_long_entry_reports_its_steps() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    (0..5000).for_each(|at| drop(submit(&replica, put(&format!("{at}"), 1))));
+    member.work(Vec::new());
+    let before = replica.reader().steps();
+    assert_eq!((count(&replica), replica.reader().steps()), (5000, before), "a reader makes none");
+    let (key, range_end) = (vec![0].into(), vec![0].into());
+    let all = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+    drop(submit(&replica, Request::DeleteRange(all)));
+    member.work(Vec::new());
+    assert!(replica.reader().steps() >= before + 5);
 }
