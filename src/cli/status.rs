@@ -131,6 +131,7 @@ fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
         None => NONE.to_owned(),
     };
     let state = match (node.state, node.down_seconds) {
+        (MemberState::Up, _) if node.reason.is_some() => "STUCK".to_owned(),
         (MemberState::Up, _) if node.fault == Some(Fault::Behind) => "BEHIND".to_owned(),
         (MemberState::Up, _) if node.fault.is_some() => "PARTITIONED".to_owned(),
         (MemberState::Up, _) => "up".to_owned(),

@@ -3,15 +3,26 @@
 //! The first SIGTERM or SIGINT stops the process in order. SIGHUP reloads the
 //! configuration of a node (`node/reload.rs`), and SIGUSR1 logs its status
 //! (`node/status.rs`).
+//!
+//! Any step of an orderly stop can block, on a disk that hangs for example. So a thread that does
+//! nothing else ends the process some time after the first signal. That is as safe as a crash.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::time::Duration;
+use std::{io, thread};
 
 use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use signal_hook::low_level::{emulate_default_handler, exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::errors::{Kind, Report};
+use crate::agent::log;
+
+/// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
+const STOP_WITHIN: Duration = Duration::from_secs(9);
 
 /// Whether the process was asked to stop, and by which signal.
 #[derive(Clone, Debug)]
@@ -36,11 +47,10 @@ impl Stop {
     /// A node also ignores SIGHUP, because its terminal may be closed. The drop-in for
     /// etcd ends by it, as etcd does.
     pub(crate) fn listen(second: SecondSignal) -> Result<Stop, Report> {
-        let catch = |kind| {
-            signal(kind).map_err(|why: std::io::Error| {
-                Kind::IO.report("cannot install signal handlers", "start again").because(why)
-            })
+        let failed = |why: io::Error| {
+            Kind::IO.report("cannot install signal handlers", "start again").because(why)
         };
+        let catch = |kind| signal(kind).map_err(failed);
         let mut terminate = catch(SignalKind::terminate())?;
         let mut interrupt = catch(SignalKind::interrupt())?;
         super::take_over_signals();
@@ -55,6 +65,7 @@ impl Stop {
         for kind in ignored.into_iter().chain(hangup) {
             drop(catch(kind)?);
         }
+        limit_stop(second).map_err(failed)?;
         let stop = Stop { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
         tokio::spawn(async move {
@@ -67,7 +78,8 @@ impl Stop {
                 let again = either(&mut terminate, &mut interrupt).await;
                 if second == SecondSignal::Exits {
                     tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
-                    signal_hook::low_level::exit(128 + again);
+                    log::flush();
+                    exit(128 + again);
                 }
             }
         });
@@ -78,6 +90,29 @@ impl Stop {
     pub(crate) fn signal(&self) -> Option<i32> {
         Some(self.signal.load(Ordering::SeqCst)).filter(|signal| *signal != 0)
     }
+}
+
+/// Starts the thread that ends the process if it still runs long after a signal. Only the first
+/// call has an effect.
+fn limit_stop(second: SecondSignal) -> io::Result<()> {
+    static IS_STARTED: AtomicBool = AtomicBool::new(false);
+    if IS_STARTED.swap(true, Ordering::SeqCst) {
+        return Ok(());
+    }
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let limit = move || {
+        let Some(signal) = signals.forever().next() else { return };
+        thread::sleep(STOP_WITHIN);
+        let hint = "check the disk and the kernel log; nothing that was acknowledged is lost";
+        tracing::error!(event = "shutdown_stuck", hint, "the shutdown is stuck: exiting now");
+        log::flush();
+        // The drop-in for etcd ends by the signal, which the first process of a container cannot.
+        if second == SecondSignal::IsIgnored && std::process::id() != 1 {
+            emulate_default_handler(signal).ok();
+        }
+        exit(1);
+    };
+    thread::Builder::new().name("kat-signals".to_owned()).spawn(limit).map(drop)
 }
 
 async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> i32 {

@@ -255,6 +255,17 @@ fn a_voter_that_does_not_replicate_does_not_count() {
 }
 
 #[test]
+fn a_stuck_member_is_named_with_the_part_that_stands_still() {
+    let reason = "the store has applied nothing for 4s";
+    let stuck = |id| NodeStatus { reason: Some(reason.to_owned()), ..checked(id, &[]) };
+    let status = of(vec![checked("a", &[]), checked("b", &[]), stuck("c")]);
+    let summary = "DEGRADED: 2 of 3 voters up, tolerates 0 more failures; node-c is stuck";
+    assert_eq!(status.summary, format!("{summary}: {reason}"));
+    assert!(cluster(&status).contains(" STUCK "));
+    assert!(!of(vec![stuck("a")]).has_quorum);
+}
+
+#[test]
 fn nothing_is_tolerated_until_a_read_has_succeeded() {
     let all = |seconds| of(["a", "b", "c"].map(|id| stalled(id, seconds)).to_vec());
     assert_eq!((all(1).health, all(1).tolerates), (Health::Degraded, 0));

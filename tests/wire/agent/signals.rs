@@ -5,7 +5,9 @@ use std::fs;
 use etcd_client::{AlarmAction, AlarmType};
 use rustix::process::Signal;
 
-use super::{Host, block_on};
+use super::invariant::Running;
+use super::{Host, block_on, until};
+use crate::disk::SlowDisk;
 
 #[test]
 fn a_closed_terminal_does_not_end_an_agent() {
@@ -28,6 +30,32 @@ fn a_closed_terminal_does_not_end_an_agent() {
     assert_eq!((&status["node"], &status["kat_leader"]), (&"node-a".into(), &"node-a".into()));
     assert!(status["revision"].as_i64().unwrap() > 1, "{status}");
     agent.stop();
+}
+
+#[test]
+fn a_node_whose_disk_hangs_ends_on_sigterm() {
+    let disk = SlowDisk::new();
+    // An idle node learns of the hang only when it writes its state file, during the stop.
+    for is_idle in [false, true] {
+        let host = Host::new("home");
+        let mut init = host.command(&["init", "--node-name", "node-a"]);
+        let mut agent = host.start_command("init.log", init.envs(disk.variables("hangs")));
+        agent.wait_for("Became leader: node-a");
+        until("the node has written its state", || {
+            (!host.record()["electionKey"].is_null()).then_some(())
+        });
+        fs::write(host.path("hangs"), "yes").unwrap();
+        if !is_idle {
+            let node = Running::on(&host, &agent, "kat-agent/etcd", 0);
+            assert!(!node.takes_write());
+            node.await_status("node-a is stuck: a write to the raft log has not returned");
+        }
+        let (status, log) = (agent.terminate(), agent.log());
+        assert!(
+            matches!(status.code(), Some(0 | 1)) && log.contains("is stuck"),
+            "{status}: {log}"
+        );
+    }
 }
 
 #[test]

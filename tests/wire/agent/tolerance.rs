@@ -58,9 +58,9 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     fs::write(host.path("hangs"), "yes").unwrap();
     [&a, &b].iter().for_each(|process| process.signal(Signal::CONT));
 
-    let text =
-        nodes[0].await_status("DEGRADED: 2 of 3 voters up, tolerates 0 more failures; node-c");
-    assert!(text.contains("BEHIND") && !text.to_lowercase().contains("start it"), "{text}");
+    let summary = "DEGRADED: 2 of 3 voters up, tolerates 0 more failures; node-c is stuck: a write";
+    let text = nodes[0].await_status(summary);
+    assert!(text.contains("STUCK") && !text.to_lowercase().contains("start it"), "{text}");
     assert_eq!(check_invariant(&nodes), 0);
     assert!(metrics(&host).contains("\nkat_cluster_failures_tolerated 0\n"));
     let (exit, said) = host.refused(&["member", "remove", "node-b", "--dry-run"]);

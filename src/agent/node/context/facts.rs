@@ -233,7 +233,7 @@ pub struct NodeStatus {
     pub fault: Option<Fault>,
     /// For how many seconds it has not answered, if the node that was asked knows.
     pub down_seconds: Option<u64>,
-    /// Why it does not answer.
+    /// Why it does not answer, or which part of a member that answers is stuck.
     pub reason: Option<String>,
     /// Where other members connect to it.
     pub peer_urls: Vec<String>,

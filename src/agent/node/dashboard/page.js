@@ -29,7 +29,8 @@ function state(node) {
     const down = known(node.downSeconds, duration).replace('unknown', '');
     return make('span', { class: 'bad' }, `■ DOWN ${down}`);
   }
-  if (node.fault) return make('span', { class: 'warn' }, `▲ ${node.fault.toUpperCase()}`);
+  const fault = node.reason ? 'STUCK' : node.fault?.toUpperCase();
+  if (fault) return make('span', { class: 'warn' }, `▲ ${fault}`);
   return make('span', { class: 'good' }, '● up');
 }
 

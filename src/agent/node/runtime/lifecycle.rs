@@ -231,7 +231,8 @@ impl Serving<'_> {
             () = token.cancelled() => Ok(()),
         };
         election.shut_down().await;
-        if self.record.election_key.take().is_some() {
+        // A disk that hangs would hold up the stop. The next start removes a stale key.
+        if self.record.election_key.take().is_some() && member.replica().stall().is_none() {
             self.record.write(&self.paths.data_dir)?;
         }
         hand_over(member.replica()).await;

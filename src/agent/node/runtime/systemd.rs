@@ -3,7 +3,7 @@
 //! A node that cannot serve counts as started after a while, so that `systemctl start` returns: it
 //! answers commands, and the service manager may start other services, or other nodes, only then.
 //! `systemctl status` shows the summary of `kat-agent status` unless that is OK. The watchdog is
-//! fed while the raft loop answers.
+//! fed while the raft loop answers and the member is not stuck.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ async fn feed_watchdog(replica: &Replica) {
     let Some(limit) = watchdog_enabled().filter(|limit| !limit.is_zero()) else { return };
     loop {
         // The driver of raft answers this between two of its turns.
-        if timeout(limit, replica.matched()).await.is_ok() {
+        if timeout(limit, replica.matched()).await.is_ok() && replica.stall().is_none() {
             notify(&[NotifyState::Watchdog]);
         }
         sleep(limit / 3).await;

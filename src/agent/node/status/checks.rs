@@ -58,6 +58,7 @@ pub(super) async fn run(local: &NodeContext) -> Checks {
 pub(super) async fn read(local: &NodeContext) -> bool {
     let replica = &local.replica;
     let is_current = replica.status().leader.is_some()
+        && replica.stall().is_none()
         && matches!(timeout(APPLY_WITHIN, replica.linearize()).await, Ok(Ok(())));
     local.memory.see_read(is_current);
     is_current

@@ -29,7 +29,7 @@ pub(in crate::agent::node) async fn status(local: &NodeContext) -> Result<Cluste
         state: MemberState::Up,
         fault: None,
         down_seconds: None,
-        reason: None,
+        reason: local.replica.stall().map(|stall| stall.to_string()),
         peer_urls: row.map(|row| row.peer_ur_ls).unwrap_or_default(),
         version: Some(facts.version.clone()),
         log_index: None,

@@ -12,7 +12,8 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checks::{APPLY_WITHIN, Unreached, reach};
-use crate::agent::node::context::facts::{Fault, MemberState, NodeFacts, NodeStatus, Role};
+use super::own::NodeReport;
+use crate::agent::node::context::facts::{Fault, MemberState, NodeStatus, Role};
 use crate::agent::node::context::node::NodeContext;
 use crate::ids::{LogIndex, MemberId};
 use crate::proto::etcdserverpb::Member;
@@ -97,7 +98,7 @@ async fn describe(local: &NodeContext, url: &str, node: &mut NodeStatus) -> io::
     };
     // The other clock was read at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
-    let facts: NodeFacts = serde_json::from_slice(&body)
+    let NodeReport { facts, stall } = serde_json::from_slice(&body)
         .map_err(|why| io::Error::other(format!("unexpected response: {why}")))?;
     if facts.member != node.member {
         return Err(io::Error::other(format!("{} answers there", facts.name)));
@@ -106,7 +107,7 @@ async fn describe(local: &NodeContext, url: &str, node: &mut NodeStatus) -> io::
     local.memory.keep(&facts);
     node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
     node.version = Some(facts.version.clone());
-    node.facts = Some(facts);
+    (node.facts, node.reason) = (Some(facts), stall);
     Ok(())
 }
 

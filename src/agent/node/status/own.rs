@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::checks;
@@ -17,6 +19,23 @@ use crate::state::LEADER_ELECTION;
 
 /// How long the node waits for its own raft state.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// How long it waits for its store.
+const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
+
+/// The report of a node to other members. An earlier release reads it as [`NodeFacts`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct NodeReport {
+    #[serde(flatten)]
+    pub(super) facts: NodeFacts,
+    /// The part of its member that stands still, in words.
+    pub(super) stall: Option<String>,
+}
+
+impl NodeReport {
+    pub(super) fn new(local: &NodeContext, facts: NodeFacts) -> NodeReport {
+        NodeReport { facts, stall: local.replica.stall().map(|stall| stall.to_string()) }
+    }
+}
 
 /// Collects them. They need no quorum, and no disk but that of the store.
 pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
@@ -24,6 +43,7 @@ pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
     let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
     let matched = async { if raft.is_leader { replica.matched().await } else { None } };
     let matched = timeout(PATIENCE, matched).await.ok().flatten().unwrap_or_default();
+    let kat_leader = read_kat_leader(local).await;
     let (sizes, is_voter) = (reader.sizes(), !reader.is_learner(me));
     let alarm =
         |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
@@ -60,7 +80,7 @@ pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
         backup,
         backed_up,
         backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
-        kat_leader: kat_leader(local),
+        kat_leader,
         peer_urls: local.location.peer_urls(),
         listen_address: Some(local.location.config().address.ip),
         lost_address: local.location.lost(),
@@ -73,6 +93,14 @@ pub(in crate::agent::node) async fn facts(local: &NodeContext) -> NodeFacts {
 pub(super) async fn checked_facts(local: &NodeContext) -> NodeFacts {
     let checks = Some(checks::run(local).await);
     NodeFacts { checks, ..facts(local).await }
+}
+
+/// Reads the KAT Leader on another thread: the disk may hang, and this one may carry raft's
+/// messages.
+async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
+    let (may_read, local) = (local.replica.stall().is_none(), local.clone());
+    let read = may_read.then(|| spawn_blocking(move || kat_leader(&local)))?;
+    timeout(KAT_LEADER_WITHIN, read).await.ok()?.ok()?
 }
 
 /// The KAT Leader. Its own node knows since when it leads.

@@ -8,9 +8,9 @@ use http::Uri;
 
 use super::cluster;
 use super::others::{OWN_PAGE, WITH_CHECKS};
-use super::own;
+use super::own::{self, NodeReport};
 use crate::agent::admin::Refusal;
-use crate::agent::node::context::facts::{ClusterStatus, NodeFacts};
+use crate::agent::node::context::facts::ClusterStatus;
 use crate::agent::node::context::node::NodeContext;
 
 /// The routes of the admin socket and of the metrics listener.
@@ -27,9 +27,10 @@ async fn status(State(local): State<NodeContext>) -> Result<Json<ClusterStatus>,
     Ok(Json(cluster::status(&local).await?))
 }
 
-async fn own_facts(State(local): State<NodeContext>, uri: Uri) -> Json<NodeFacts> {
-    Json(match uri.query() {
+async fn own_facts(State(local): State<NodeContext>, uri: Uri) -> Json<NodeReport> {
+    let facts = match uri.query() {
         Some(WITH_CHECKS) => own::checked_facts(&local).await,
         _ => own::facts(&local).await,
-    })
+    };
+    Json(NodeReport::new(&local, facts))
 }

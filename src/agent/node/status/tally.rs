@@ -54,6 +54,11 @@ pub(super) fn checks(node: &NodeStatus) -> Option<&Checks> {
     fresh(node)?.checks.as_ref()
 }
 
+/// The part that stands still in a member that has answered just now, if it reports one.
+pub(super) fn stall(node: &NodeStatus) -> Option<&str> {
+    node.reason.as_deref().filter(|_| node.state == MemberState::Up)
+}
+
 /// Whether a member is a voter that answers.
 pub(super) fn answers(node: &NodeStatus) -> bool {
     node.role == Role::Voter && node.state == MemberState::Up
@@ -89,6 +94,9 @@ fn mark_behind(nodes: &mut [NodeStatus]) {
     let is_confirmed = is_confirmed(nodes);
     let commit = nodes.iter().filter_map(fresh).map(|facts| facts.log_index).max().unwrap_or(0);
     for node in nodes {
+        if stall(node).is_some() {
+            node.fault = Some(Fault::Behind);
+        }
         let (Some(facts), Some(checks)) = (fresh(node), checks(node)) else { continue };
         let is_stuck =
             is_stalled(checks) && facts.raft_leader.is_some() && facts.applied_index < commit;
@@ -136,7 +144,7 @@ fn has_quorum(nodes: &[NodeStatus], majority: usize) -> bool {
         return is_confirmed(nodes);
     }
     let is_able = |node: &&NodeStatus| match checks(node) {
-        Some(checks) => !is_stalled(checks),
+        Some(checks) => !is_stalled(checks) && stall(node).is_none(),
         None => node.fault != Some(Fault::Behind),
     };
     let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);

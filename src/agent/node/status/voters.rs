@@ -4,7 +4,7 @@
 //! is closed and no other node reaches it. Without a quorum, the cluster may have been replaced on
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
-use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed};
+use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed, stall};
 use crate::agent::node::context::facts::{
     ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role,
 };
@@ -24,7 +24,8 @@ pub(crate) fn find(status: &ClusterStatus) -> Vec<Problem> {
     let mut found: Vec<_> = quorum(status).into_iter().collect();
     found.extend(status.nodes.iter().filter_map(|node| down(node, status)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
-    let of_replication = |node| leaderless(node, status).or_else(|| behind(node, status));
+    let of_replication =
+        |node| stuck(node).or_else(|| leaderless(node, status)).or_else(|| behind(node, status));
     found.extend(status.nodes.iter().filter_map(of_replication));
     found
 }
@@ -143,6 +144,14 @@ fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
                    them";
         Problem::new(Health::Degraded, text, fix)
     })
+}
+
+/// A member that answers this node, and says that a part of it stands still.
+fn stuck(node: &NodeStatus) -> Option<Problem> {
+    let text = format!("{} is stuck: {}", node.name, stall(node)?);
+    let fix = "check its disk and its kernel log; it resumes when the disk does. Otherwise restart \
+               it there: systemctl restart kat-agent";
+    Some(Problem::new(Health::Degraded, text, fix))
 }
 
 /// A member that answers this node, but has no raft leader.
