@@ -11,8 +11,10 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::thread::{Builder, JoinHandle};
+use std::thread::Builder;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::engine::{Guarded, RaftLog, RocksGenerations};
 use crate::replica::Replica;
@@ -20,10 +22,16 @@ use crate::replica::Replica;
 /// The pause between two turns. With the sync of a turn, the record is at most a second late.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// How long the stop waits for the thread, whose disk may hang; and how long after a crash or a
+/// stall of the member.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const CRASHED_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The thread. It also ends when this is dropped.
 pub(super) struct Guard {
     stop: SyncSender<()>,
-    thread: JoinHandle<()>,
+    /// Disconnected when the thread has ended.
+    ended: Mutex<Receiver<()>>,
 }
 
 struct Files {
@@ -45,17 +53,22 @@ impl Guard {
     ) -> Guard {
         let (stop, stopped) = mpsc::sync_channel(1);
         let files = Files { log, states, replica, had_lost_entries: false, is_failing: false };
-        let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || files.run(&stopped));
-        let thread = thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
-        Guard { stop, thread }
+        let (running, ended) = mpsc::channel();
+        let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
+            files.run(&stopped);
+            drop(running);
+        });
+        thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
+        Guard { stop, ended: Mutex::new(ended) }
     }
 
     /// Checks the files once more, and records where the log ends. The other threads of the member
     /// have ended. This blocks.
-    pub(super) fn stop(self) {
+    pub(super) fn stop(self, has_crashed: bool) {
         // The thread has ended already if it has crashed the member.
         self.stop.send(()).ok();
-        self.thread.join().ok();
+        let limit = if has_crashed { CRASHED_STOP_TIMEOUT } else { STOP_TIMEOUT };
+        self.ended.into_inner().recv_timeout(limit).ok();
     }
 }
 

@@ -283,10 +283,10 @@ impl Member {
         let Member { running, guard, replica, peers, api } = self;
         let begin = Instant::now();
         peers.stop().await;
-        drop((replica, peers, api));
+        drop((peers, api));
         let stop = move || {
             running.stop();
-            guard.stop();
+            guard.stop(replica.crash_reason().is_some());
         };
         if tokio::task::spawn_blocking(stop).await.is_err() {
             tracing::warn!("the store did not shut down cleanly");
