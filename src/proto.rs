@@ -18,6 +18,9 @@
     reason = "generated code"
 )]
 
+/// The descriptors of all messages and services, written by the build.
+pub(crate) static DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 /// Keys and events.
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");

@@ -9,8 +9,7 @@ use std::sync::LazyLock;
 use http::uri::PathAndQuery;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
-/// The descriptors of all messages and services of `proto/`, written by the build.
-const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+use crate::proto::DESCRIPTORS;
 
 /// All methods, in the order of `proto/`.
 pub(crate) static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {

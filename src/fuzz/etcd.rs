@@ -18,7 +18,7 @@ use crate::proto::kat::{log, peer};
 use crate::replica::etcd::in_memory::{EtcdFiles, begin_compatible};
 use crate::replica::etcd::{WalWriter, read_snap};
 use crate::replica::{self, Clock, Engines, Identity, LOG_FAMILIES, Retention, Timings};
-use crate::store::etcd::{Roster, encode, is_etcd_entry, subject};
+use crate::store::etcd::{Roster, encode, is_etcd_entry, is_readable};
 use crate::store::{self, AccountChange, Caller, ENGINE, Genesis, Request, Store};
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -143,7 +143,7 @@ pub(super) fn snap_seeds() -> Vec<Vec<u8>> {
 /// Applies an entry of etcd. One that counts as readable must not make the store panic.
 pub(super) fn entry(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
-    if is_etcd_entry(&data) && subject(&data).is_ok() {
+    if is_etcd_entry(&data) && is_readable(&data) {
         let mut store = open_store();
         for index in [3, 4] {
             store.apply(LogIndex(index), Term(1), &data);
@@ -173,7 +173,13 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
     let reader = open_store().reader();
     let entry = |it| encode(&reader, 9, &Caller::default(), it).expect("etcd has such an entry");
     let (path, value) = ("/0/version".into(), "3.5.0".into());
-    let v2 = etcd_log::V2Request { id: 1 << 40, method: "PUT".into(), path, value };
+    let v2 = etcd_log::V2Request {
+        id: 1 << 40,
+        method: "PUT".into(),
+        path,
+        value,
+        ..Default::default()
+    };
     requests.into_iter().map(entry).chain([v2.encode_to_vec()]).collect()
 }
 

@@ -12,6 +12,7 @@ use crate::consensus::transfer;
 use crate::ids::{MemberId, ProposalId};
 use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::proto::kat::log::ClusterVersion;
+use crate::store::etcd::Release;
 use crate::store::{self, Caller, MIGRATED_FORMAT, Membership, Rejection, Request};
 
 /// The likely size of a command: one allocation is enough for most.
@@ -76,6 +77,21 @@ impl Replica {
             self.reader().check_for_etcd(caller, request)?;
         }
         Ok(())
+    }
+
+    /// Makes all kat members apply the next entries by the rules of a release of stock etcd.
+    ///
+    /// # Errors
+    /// The entry is not known to be committed.
+    pub(crate) async fn announce_release(&self, release: Option<Release>) -> Outcome {
+        let shared = self.shared();
+        let (answer, outcome) = oneshot::channel();
+        let count =
+            shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
+        let command = store::etcd::encode_release(shared.migration.request_id(count), release);
+        let proposal = Proposal { count, command, is_etcd: true };
+        shared.inbox.propose(proposal).inspect_err(|_| shared.pending.forget(count))?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }
 
     /// Records durably that this member may not go back to etcd. This blocks.

@@ -70,6 +70,12 @@ impl Store {
         let (applied, to) = (self.reader().applied(), newer.reader().applied());
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
+        // A snapshot in etcd's form does not name the release of the stock members.
+        let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
+        newer.follow(stock, &mut batch);
+        if !batch.is_empty() {
+            newer.shared.engine.write(batch);
+        }
         self.current.store(Arc::clone(&newer.shared));
         (self.shared, self.jobs) = (newer.shared, newer.jobs);
     }
@@ -131,7 +137,7 @@ impl Store {
         done
     }
 
-    pub(super) fn carry_out(
+    fn carry_out(
         &mut self,
         index: LogIndex,
         caller: &Caller,
@@ -139,6 +145,16 @@ impl Store {
         work: &mut Work,
     ) -> Result<Reply, Rejection> {
         gate::admit(&self.shared.state.read(), caller, &request)?;
+        self.execute(index, request, work)
+    }
+
+    /// Carries out a request that alarms and permissions admit.
+    pub(super) fn execute(
+        &mut self,
+        index: LogIndex,
+        request: Request,
+        work: &mut Work,
+    ) -> Result<Reply, Rejection> {
         match request {
             Request::Put(put) => self.put(&put, work),
             Request::DeleteRange(delete) => {
@@ -167,6 +183,9 @@ impl Store {
             }
             Request::ClusterVersion(version) => {
                 self.shared.state.write().members.decide(version, &mut work.batch);
+                // The end of a migration ends the rules of its stock members.
+                let stock = self.shared.state.read().stock;
+                self.follow(stock, &mut work.batch);
                 Ok(Reply::Done)
             }
             Request::MemberAdd(_)

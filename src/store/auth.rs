@@ -17,9 +17,10 @@ use prost::Message;
 
 use super::command::AccountChange as Change;
 use super::outcome::{Damaged, Reduced, TokenChange};
-use super::permissions::Rights;
+use super::permissions::{Rights, is_valid};
 use super::rejection::Denied;
 use super::schema::{AUTH, number};
+pub(super) use super::schema::{ROLE, USER};
 use super::work::Work;
 use crate::engine::Batch;
 use crate::ids::LogIndex;
@@ -37,9 +38,6 @@ pub(super) const FIRST_REVISION: u64 = 1;
 /// The row that says that accounts are enforced, and the row of their revision.
 pub(super) const ON: &[u8] = b"on";
 pub(super) const REVISION: &[u8] = b"revision";
-/// What the keys of users and roles begin with.
-pub(super) const USER: &str = "user/";
-pub(super) const ROLE: &str = "role/";
 
 impl Reduced {
     /// What a change reduces, as far as the change alone tells.
@@ -116,12 +114,14 @@ impl Accounts {
 
     /// Computes the rights of all users again.
     pub(super) fn refresh(&mut self) {
-        let roles = &self.roles;
-        let rights = self.users.iter().map(|(name, user)| {
-            let roles = user.roles.iter().filter_map(|role| roles.get(role));
-            (name.clone(), Rights::of(roles.flat_map(|role| &role.key_permission)))
-        });
-        self.rights = rights.collect();
+        let rights = |name: &String| (name.clone(), Rights::of(self.permissions_of_user(name)));
+        self.rights = self.users.keys().map(rights).collect();
+    }
+
+    /// The permissions of a user, in the order of its roles.
+    pub(super) fn permissions_of_user(&self, name: &str) -> impl Iterator<Item = &Permission> {
+        let names = self.users.get(name).into_iter().flat_map(|user| &user.roles);
+        names.filter_map(|role| self.roles.get(role)).flat_map(|role| &role.key_permission)
     }
 
     /// Whether they are enforced.
@@ -387,8 +387,7 @@ impl Accounts {
         batch: &mut Batch,
     ) -> Result<(), Denied> {
         let given = request.perm.ok_or(Denied::PermissionNotGiven)?;
-        let ends = given.range_end.is_empty() || *given.range_end == [0];
-        if given.key.is_empty() || !(ends || given.key < given.range_end) {
+        if !is_valid(&given) {
             return Err(Denied::InvalidAuthManagement);
         }
         let role = self.roles.get_mut(&request.name).ok_or(Denied::RoleNotFound)?;

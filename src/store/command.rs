@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::etcd::{is_etcd_entry, subject};
+use super::etcd::{is_etcd_entry, is_readable};
 use crate::ids::{MemberId, ProposalId};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::kat::log;
@@ -157,7 +157,7 @@ type Command = (ProposalId, Option<(Caller, Request)>);
 /// another one in their logs, so a raft leader takes none from a newer member, or from one
 /// that is not of this kind.
 pub fn is_known_entry(data: &Bytes) -> bool {
-    if is_etcd_entry(data) { subject(data).is_ok() } else { parse_entry(data).is_ok() }
+    if is_etcd_entry(data) { is_readable(data) } else { parse_entry(data).is_ok() }
 }
 
 /// The commands of an entry.

@@ -6,11 +6,13 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
+use super::alarm::Alarms;
 use super::auth::{Accounts, ROOT, holds};
 use super::command::{AccountChange, Caller, Request};
+use super::etcd::{Change, Rules, intervals};
 use super::key_range::KeyRange;
 use super::lease::Leases;
-use super::permissions::{Access, Rights};
+use super::permissions::{Access, Rights, grants};
 use super::rejection::{Denied, Rejection};
 use super::view::State;
 use crate::ids::LeaseId;
@@ -23,6 +25,7 @@ pub(super) struct Check<'a> {
     accounts: &'a Accounts,
     leases: &'a Leases,
     caller: &'a Caller,
+    rules: Rules,
     /// The lease whose keys the caller was last found to be allowed to change: the
     /// puts of a txn often have the same.
     lease: Cell<Option<LeaseId>>,
@@ -36,16 +39,15 @@ impl Check<'_> {
         !self.accounts.is_on() || self.caller.is_agent
     }
 
-    /// Whether a command may be carried out. Commands that only members propose
+    /// Whether a command other than a txn may be carried out. Commands that only members propose
     /// always may, and so may those that the proposing member has checked.
-    pub(super) fn command(&self, request: &Request) -> Checked {
+    fn command(&self, request: &Request) -> Checked {
         if self.is_exempt() {
             return Ok(());
         }
         match request {
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => self.delete(delete),
-            Request::Txn(txn) => self.txn(txn),
             Request::LeaseRevoke(revoke) => self.lease(LeaseId(revoke.id), Access::Write),
             Request::Accounts(accounts) => match accounts.change {
                 Some(AccountChange::Login(_)) => Ok(()),
@@ -69,7 +71,18 @@ impl Check<'_> {
 
     /// Whether the caller may use all keys of a range.
     pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Checked {
-        self.keys(|rights| rights.of_access(access).holds(&KeyRange::new(key, range_end)))
+        self.keys(|rights| {
+            let range = KeyRange::new(key, range_end);
+            if self.rules.is_etcd && range.is_empty() {
+                let all = self.accounts.permissions_of_user(&self.caller.user);
+                return intervals::allows_empty(
+                    all.filter(|it| grants(it, access)),
+                    &range,
+                    self.rules,
+                );
+            }
+            rights.of_access(access).holds(&range)
+        })
     }
 
     /// Whether the caller may use keys that its rights are compared with.
@@ -96,7 +109,7 @@ impl Check<'_> {
     /// Whether the caller may use all keys of a lease; without keys, any caller
     /// may.
     pub(super) fn lease(&self, id: LeaseId, access: Access) -> Checked {
-        if self.administer().is_ok() {
+        if self.rules.has(Change::RootRevokes) && self.administer().is_ok() {
             return Ok(());
         }
         match self.leases.keys(id) {
@@ -138,10 +151,11 @@ impl Check<'_> {
     fn op(&self, op: &RequestOp) -> Checked {
         match &op.request {
             Some(Op::RequestRange(range)) => self.range(Access::Read, &range.key, &range.range_end),
-            Some(Op::RequestPut(put)) => self.put(put),
+            Some(Op::RequestPut(put)) if self.rules.has(Change::PutPermissions) => self.put(put),
+            Some(Op::RequestPut(put)) => self.range(Access::Write, &put.key, &Bytes::new()),
             Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
-            Some(Op::RequestTxn(txn)) => self.txn(txn),
-            None => Ok(()),
+            Some(Op::RequestTxn(txn)) if self.rules.has(Change::NestedPermissions) => self.txn(txn),
+            Some(Op::RequestTxn(_)) | None => Ok(()),
         }
     }
 }
@@ -151,35 +165,79 @@ const PUT_COST: u64 = 256;
 /// What etcd takes a lease to need.
 const LEASE_COST: u64 = 64;
 
+/// The state and the rules that decide whether a command may be applied.
+pub(super) struct Gate<'a> {
+    pub(super) accounts: &'a Accounts,
+    pub(super) leases: &'a Leases,
+    pub(super) alarms: &'a Alarms,
+    pub(super) rules: Rules,
+}
+
 impl State {
-    /// The rights of a caller.
-    pub(super) fn check<'a>(&'a self, caller: &'a Caller) -> Check<'a> {
-        let lease = Cell::new(None);
-        Check { accounts: &self.accounts, leases: &self.leases, caller, lease }
+    pub(super) fn gate(&self, rules: Rules) -> Gate<'_> {
+        Gate { accounts: &self.accounts, leases: &self.leases, alarms: &self.alarms, rules }
     }
 
-    /// Does the same as [`admit`] for a txn.
-    pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
-        if self.alarms.is_corrupt() {
-            return Err(Rejection::Corrupt);
-        }
-        if self.alarms.is_full() && txn_cost(txn) > 0 && !caller.is_agent {
-            return Err(Rejection::NoSpace);
-        }
-        Ok(self.check(caller).txn(txn)?)
+    /// The rights of a caller.
+    pub(super) fn check<'a>(&'a self, caller: &'a Caller) -> Check<'a> {
+        self.gate(Rules::OWN).check(caller)
     }
 }
 
-/// Whether a command may be applied: first alarms, then rights.
+impl<'a> Gate<'a> {
+    /// Whether a command may be applied: first alarms, then rights.
+    pub(super) fn admit(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
+        if let Request::Txn(txn) = request {
+            return self.admit_txn(caller, txn);
+        }
+        self.check_alarms(caller, is_mutation(request), || cost(request) > 0)?;
+        if self.checks_auth() { Ok(self.check(caller).command(request)?) } else { Ok(()) }
+    }
+
+    /// Does the same for a txn.
+    pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
+        let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
+        self.check_alarms(caller, true, || match self.rules.has(Change::NestedPutsCost) {
+            true => txn_cost(txn) > 0,
+            false => txn.success.iter().chain(&txn.failure).any(is_put),
+        })?;
+        if self.checks_auth() { Ok(self.check(caller).txn(txn)?) } else { Ok(()) }
+    }
+
+    fn check_alarms(
+        &self,
+        caller: &Caller,
+        is_mutation: bool,
+        takes_space: impl FnOnce() -> bool,
+    ) -> Result<(), Rejection> {
+        if self.alarms.is_corrupt() && is_mutation {
+            return Err(Rejection::Corrupt);
+        }
+        // The agent writes a few small keys, without which its node cannot lead.
+        if self.alarms.is_full() && takes_space() && !caller.is_agent {
+            return Err(Rejection::NoSpace);
+        }
+        Ok(())
+    }
+
+    fn checks_auth(&self) -> bool {
+        self.accounts.is_on()
+            && (self.rules.has(Change::AlarmsKeepAuth)
+                || !self.alarms.is_corrupt() && !self.alarms.is_full())
+    }
+
+    fn check<'b>(&self, caller: &'b Caller) -> Check<'b>
+    where
+        'a: 'b,
+    {
+        let Gate { accounts, leases, rules, .. } = *self;
+        Check { accounts, leases, caller, rules, lease: Cell::new(None) }
+    }
+}
+
+/// Whether a command in kat's form may be applied.
 pub(super) fn admit(state: &State, caller: &Caller, request: &Request) -> Result<(), Rejection> {
-    if state.alarms.is_corrupt() && is_mutation(request) {
-        return Err(Rejection::Corrupt);
-    }
-    // The agent writes a few small keys, without which its node cannot lead.
-    if state.alarms.is_full() && cost(request) > 0 && !caller.is_agent {
-        return Err(Rejection::NoSpace);
-    }
-    Ok(state.check(caller).command(request)?)
+    state.gate(Rules::OWN).admit(caller, request)
 }
 
 fn is_mutation(request: &Request) -> bool {

@@ -11,6 +11,7 @@ use super::alarm::Alarms;
 use super::apply::{Options, Store};
 use super::auth::Accounts;
 use super::compaction::Jobs;
+use super::etcd::Release;
 use super::index::load::{Workers, load};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
@@ -111,6 +112,7 @@ impl Store {
             alarms: rows.alarms()?,
             accounts: rows.accounts()?,
             members: rows.members()?,
+            stock: Release::load(&*engine),
             finished,
             published: Published { applied, revision, compacted: scheduled },
             allocated,

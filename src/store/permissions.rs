@@ -21,6 +21,22 @@ pub enum Access {
     Write,
 }
 
+/// Whether a permission has a key, and an end after it. etcd stores others up to 3.5.7, and they
+/// allow nothing in any release.
+pub(super) fn is_valid(permission: &Permission) -> bool {
+    !permission.key.is_empty() && !KeyRange::new(&permission.key, &permission.range_end).is_empty()
+}
+
+/// Whether the type of a permission includes an access. An unknown type includes none.
+pub(super) fn grants(permission: &Permission, access: Access) -> bool {
+    matches!(
+        (Type::try_from(permission.perm_type), access),
+        (Ok(Type::Readwrite), _)
+            | (Ok(Type::Read), Access::Read)
+            | (Ok(Type::Write), Access::Write)
+    )
+}
+
 /// What a user may do.
 #[derive(Default)]
 pub(super) struct Rights {
@@ -31,21 +47,12 @@ pub(super) struct Rights {
 impl Rights {
     /// All permissions together.
     pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Rights {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
-        for permission in permissions {
-            let range = KeyRange::new(&permission.key, &permission.range_end);
-            match Type::try_from(permission.perm_type) {
-                Ok(Type::Read) => read.push(range),
-                Ok(Type::Write) => write.push(range),
-                Ok(Type::Readwrite) => {
-                    read.push(range.clone());
-                    write.push(range);
-                }
-                // A newer member may know what that is.
-                Err(_) => {}
-            }
-        }
-        Rights { read: Cover::of(read), write: Cover::of(write) }
+        let valid: Vec<_> = permissions.filter(|permission| is_valid(permission)).collect();
+        let cover = |access| {
+            let granted = valid.iter().filter(|permission| grants(permission, access));
+            Cover::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
+        };
+        Rights { read: cover(Access::Read), write: cover(Access::Write) }
     }
 
     /// The keys that may be read, or written.

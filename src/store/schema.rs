@@ -25,10 +25,11 @@
 //!            downgrade                        the version it is put back to, as text
 //!            compatible                       empty: stock etcd may be a member
 //!            origin                           the older version of etcd that the data came from
+//!            stock                            the release of the stock members, as text
 //! ```
 //!
-//! All but `applied`, `finished` and `allocated` are alike on all members at
-//! the same index; so are the rows of `revisions`, apart from those that a
+//! All but `applied`, `finished`, `allocated` and `stock` are alike on all members
+//! at the same index; so are the rows of `revisions`, apart from those that a
 //! compaction has made unreadable and that are not purged yet.
 
 use std::ops::Deref;
@@ -47,6 +48,9 @@ pub(super) const REVISIONS: Family = Family(0);
 pub(super) const LEASES: Family = Family(1);
 /// Users and roles.
 pub(super) const AUTH: Family = Family(2);
+/// The beginnings of the keys of users and roles.
+pub(super) const USER: &str = "user/";
+pub(super) const ROLE: &str = "role/";
 /// Who belongs to the cluster.
 pub(super) const MEMBERS: Family = Family(3);
 /// Active alarms.
@@ -84,6 +88,7 @@ pub(super) mod meta {
     pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
     /// Only snapshot files depend on it, and earlier releases ignore it.
     pub(in crate::store) const ORIGIN: &[u8] = b"origin";
+    pub(in crate::store) const STOCK: &[u8] = b"stock";
 }
 
 /// One change of one key: the transaction's revision, the place within it, and

@@ -45,10 +45,7 @@ enum DecidedOp<'a> {
 impl<'a> Decided<'a> {
     /// Compares on the state before the txn.
     pub(super) fn new(source: Source<'_>, txn: &'a TxnRequest) -> Result<Decided<'a>, Rejection> {
-        let mut holds = true;
-        for compare in &txn.compare {
-            holds = holds && satisfies(source, compare);
-        }
+        let holds = all_hold(source, &txn.compare);
         let ops = if holds { &txn.success } else { &txn.failure };
         let ops = ops.iter().map(|op| {
             Ok(match op.request.as_ref().ok_or(Rejection::Malformed)? {
@@ -196,6 +193,11 @@ fn check_range(request: &RangeRequest, current: Published) -> Result<(), Rejecti
         return Err(Rejection::Compacted { oldest: current.compacted });
     }
     current.resolve(request.revision).map(|_| ())
+}
+
+/// Whether all compares of a txn hold.
+pub(super) fn all_hold(source: Source<'_>, compares: &[Compare]) -> bool {
+    compares.iter().all(|compare| satisfies(source, compare))
 }
 
 /// Whether all keys of a compare satisfy it; no key counts as one that is

@@ -25,6 +25,7 @@ use parking_lot::{Mutex, RwLock};
 use super::alarm::Alarms;
 use super::auth::Accounts;
 use super::body;
+use super::etcd::Release;
 use super::index::keyspace::{Keyspace, Pick};
 use super::key_range::KeyRange;
 use super::lease::Leases;
@@ -78,6 +79,8 @@ pub(super) struct State {
     pub(super) alarms: Alarms,
     pub(super) accounts: Accounts,
     pub(super) members: Members,
+    /// The release of stock etcd whose rules apply to the entries in etcd's form.
+    pub(super) stock: Option<Release>,
     /// How far purged space was given back.
     pub(super) finished: i64,
     pub(super) published: Published,

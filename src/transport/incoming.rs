@@ -94,7 +94,7 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
     let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
     let headers = response.headers();
     let checked = if local.is_stock(headers) {
-        stock::check_headers(headers).inspect(|()| from.known.set_stock())
+        stock::check_headers(headers).inspect(|()| from.known.set_stock(stock::release(headers)))
     } else if runs_kat(&local.client, headers, url).await {
         let process = identity::process_of(headers, from.id);
         let compared = local.differing.check_response(&local.replica, from.id, headers);

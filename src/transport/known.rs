@@ -37,6 +37,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use crate::net::client::{Client, request};
 use crate::proto::kat::peer::{Message, MessageType};
 use crate::replica::{GENESIS, Status};
+use crate::store::etcd::Release;
 
 /// How long the process at a peer URL may take to answer. Then there is none. The member whose
 /// request waits for it gives up after five seconds, and asks again.
@@ -105,6 +106,8 @@ struct State {
     is_kat: bool,
     /// Whether stock etcd has answered at its peer URL, and kat has not since.
     is_stock: bool,
+    /// The release with which stock etcd has last answered.
+    release: Option<Release>,
     /// The number of the process that runs it.
     process: Option<u64>,
     /// The last place in the log up to which it has acknowledged entries, or the last term in
@@ -130,9 +133,16 @@ impl Known {
     }
 
     /// Remembers that stock etcd answers at the member's peer URL: it may have been swapped back.
-    pub(super) fn set_stock(&self) {
+    pub(super) fn set_stock(&self, release: Option<Release>) {
         let mut state = self.0.lock();
         (state.is_kat, state.is_stock) = (false, true);
+        state.release = release;
+    }
+
+    /// The release of the member, if it is known to run stock etcd.
+    pub(super) fn stock_release(&self) -> Option<Release> {
+        let state = self.0.lock();
+        state.release.filter(|_| state.is_stock)
     }
 
     /// Remembers what the member promises with a message on a stream.

@@ -7,14 +7,11 @@ use http::HeaderMap;
 
 use super::identity::{self, OTHER_VERSION};
 use crate::proto::kat::peer::{EntryType, Message, MessageType};
-use crate::store::etcd::is_etcd_entry;
+use crate::store::etcd::{Release, is_etcd_entry};
 
 /// The oldest release that kat mixes with, and the first that it does not know.
-const OLDEST: [u64; 3] = [3, 5, 16];
-const TOO_NEW: [u64; 3] = [3, 8, 0];
-
-/// For each minor version, the first release that checks permissions as kat does.
-const OLDEST_WITH_AUTH: [[u64; 3]; 2] = [[3, 5, 30], [3, 6, 11]];
+const OLDEST: Release = Release([3, 5, 16]);
+const TOO_NEW: Release = Release([3, 8, 0]);
 
 /// The program of a member, as its `/version` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,17 +29,21 @@ pub(crate) enum Program {
 /// # Errors
 /// The text says which versions it can.
 pub(crate) fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
-    let numbers = version.split(['.', '-', '+']).map_while(|number| number.parse().ok());
-    let release = <[u64; 3]>::try_from(numbers.take(3).collect::<Vec<_>>()).unwrap_or_default();
-    let lacks_checks = |oldest: &[u64; 3]| release[..2] == oldest[..2] && release < *oldest;
-    let (condition, supported) = if !(OLDEST..TOO_NEW).contains(&release) {
-        ("", "3.5.16 to 3.7")
-    } else if is_auth_on && OLDEST_WITH_AUTH.iter().any(lacks_checks) {
-        (" while authentication is on", "3.5.30, 3.6.11 and later")
-    } else {
-        return Ok(());
+    let refusal = format!("etcd {version} is not supported beside kat");
+    let Some(release) = Release::parse(version).filter(|it| (OLDEST..TOO_NEW).contains(it)) else {
+        return Err(format!("{refusal}, only {OLDEST} to 3.7"));
     };
-    Err(format!("etcd {version} is not supported beside kat{condition}, only {supported}"))
+    // kat would have to skip the same checks to get the same results.
+    let first = release.first_with_all_auth_checks();
+    if is_auth_on && release < first {
+        return Err(format!("{refusal} while authentication is on: install {first} or later"));
+    }
+    Ok(())
+}
+
+/// Returns the release in a request or a response of a stock member.
+pub(super) fn release(headers: &HeaderMap) -> Option<Release> {
+    identity::text(headers, &identity::VERSION).and_then(Release::parse)
 }
 
 /// Checks the version in a request or a response of a stock member. Authentication is not
@@ -74,7 +75,8 @@ mod tests {
             ("3.4.37", false, false),
             ("3.5.15", false, false),
             ("3.5.16", true, false),
-            ("3.5.30", true, true),
+            ("3.5.35", true, false),
+            ("3.5.36", true, true),
             ("3.6.10", true, false),
             ("3.6.11", true, true),
             ("3.7.0-rc.1", true, true),

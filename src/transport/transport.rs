@@ -425,6 +425,14 @@ impl Transport {
         peer.is_some_and(|peer| peer.known().is_stock())
     }
 
+    /// Returns the oldest release among the stock members that are connected.
+    pub(crate) fn oldest_stock_release(&self) -> Option<crate::store::etcd::Release> {
+        let members = self.shared.members.read();
+        let peers = members.as_ref()?.peers.values();
+        let connected = peers.filter(|peer| peer.active_since().is_some());
+        connected.filter_map(|peer| peer.known().stock_release()).min()
+    }
+
     /// Tells whether all other members ran kat when they last answered.
     pub(crate) fn all_run_kat(&self) -> bool {
         let members = self.shared.members.read();

@@ -46,6 +46,7 @@ mod services;
 mod snapshots;
 mod staging;
 mod stock;
+mod stock_release;
 mod stopped;
 mod usage;
 mod versions;

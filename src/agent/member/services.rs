@@ -89,6 +89,7 @@ impl Services {
         services.spawn(usage::run(replica.clone()));
         services.spawn(replica.pulse(Part::Listeners));
         services.spawn(versions::run(replica.clone(), others.clone()));
+        services.spawn(super::stock_release::run(replica.clone(), others.clone()));
         services.spawn(corruption::run(replica.clone(), others.clone(), upkeep.checks));
         for listener in peers {
             let (api, stop) = (api.clone(), services.stop_others.clone());

@@ -14,6 +14,7 @@
 //!
 //! - `plan.rs` locks and verifies etcd's files, and `others.rs` asks the other members. Neither
 //!   changes anything; `check.rs` is the command that runs only these.
+//! - `releases.rs` refuses a member whose entries or users depend on the release of etcd.
 //! - `takeover.rs` and `back.rs` convert the directory; `files.rs` has the names of its files.
 //! - `comparison.rs` compares the keys while the cluster is compatible, and `agreement.rs` the
 //!   members, leases and users. `quota.rs` warns of a store that is too large for etcd's quota.
@@ -28,6 +29,7 @@ mod finish;
 mod others;
 mod plan;
 mod quota;
+mod releases;
 mod takeover;
 
 pub(crate) use back::{Returned, back};

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
@@ -16,7 +17,7 @@ use crate::net::version::Version;
 use crate::replica::etcd::{Base, EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_base};
 use crate::small_file;
 use crate::store::Imported;
-use crate::store::etcd::{self, Facts, Limits, Unreadable};
+use crate::store::etcd::{self, Facts, Limits, Release, Review, Unreadable};
 
 /// The oldest release whose directory can be taken over.
 const OLDEST: &str = "3.4";
@@ -37,6 +38,8 @@ pub(in crate::agent) struct Plan {
     pub(super) takeover: Takeover<File>,
     /// Whether a restore has written the files, and etcd has not served from them.
     pub(super) is_restored: bool,
+    /// The oldest release among the stock members that have answered.
+    pub(super) stock_release: OnceLock<Release>,
     _locked_database: File,
 }
 
@@ -72,17 +75,21 @@ impl Plan {
         let base = find_base(&files, &log, needs_roster)?;
         let takeover = Takeover::new(log, &mut facts, base, limits).map_err(unfit)?;
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
-        let plan = Plan {
+        let mut plan = Plan {
             files,
             database,
             database_bytes,
             facts,
             takeover,
             is_restored,
+            stock_release: OnceLock::new(),
             _locked_database: locked,
         };
         if !is_restored {
             plan.check_state()?;
+            let review = Review::new(&plan.database, plan.facts.cluster_version.as_ref());
+            let mut review = review.map_err(bad_database)?;
+            super::releases::check(plan.takeover.review(&mut review).map_err(unfit)?, &review)?;
         }
         Ok(Some(plan))
     }

@@ -8,6 +8,7 @@
 //! - `log.rs` resolves the records into entries, and aligns those with the database.
 //! - `members.rs` finds the member list and the raft configuration of a database.
 //! - `takeover.rs` writes a member of kat, and `back.rs` the files of etcd.
+//! - `releases.rs` keeps entries out of a takeover whose result depends on the release of etcd.
 //! - `in_memory.rs` runs both without files, for tests.
 //!
 //! Paths, locks and the order of renames are in `agent/migration/`.
@@ -16,6 +17,7 @@ mod back;
 pub mod in_memory;
 mod log;
 mod members;
+mod releases;
 mod snap;
 mod takeover;
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::consensus::{Identity, transfer};
 use crate::engine::Engine;
 use crate::ids::{LogIndex, Term};
 use crate::proto::etcdserverpb::Member;
-use crate::store::etcd::{Facts, Limits, Roster, Source, Subject};
+use crate::store::etcd::{Facts, Limits, Review, Roster, Source, Subject};
 
 /// The applied entries that are kept for members that lag, as in etcd, and their bytes.
 const KEPT_ENTRIES_MAX: usize = 5000;
@@ -61,6 +61,15 @@ impl<F: Read + Seek> Takeover<F> {
         let (cluster, position) = (log.identity().cluster, aligned.position);
         let source = Source { cluster, position, roster: has_roster.then_some(roster), votes };
         Ok(Takeover { log, aligned, source, newest, mislisted })
+    }
+
+    /// Returns the first entry after the database whose result depends on the release of etcd.
+    pub(crate) fn review(
+        &mut self,
+        review: &mut Review<impl Read + Seek>,
+    ) -> Result<Option<LogIndex>, Unfit> {
+        let kept = kept(&self.aligned).1.len();
+        super::releases::review(&mut self.log, &mut self.aligned, kept, review)
     }
 
     pub(crate) fn identity(&self) -> Identity {

@@ -6,20 +6,32 @@
 use std::sync::atomic::Ordering;
 
 use super::apply::splits_on_ranges;
+use super::names;
+use super::releases::{Change, Release, Rules};
 use crate::ids::MemberId;
-use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::store::command::{Caller, Request};
+use crate::proto::etcdserverpb::{AlarmType, RequestOp};
+use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
 use crate::store::txn::Decided;
 
+/// The longest key of bbolt. etcd exits when it stores a user or role with a longer name.
+const NAME_BYTES_MAX: usize = 32_768;
+
 impl Reader {
     /// Tells whether the cluster was taken over from etcd, and the migration is not finished.
     pub(crate) fn is_compatible(&self) -> bool {
         self.shared().is_compatible.load(Ordering::Acquire)
+    }
+
+    /// Tells whether the rules for etcd's entries are those of a release; of the newest for `None`.
+    pub(crate) fn follows(&self, release: Option<Release>) -> bool {
+        let shared = self.shared();
+        let state = shared.state.read();
+        state.rules() == Rules::of_cluster(state.members.version(), release)
     }
 
     /// Rejects a request that would crash or split stock members if it were applied now.
@@ -28,8 +40,25 @@ impl Reader {
         caller: &Caller,
         request: &Request,
     ) -> Result<(), Rejection> {
+        let shared = self.shared();
+        let rules = {
+            let state = shared.state.read();
+            let rules = Rules::of_cluster(state.members.version(), None);
+            // The clients of kat get the newest checks, whichever release applies their entries.
+            if rules != state.rules()
+                || matches!(request, Request::Txn(_) | Request::DeleteRange(_))
+            {
+                state.gate(rules).admit(caller, request)?;
+            }
+            rules
+        };
+        check_names(caller, request)?;
         match request {
-            Request::Alarm(alarm) if AlarmAction::try_from(alarm.action).is_err() => {
+            Request::Alarm(alarm)
+                if AlarmAction::try_from(alarm.action).is_err()
+                    || !rules.has(Change::UnknownAlarms)
+                        && AlarmType::try_from(alarm.alarm).is_err() =>
+            {
                 Err(Rejection::Malformed)
             }
             Request::MemberRemove(remove) if self.voters() == [MemberId(remove.member)] => {
@@ -38,11 +67,8 @@ impl Reader {
             Request::Txn(txn) => {
                 check_kept(&txn.success, &mut Vec::new())?;
                 check_kept(&txn.failure, &mut Vec::new())?;
-                if !splits_on_ranges(&self.shared().state.read().members, txn) {
-                    return Ok(());
-                }
-                self.admits(caller, request)?;
-                if !txn.success.iter().chain(&txn.failure).any(names_revision) {
+                let has_revisions = txn.success.iter().chain(&txn.failure).any(names_revision);
+                if !has_revisions || !splits_on_ranges(rules, txn) {
                     return Ok(());
                 }
                 let view = self.view(0)?;
@@ -50,6 +76,32 @@ impl Reader {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Rejects a name that stock etcd cannot store, or whose bytes 3.7 cannot decode.
+fn check_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
+    let change = match request {
+        Request::Accounts(accounts) => accounts.change.as_ref(),
+        _ => None,
+    };
+    let [first, second]: [&str; 2] = match change {
+        Some(AccountChange::UserAdd(add)) => [&add.name, ""],
+        Some(AccountChange::UserChangePassword(change)) => [&change.name, ""],
+        Some(AccountChange::UserDelete(delete)) => [&delete.name, ""],
+        Some(AccountChange::UserGrantRole(grant)) => [&grant.user, &grant.role],
+        Some(AccountChange::UserRevokeRole(revoke)) => [&revoke.name, &revoke.role],
+        Some(AccountChange::RoleAdd(add)) => [&add.name, ""],
+        Some(AccountChange::RoleDelete(delete)) => [&delete.role, ""],
+        Some(AccountChange::RoleGrantPermission(grant)) => [&grant.name, ""],
+        Some(AccountChange::RoleRevokePermission(revoke)) => [&revoke.role, ""],
+        Some(AccountChange::Login(login)) => [&login.name, ""],
+        Some(AccountChange::Enable(_) | AccountChange::Disable(_)) | None => ["", ""],
+    };
+    let is_unfit = |name: &str| name.len() > NAME_BYTES_MAX || names::is_escaped(name);
+    match [first, second, &caller.user].into_iter().any(is_unfit) {
+        true => Err(Rejection::Malformed),
+        false => Ok(()),
     }
 }
 

@@ -1,9 +1,16 @@
 //! Decodes an entry of stock etcd into a command.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
+use super::nested::{self, Nested};
+use super::releases::Release;
+use super::{lenient, names};
+use crate::proto::etcdserverpb::request_op::Request as Op;
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use crate::proto::kat::CONF_CHANGE_TAG;
 use crate::proto::kat::etcd_log::{self as etcd, conf_change::Kind, entry::Request as Etcd};
 use crate::proto::kat::log;
@@ -14,12 +21,34 @@ use crate::store::snapshot::export;
 /// etcd's it is the long id of a v2 request.
 const FIRST_FIELD: u8 = 0x08;
 
+/// The field of a txn in an entry.
+const TXN_FIELD: u64 = 6;
+
+/// The key of the range that announces a release. The end of the range is the release, or empty.
+pub(super) const RELEASE_KEY: &str = "kat/stock-release";
+
+/// The content of an entry.
+pub(super) enum Content {
+    Command(Box<Command>),
+    /// The release of the stock members, with the request id.
+    Release(u64, Option<Release>),
+    /// A request that changes at most the keys of the v2 API.
+    V2Write {
+        may_add: bool,
+    },
+    Nothing,
+}
+
 /// The request of an entry, with etcd's request id.
 #[derive(Debug, PartialEq)]
 pub(super) struct Command {
     pub(super) id: u64,
     pub(super) caller: Caller,
     pub(super) request: Request,
+    /// A txn that prost cannot decode. `request` has it as if all nested compares held.
+    pub(super) nested: Option<Nested>,
+    /// Whether a member of kat may wait for the results of the ranges in a txn.
+    pub(super) wants_ranges: bool,
 }
 
 /// The reason why kat cannot apply something that etcd has written.
@@ -29,6 +58,12 @@ pub(crate) enum Unreadable {
     V2Data,
     #[error("{0}")]
     Malformed(String),
+}
+
+impl From<lenient::Invalid> for Unreadable {
+    fn from(why: lenient::Invalid) -> Unreadable {
+        malformed(why.0)
+    }
 }
 
 /// The subject of an entry, as far as a migration depends on it.
@@ -64,9 +99,18 @@ pub(crate) fn is_etcd_entry(data: &[u8]) -> bool {
     }
 }
 
-/// Reads an entry of etcd, and returns its subject.
+/// Tells whether kat can apply an entry of etcd.
+pub(crate) fn is_readable(data: &Bytes) -> bool {
+    read(data).is_ok()
+}
+
+/// Reads an entry of etcd, and returns its subject. A takeover would lose what a v2 write adds.
 pub(crate) fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
-    let Some(Command { request, .. }) = decode(data)? else { return Ok(Subject::Other) };
+    let request = match read(data)? {
+        Content::Command(command) => command.request,
+        Content::V2Write { may_add: true } => return Err(Unreadable::V2Data),
+        _ => return Ok(Subject::Other),
+    };
     let hash =
         |hashed: &str| if hashed.is_empty() { Subject::Other } else { Subject::PasswordHash };
     Ok(match request {
@@ -83,32 +127,99 @@ pub(crate) fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
     })
 }
 
-/// Decodes an entry; `None` if it changes nothing.
+/// Decodes the command of an entry; `None` if it has none.
 pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, Unreadable> {
-    let (id, caller, request) = match data.first() {
-        None => return Ok(None),
-        Some(&CONF_CHANGE_TAG) => {
-            let change = etcd::ConfChange::decode(data.slice(1..)).map_err(malformed)?;
-            (change.id, Caller::default(), Some(conf_change(&change)?))
-        }
-        Some(&FIRST_FIELD) => {
-            let request = etcd::V2Request::decode(data.clone()).map_err(malformed)?;
-            (request.id, Caller::default(), v2(&request)?)
-        }
-        Some(_) => {
-            let entry = etcd::Entry::decode(data.clone()).map_err(malformed)?;
-            let etcd::Header { id, user, auth_revision } = entry.header.unwrap_or_default();
-            let request = entry.request.ok_or_else(|| malformed("its request is unknown"))?;
-            (id, Caller { user, auth_revision, is_agent: false }, v3(request)?)
-        }
-    };
-    Ok(request.map(|request| Command { id, caller, request }))
+    Ok(match read(data)? {
+        Content::Command(command) => Some(*command),
+        _ => None,
+    })
 }
 
-fn v3(request: Etcd) -> Result<Option<Request>, Unreadable> {
-    let auth = |change| Request::Accounts(log::Accounts { change: Some(change) });
-    Ok(Some(match request {
+/// Decodes an entry.
+pub(super) fn read(data: &Bytes) -> Result<Content, Unreadable> {
+    match data.first() {
+        None => Ok(Content::Nothing),
+        Some(&CONF_CHANGE_TAG) => {
+            let change = etcd::ConfChange::decode(data.slice(1..)).map_err(malformed)?;
+            Ok(of_member(change.id, conf_change(&change)?))
+        }
+        Some(&FIRST_FIELD) => v2(&lenient::decode("kat.etcd_log.V2Request", data)?),
+        Some(_) => normal(data),
+    }
+}
+
+/// Returns a command that has no caller.
+fn of_member(id: u64, request: Request) -> Content {
+    let caller = Caller::default();
+    Content::Command(Box::new(Command { id, caller, request, nested: None, wants_ranges: false }))
+}
+
+fn normal(data: &Bytes) -> Result<Content, Unreadable> {
+    let (entry, nested) = match etcd::Entry::decode(data.clone()) {
+        Ok(entry) if has_plain_names(&entry) => (entry, None),
+        _ => {
+            let mut entry: etcd::Entry = lenient::decode("kat.etcd_log.Entry", data)?;
+            let mut all = None;
+            if let Some(Etcd::Txn(txn)) = &mut entry.request {
+                *txn =
+                    all.insert(Nested::decode(nested::field(data, TXN_FIELD)?)?).flatten(|_| true);
+            }
+            (entry, all)
+        }
+    };
+    let etcd::Header { id, user, auth_revision, wants_ranges } = entry.header.unwrap_or_default();
+    let request = match entry.request.ok_or_else(|| malformed("its request is unknown"))? {
         Etcd::V2(request) => return v2(&request),
+        Etcd::Range(range) if range.key == RELEASE_KEY => {
+            let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
+            return Ok(Content::Release(id, release));
+        }
+        request => v3(request),
+    };
+    let Some(request) = request else { return Ok(Content::Nothing) };
+    let caller = Caller { user, auth_revision, is_agent: false };
+    Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
+}
+
+/// Tells whether an entry is a write of keys or leases that has no name to escape.
+fn has_plain_names(entry: &etcd::Entry) -> bool {
+    let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
+    match &entry.request {
+        Some(Etcd::Login(login)) => !is_escaped && !names::is_escaped(&login.name),
+        Some(Etcd::Put(_) | Etcd::DeleteRange(_) | Etcd::Txn(_)) => !is_escaped,
+        Some(Etcd::LeaseGrant(_) | Etcd::LeaseRevoke(_) | Etcd::LeaseCheckpoint(_)) => !is_escaped,
+        _ => false,
+    }
+}
+
+/// Reduces the ranges of a txn to what decides its result: their keys and their revisions. Their
+/// responses could fill the memory, and up to 3.5 their sort options may be unknown.
+pub(super) fn skip_ranges(txn: &mut TxnRequest) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Op::RequestRange(range)) => {
+                let RangeRequest { key, range_end, revision, .. } = std::mem::take(range);
+                let count_only = true;
+                *range =
+                    RangeRequest { key, range_end, revision, count_only, ..Default::default() };
+            }
+            Some(Op::RequestTxn(nested)) => skip_ranges(nested),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the strict form of a hash that a client has given. Go's base64 skips line breaks, and
+/// ignores the bits that are left over.
+pub(super) fn strict_base64(text: String) -> String {
+    const GO: GeneralPurpose =
+        GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+    GO.decode(text.replace(['\r', '\n'], "")).map_or(text, |bytes| STANDARD.encode(bytes))
+}
+
+fn v3(request: Etcd) -> Option<Request> {
+    let auth = |change| Request::Accounts(log::Accounts { change: Some(change) });
+    Some(match request {
         Etcd::Put(put) => Request::Put(put),
         Etcd::DeleteRange(delete) => Request::DeleteRange(delete),
         Etcd::Txn(txn) => Request::Txn(txn),
@@ -123,7 +234,10 @@ fn v3(request: Etcd) -> Result<Option<Request>, Unreadable> {
             auth(AccountChange::Login(log::Login { name, prefix }))
         }
         Etcd::UserAdd(add) => auth(AccountChange::UserAdd(add)),
-        Etcd::UserChangePassword(change) => auth(AccountChange::UserChangePassword(change)),
+        Etcd::UserChangePassword(mut change) => {
+            change.hashed_password = strict_base64(change.hashed_password);
+            auth(AccountChange::UserChangePassword(change))
+        }
         Etcd::UserDelete(delete) => auth(AccountChange::UserDelete(delete)),
         Etcd::UserGrantRole(grant) => auth(AccountChange::UserGrantRole(grant)),
         Etcd::UserRevokeRole(revoke) => auth(AccountChange::UserRevokeRole(revoke)),
@@ -140,37 +254,51 @@ fn v3(request: Etcd) -> Result<Option<Request>, Unreadable> {
             let target = if enabled { version } else { String::new() };
             Request::Downgrade(log::Downgrade { target })
         }
-        Etcd::Range(_)
+        Etcd::V2(_)
+        | Etcd::Range(_)
         | Etcd::AuthStatus(_)
         | Etcd::UserGet(_)
         | Etcd::UserList(_)
         | Etcd::RoleList(_)
         | Etcd::RoleGet(_)
-        | Etcd::DowngradeTest(_) => return Ok(None),
-    }))
+        | Etcd::DowngradeTest(_) => return None,
+    })
 }
 
 fn cluster_version(version: String) -> Request {
     Request::ClusterVersion(log::ClusterVersion { version, format: 0, writer: String::new() })
 }
 
-fn v2(request: &etcd::V2Request) -> Result<Option<Request>, Unreadable> {
+fn v2(request: &etcd::V2Request) -> Result<Content, Unreadable> {
     let path = String::from_utf8_lossy(&request.path);
-    let path: Vec<&str> = path.split('/').collect();
-    match (request.method.as_str(), &path[..]) {
-        ("SYNC" | "QGET", _) => Ok(None),
-        ("PUT", ["", "0", "version"]) => {
-            let version = String::from_utf8(request.value.to_vec()).map_err(malformed)?;
-            Ok(Some(cluster_version(version)))
+    let is_set = request.method == "PUT"
+        && request.previous_value.is_empty()
+        && request.previous_index == 0
+        && request.previous_exists.is_none();
+    if is_set && path == "/0/version" {
+        let version = String::from_utf8(request.value.to_vec()).map_err(malformed)?;
+        return Ok(of_member(request.id, cluster_version(version)));
+    }
+    if let Some(member) = member_of_attributes(&path).filter(|_| is_set)
+        && let Ok(Attributes { name, client_urls }) = serde_json::from_slice(&request.value)
+    {
+        let attributes = log::MemberAttributes { member, name, client_urls };
+        return Ok(of_member(request.id, Request::MemberAttributes(attributes)));
+    }
+    Ok(match request.method.as_str() {
+        "PUT" | "POST" => Content::V2Write { may_add: true },
+        "DELETE" => Content::V2Write { may_add: false },
+        _ => Content::Nothing,
+    })
+}
+
+/// Returns the member whose attributes a path names. As in etcd, the path may be below a key.
+fn member_of_attributes(path: &str) -> Option<u64> {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        [.., "0", "members", id, last] if last.starts_with("attributes") => {
+            u64::from_str_radix(id, 16).ok()
         }
-        ("PUT", ["", "0", "members", id, "attributes"]) => {
-            let member = u64::from_str_radix(id, 16).map_err(malformed)?;
-            let Attributes { name, client_urls } =
-                serde_json::from_slice(&request.value).map_err(malformed)?;
-            Ok(Some(Request::MemberAttributes(log::MemberAttributes { member, name, client_urls })))
-        }
-        ("PUT" | "POST" | "DELETE", _) => Err(Unreadable::V2Data),
-        _ => Err(malformed("its request is unknown")),
+        _ => None,
     }
 }
 

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::decode::{RELEASE_KEY, strict_base64};
+use super::releases::Release;
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::proto::etcdserverpb::{Member, TxnRequest};
+use crate::proto::etcdserverpb::{Member, RangeRequest, TxnRequest};
 use crate::proto::kat::CONF_CHANGE_TAG;
 use crate::proto::kat::etcd_log::{self as etcd, conf_change::Kind, entry::Request as Etcd};
 use crate::proto::kat::log;
@@ -57,8 +59,17 @@ pub(crate) fn encode(
         true => (ROOT.to_owned(), reader.auth_revision()),
         false => (caller.user.clone(), caller.auth_revision),
     };
-    let header = Some(etcd::Header { id, user, auth_revision });
+    let wants_ranges = matches!(request, Etcd::Txn(_));
+    let header = Some(etcd::Header { id, user, auth_revision, wants_ranges });
     Ok(etcd::Entry { id: 0, header, request: Some(request) }.encode_to_vec())
+}
+
+/// Returns the entry that announces the release of the stock members, or that there are none.
+pub(crate) fn encode_release(id: u64, release: Option<Release>) -> Vec<u8> {
+    let range_end = release.map(|it| it.to_string()).unwrap_or_default().into();
+    let range = RangeRequest { key: RELEASE_KEY.into(), range_end, ..Default::default() };
+    let header = Some(etcd::Header { id, ..Default::default() });
+    etcd::Entry { id: 0, header, request: Some(Etcd::Range(range)) }.encode_to_vec()
 }
 
 /// Returns how deeply txns are nested in one.
@@ -78,7 +89,10 @@ fn auth(change: AccountChange) -> Etcd {
             Etcd::Login(etcd::Login { name, token_prefix })
         }
         AccountChange::UserAdd(add) => Etcd::UserAdd(add),
-        AccountChange::UserChangePassword(change) => Etcd::UserChangePassword(change),
+        AccountChange::UserChangePassword(mut change) => {
+            change.hashed_password = strict_base64(change.hashed_password);
+            Etcd::UserChangePassword(change)
+        }
         AccountChange::UserDelete(delete) => Etcd::UserDelete(delete),
         AccountChange::UserGrantRole(grant) => Etcd::UserGrantRole(grant),
         AccountChange::UserRevokeRole(revoke) => Etcd::UserRevokeRole(revoke),

@@ -5,6 +5,9 @@
 //! store, and decides only what is proposed. Both forms of entries are applied in both phases.
 //!
 //! - `decode.rs` and `encode.rs` convert between etcd's entries and commands.
+//!   `lenient.rs`, `nested.rs` and `names.rs` read what etcd accepts and prost does not.
+//! - `releases.rs` lists how the releases of etcd differ, and `review.rs` finds the entries of a
+//!   WAL that depend on that. `intervals.rs` has one decision that depends on a tree of etcd.
 //! - `apply.rs` applies such a command as etcd does, and `check.rs` refuses before a proposal
 //!   what would crash or split stock members.
 //! - `roster.rs` reads and writes the v2 store, in which 3.4 and 3.5 keep their members.
@@ -16,6 +19,12 @@ mod check;
 mod database;
 mod decode;
 mod encode;
+pub(super) mod intervals;
+mod lenient;
+pub(super) mod names;
+mod nested;
+mod releases;
+mod review;
 mod roster;
 #[cfg(test)]
 mod tests;
@@ -25,7 +34,10 @@ pub(crate) use self::apply::Limits;
 pub(crate) use self::database::{
     Facts, Source, View, begin_compatible, export, import, inspect, measure, view,
 };
-pub(crate) use self::decode::{Subject, Unreadable, is_etcd_entry, subject};
-pub(crate) use self::encode::encode;
+pub(crate) use self::decode::{Subject, Unreadable, is_etcd_entry, is_readable, subject};
+pub(crate) use self::encode::{encode, encode_release};
+pub(crate) use self::releases::Release;
+pub(super) use self::releases::{Change, Rules};
+pub(crate) use self::review::Review;
 pub(crate) use self::roster::{Roster, Updates};
 pub(crate) use self::votes::Votes;

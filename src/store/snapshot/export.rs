@@ -44,6 +44,7 @@ use crate::engine::{Family, Frozen};
 use crate::proto::etcdserverpb as pb;
 use crate::store::alarm::Alarms;
 use crate::store::auth::{self, ROLE, USER};
+use crate::store::etcd::names;
 use crate::store::members::Members;
 use crate::store::schema::{
     ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, Version,
@@ -197,10 +198,13 @@ impl Rows<'_> {
     }
 
     fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
-        self.each_from(AUTH, kind.as_bytes(), |key, row| match key.strip_prefix(kind.as_bytes()) {
-            Some(name) => file.put(name, row),
-            None => Ok(()),
-        })
+        let mut rows = Vec::new();
+        self.each_from(AUTH, kind.as_bytes(), |key, row| {
+            rows.extend(key.strip_prefix(kind.as_bytes()).map(|it| names::export(kind, it, row)));
+            Ok(())
+        })?;
+        rows.sort();
+        rows.iter().try_for_each(|(name, row)| file.put(name, row))
     }
 
     fn revisions(self, file: &mut impl Buckets) -> io::Result<()> {

@@ -26,14 +26,13 @@ use super::stream;
 use crate::engine::bolt::{self, Item};
 use crate::engine::{Batch, Engine, Family};
 use crate::ids::{ClusterId, LogIndex, MemberId, Term};
-use crate::proto::authpb::{Role, User};
 use crate::proto::etcdserverpb::{AlarmMember, Member};
 use crate::proto::mvccpb::KeyValue;
 use crate::store::alarm;
 use crate::store::apply::Store;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::body::Body;
-use crate::store::etcd::{Roster, Source};
+use crate::store::etcd::{Roster, Source, names};
 use crate::store::lease::TTL_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER};
@@ -350,18 +349,16 @@ impl Rows {
     }
 
     fn user(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        User::decode(row).ok()?;
         self.account(USER, key, row)
     }
 
     fn role(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        Role::decode(row).ok()?;
         self.account(ROLE, key, row)
     }
 
     fn account(&mut self, kind: &str, name: &[u8], row: &[u8]) -> Option<()> {
-        let name = std::str::from_utf8(name).ok()?;
-        self.batch.put(AUTH, &auth::row_key(kind, name), row);
+        let (name, row) = names::import(kind, name, row)?;
+        self.batch.put(AUTH, &auth::row_key(kind, &name), &row);
         Some(())
     }
 

@@ -13,6 +13,7 @@ use kat::proto::etcdserverpb::watch_client::WatchClient;
 use kat::proto::etcdserverpb::watch_request::RequestUnion;
 use kat::proto::etcdserverpb::{self as pb};
 use kat::proto::mvccpb::{Event, KeyValue};
+use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
@@ -52,7 +53,7 @@ macro_rules! calls {
 }
 
 impl Api {
-    fn connect(endpoint: &str, token: Option<String>) -> Api {
+    pub(super) fn connect(endpoint: &str, token: Option<String>) -> Api {
         let _context = RUNTIME.enter();
         let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the endpoint is a URL");
         Api { channel: endpoint.connect_lazy(), token }
@@ -118,6 +119,17 @@ impl Api {
         AuthClient: role_list(AuthRoleListRequest) -> AuthRoleListResponse;
         AuthClient: role_grant_permission(AuthRoleGrantPermissionRequest)
             -> AuthRoleGrantPermissionResponse;
+    }
+
+    /// Sends any message to a method, such as `KV/Put`, and ignores the content of the response.
+    pub(super) fn call(&self, method: &str, message: impl Message + 'static) -> Result<(), Status> {
+        let path = format!("/etcdserverpb.{method}").parse().expect("a method is a path");
+        let mut client = tonic::client::Grpc::new(self.channel.clone());
+        wait(async {
+            client.ready().await.map_err(|why| Status::unavailable(why.to_string()))?;
+            let codec = tonic_prost::ProstCodec::<_, ()>::default();
+            client.unary(self.with_token(message), path, codec).await.map(drop)
+        })
     }
 
     /// Writes a key, and returns the new revision.

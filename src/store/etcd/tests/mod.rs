@@ -1,5 +1,8 @@
 //! Tests of how etcd's entries are applied, where that differs from kat's own.
 
+mod decoding;
+mod releases;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -32,7 +35,8 @@ fn open(version: &str) -> Store {
 
 fn v2(method: &str, path: &str, value: &str) -> Vec<u8> {
     let (path, value) = (path.to_owned().into(), value.to_owned().into());
-    etcd_log::V2Request { id: 1 << 40, method: method.to_owned(), path, value }.encode_to_vec()
+    let method = method.to_owned();
+    etcd_log::V2Request { id: 1 << 40, method, path, value, ..Default::default() }.encode_to_vec()
 }
 
 fn apply_entry(store: &mut Store, entry: Vec<u8>) -> Result<Reply, Rejection> {
@@ -86,6 +90,12 @@ fn requests_that_crash_etcd_are_refused_before_they_are_proposed() {
     assert_eq!(check(after), Err(Rejection::KeyNotFound));
     let alarm = pb::AlarmRequest { action: 9, ..Default::default() };
     assert_eq!(check(Request::Alarm(alarm)), Err(Rejection::Malformed));
+    let name = "n".repeat(32_769);
+    let add = auth(AccountChange::RoleAdd(pb::AuthRoleAddRequest { name }));
+    assert_eq!(check(add), Err(Rejection::Malformed));
+    let unknown = Request::Alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 9 });
+    let at_3_5 = open("3.5.0").reader().check_for_etcd(&Caller::default(), &unknown);
+    assert_eq!((at_3_5, check(unknown)), (Err(Rejection::Malformed), Ok(())));
     let remove = Request::MemberRemove(log::MemberRemove { member: 1 });
     assert_eq!(check(remove), Err(Rejection::LastVoter));
 }

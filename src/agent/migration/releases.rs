@@ -1,0 +1,40 @@
+//! The part of a takeover that depends on the release of etcd (`store/etcd/releases.rs`).
+
+use std::fs::File;
+
+use crate::agent::errors::{Kind, Report};
+use crate::ids::LogIndex;
+use crate::store::etcd::{Release, Review};
+use crate::transport::Program;
+
+/// Refuses a member for which a takeover could change a result or a permission. `disputed` is the
+/// first entry after the database whose result depends on the release.
+pub(super) fn check(disputed: Option<LogIndex>, review: &Review<&File>) -> Result<(), Report> {
+    let (what, why, fix) = if let Some(index) = disputed {
+        (
+            format!("the result of entry {index} depends on the release of etcd"),
+            "this member has not stored its result; some patch releases refuse the request, and \
+             others apply it",
+            "start etcd on all members, stop the clients, and put any key. Then stop etcd with \
+             SIGTERM, and try again",
+        )
+    } else if let Some(user) = review.locked_out_user() {
+        (
+            format!("the name of the user \"{user}\" is not UTF-8"),
+            "this user could not log in to kat, nor to etcd 3.7",
+            "start etcd, add a user with a valid name in its place, and delete this one",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Kind::TAKEOVER.report(what, format!("nothing was changed; {fix}")).because(why))
+}
+
+/// Returns the release that a member follows from its takeover on: the oldest of the stock members.
+pub(super) fn oldest<'a>(programs: impl Iterator<Item = &'a Program>) -> Option<Release> {
+    let release = |program: &Program| match program {
+        Program::Stock(version) => Release::parse(version),
+        Program::Compatible | Program::Finished => None,
+    };
+    programs.filter_map(release).min()
+}
