@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use super::{apply_entry, open, v2};
+use super::applying::{apply_entry, open, v2};
 use crate::engine::Memory;
 use crate::ids::{ClusterId, LogIndex, Term};
 use crate::proto::etcdserverpb::RangeRequest;

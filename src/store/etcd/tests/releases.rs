@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{apply, apply_entry, auth, open, ops};
+use super::applying::{apply, apply_entry, auth, open, ops};
 use crate::proto::authpb::{Permission, UserAddOptions};
 use crate::proto::etcdserverpb::{self as pb, request_op::Request as Op};
 use crate::store::etcd::{Release, Review, encode, encode_release};
