@@ -189,6 +189,7 @@ fn revoke(name: &str, global: &Global) -> Result<(), Failure> {
     for laggard in &revoked.pending {
         print(format_args!("Pending   {laggard}, and refuses them once it has caught up"));
     }
+    print("Next      kat-agent snapshot save   a restore from older backups alone would undo this");
     Ok(())
 }
 

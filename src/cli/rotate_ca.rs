@@ -2,13 +2,16 @@
 //!
 //! It stops half way if clients on record would lose their access, so that they get new
 //! certificates while both CAs are trusted.
+//!
+//! Nodes finish an interrupted rotation by themselves. The repeated command then only reports the
+//! end: another CA would lock out the clients that have just moved.
 
 use clap::Args;
 use serde_json::json;
 
 use super::confirm::{confirm, read_line};
 use super::global::{Format, Global, block_on, print, print_error};
-use crate::agent::{Failure, Goal, Report, RotationState, rotate_ca};
+use crate::agent::{Failure, Goal, Report, RotationState, publish_certificates, rotate_ca};
 
 const EXAMPLES: &str = "Examples:
   kat-agent cert rotate-ca --dry-run         show the state, and which clients need new files
@@ -36,6 +39,10 @@ pub(super) struct RotateArgs {
 /// Begins or continues the rotation.
 pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
     let go = |goal| block_on(rotate_ca(global.inputs(), goal))?;
+    if !args.dry_run {
+        // A node that has just come back does not know yet how far the rotation is.
+        block_on(publish_certificates(global.inputs()))?;
+    }
     let state = go(Goal::Look)?;
     if args.dry_run {
         show(&state, false, global.format());
@@ -43,6 +50,17 @@ pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
     }
     if let Some(given) = &args.confirm {
         block_on(confirm(Some(given), &state.cluster, "", async || read_line()))??;
+    }
+    let report_end = |state: &RotationState| {
+        show(state, true, global.format());
+        // If this fails, the next command reports the same end again.
+        go(Goal::Reported).ok();
+    };
+    if state.is_unreported && !args.keep_old {
+        report_end(&RotationState { clients: Vec::new(), ..state });
+        print_error("The interrupted rotation had ended by itself, and no other CA was made now.");
+        print_error("To replace the present CA too, run the same command again.");
+        return Ok(());
     }
     let state = if state.finishes { state } else { go(Goal::TrustBoth)? };
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
@@ -58,7 +76,7 @@ pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
         return Err(Report { fix, ..report }.into());
     }
     let done = go(Goal::DropOld)?;
-    show(&RotationState { clients: state.clients, ..done }, true, global.format());
+    report_end(&RotationState { clients: state.clients, ..done });
     Ok(())
 }
 
@@ -66,6 +84,7 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
     let RotationState { is_open, is_trusted, finishes, waiting, clients, exposed_to, .. } = state;
     let (phase, text) = match (is_done, is_open, is_trusted, finishes) {
         (true, ..) => ("done", "all nodes have certificates of the new CA, and trust no other"),
+        (_, false, ..) if state.is_unreported => ("none", "the interrupted one has ended"),
         (_, false, ..) => ("none", "none is open; the next one makes a new CA"),
         (_, _, false, _) => ("announced", "the nodes receive the new CA"),
         (_, _, _, false) => ("trusted", "all nodes trust both CAs; the new one signs for clients"),
@@ -74,11 +93,15 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
     if format == Format::Json {
         return print(json!({
             "cluster": state.cluster, "phase": phase, "waiting": waiting, "clients": clients,
-            "exposedTo": exposed_to,
+            "exposedTo": exposed_to, "keptKeys": state.kept_keys,
         }));
     }
     print(format_args!("Rotation  {text}"));
     waiting.iter().for_each(|laggard| print(format_args!("Waiting   {laggard}")));
+    if !state.kept_keys.is_empty() {
+        let nodes = names(&state.kept_keys);
+        print(format_args!("Old keys  still work until these nodes run this version: {nodes}"));
+    }
     if !clients.is_empty() {
         let verb = if is_done { "locked out" } else { "need a certificate of the new CA" };
         print(format_args!("Clients   {verb}: {}", names(clients)));
@@ -88,7 +111,10 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
             print("Next      kat-agent cert issue NAME --out DIR   for each client, with ca.crt");
             print("          kat-agent cert rotate-ca   when they use these files");
         }
-        "done" => print("Note      certificates and join tokens of the old CA no longer work"),
+        "done" => {
+            print("Note      certificates and join tokens of the old CA no longer work");
+            print("Next      copy pki/ and save a snapshot: older backups bring the old CA back");
+        }
         _ => {}
     }
     if is_done {

@@ -238,6 +238,10 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
         Format::Json => {}
         Format::Text => print(describe(&planned.plan, Timestamp::now())),
     }
+    match global.format() {
+        Format::Json => print_error(planned.warning()),
+        Format::Text => print(planned.warning()),
+    }
     if dry_run {
         return Ok(());
     }

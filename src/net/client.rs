@@ -8,14 +8,17 @@
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use axum::body::Body;
 use http::request::Builder;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio::sync::watch;
 
 use super::connector::{Connector, page};
 use super::tls::ClientTls;
@@ -36,7 +39,26 @@ const LONG_BYTES_MAX: usize = 100 << 20;
 
 /// Sends requests.
 pub(crate) struct Client {
+    connector: Connector,
+    pool: ArcSwap<Pool>,
+}
+
+/// The connections that were opened since the last [`Client::reconnect`].
+struct Pool {
     connections: legacy::Client<Connector, Body>,
+    is_replaced: watch::Sender<bool>,
+}
+
+impl Pool {
+    fn new(connector: Connector) -> Arc<Pool> {
+        let connections = legacy::Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_MAX)
+            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .build(connector);
+        Arc::new(Pool { connections, is_replaced: watch::Sender::new(false) })
+    }
 }
 
 /// A response that was read to its end.
@@ -62,13 +84,22 @@ impl Client {
     /// A client with these TLS options for `https`. Its connections come from the local
     /// address, if there is one.
     pub(crate) fn new(tls: Option<ClientTls>, local: Option<IpAddr>) -> Client {
-        let connections = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
-            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
-            .build(Connector { tls, local });
-        Client { connections }
+        let connector = Connector { tls, local };
+        Client { pool: ArcSwap::new(Pool::new(connector.clone())), connector }
+    }
+
+    /// Sends all further requests on new connections. Returns when every receiver of
+    /// [`Client::is_replaced`] is dropped.
+    pub(crate) async fn reconnect(&self) {
+        let old = self.pool.swap(Pool::new(self.connector.clone())).is_replaced.clone();
+        old.send_replace(true);
+        old.closed().await;
+    }
+
+    /// Becomes true when the present connections are to be given up. The reader of an endless
+    /// response holds it until it has moved to a new connection.
+    pub(crate) fn is_replaced(&self) -> watch::Receiver<bool> {
+        self.pool.load().is_replaced.subscribe()
     }
 
     /// Sends a request to a route of a member. The response must begin within `patience`.
@@ -86,7 +117,8 @@ impl Client {
         let request = if is_socket { request.header("host", "localhost") } else { request };
         let mut request = request.uri(page).body(body).map_err(|why| of(&why))?;
         let connection = capture_connection(&mut request);
-        let response = tokio::time::timeout(patience, self.connections.request(request)).await;
+        let response = self.pool.load().connections.request(request);
+        let response = tokio::time::timeout(patience, response).await;
         let connection = connection.connection_metadata();
         let response = response.map_err(|_elapsed| match *connection {
             Some(_) => timed_out("no response from", peer_url, patience),

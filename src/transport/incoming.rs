@@ -1,7 +1,8 @@
 //! Receives the messages of another member: this member opens both streams, and opens them
-//! again when they end.
+//! again when they end, or when its certificates have changed.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,12 +67,30 @@ async fn receive_once(
     let Some(url) = sender.urls.used() else {
         return Err(io::Error::other("the member has no peer URLs"));
     };
-    let body = open(local, sender, &url, channel).await.inspect_err(|_why| {
+    let mut is_replaced = local.client.is_replaced();
+    let mut body = open(local, sender, &url, channel).await.inspect_err(|_why| {
         sender.urls.failed(&url);
     })?;
     sender.activity.connected();
     sender.activity.log_stream("reader", channel);
     *has_worked = true;
+    loop {
+        let mut reading = pin!(read(local, sender, channel, body));
+        tokio::select! {
+            ended = &mut reading => return ended,
+            () = async { drop(is_replaced.wait_for(|it| *it).await) } => {}
+        }
+        // The sender ends the old stream when the new one opens, after the messages that it has
+        // written there.
+        let next = local.client.is_replaced();
+        let rest = tokio::time::timeout(SILENCE_MAX, reading);
+        let (opened, _ended) = tokio::join!(open(local, sender, &url, channel), rest);
+        (body, is_replaced) = (opened?, next);
+    }
+}
+
+/// Passes the messages of a stream on, until it ends.
+async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> io::Result<()> {
     let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
     let input = Input::new(body, SILENCE_MAX);
     let mut messages = Decoder::new(channel, input, sender.id, local.id());

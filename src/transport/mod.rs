@@ -63,6 +63,7 @@ pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
 pub(crate) use self::roles::overwrites_role;
+pub(crate) use self::routes::OPEN_TO_REVOKED;
 pub(crate) use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::version as version_response;

@@ -34,6 +34,10 @@ use crate::store::FORMAT;
 /// The largest request for a checksum.
 const HASH_REQUEST_BYTES_MAX: usize = 4 << 10;
 
+/// The paths that a caller with a revoked certificate may ask: a node of a replaced cluster learns
+/// there that it must stop. Their handler checks for [`Revoked`] itself.
+pub(crate) const OPEN_TO_REVOKED: &str = "/kat/position/";
+
 type Page = Result<Response, Refused>;
 
 impl Transport {
@@ -62,7 +66,7 @@ impl Transport {
             .with_state(self.clone())
     }
 
-    /// Keeps requests that are marked as [`Revoked`] from all routes of a router.
+    /// Keeps requests that are marked as [`Revoked`] from the routes of a router.
     pub(crate) fn refuse_revoked(&self, routes: Router) -> Router {
         let refusals = Router::new()
             .fallback(refuse)
@@ -73,7 +77,8 @@ impl Transport {
 }
 
 async fn divert(State(refusals): State<Router>, request: Request, next: Next) -> Response {
-    if request.extensions().get::<Revoked>().is_none() {
+    let is_revoked = request.extensions().get::<Revoked>().is_some();
+    if !is_revoked || request.uri().path().starts_with(OPEN_TO_REVOKED) {
         return next.run(request).await;
     }
     let Ok(response) = refusals.oneshot(request).await;

@@ -42,6 +42,9 @@ use crate::replica::{Peers, Replica};
 /// How long the tasks may take to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a reconnection waits for the streams. Those that are late go on by themselves.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Members that are not in the list here and that may get answers. This member is behind,
 /// and a few have joined since.
 const CORRESPONDENTS_MAX: usize = 8;
@@ -387,6 +390,12 @@ impl Transport {
     pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<Urls>> {
         let members = self.shared.members.read();
         Some(Arc::clone(members.as_ref()?.peers.get(&member)?.urls()))
+    }
+
+    /// Replaces the connections that this member has opened, so that both sides show and verify
+    /// their present certificates. No message is lost.
+    pub(crate) async fn reconnect(&self) {
+        tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
     }
 
     /// Sends requests to members, before it is attached too.

@@ -27,11 +27,12 @@ const ORDER: &[(&str, &[&str])] = &[
         &[
             "commands",
             "runtime",
-            "apply dashboard moves survivors",
+            "apply dashboard moves",
             "backup",
             "access",
             "options",
             "join",
+            "survivors",
             "status",
             "space",
             "certificates",

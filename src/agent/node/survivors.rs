@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::extract::{Path as UrlPath, State};
 use axum::routing::get;
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use futures::future::join_all;
 use http::{StatusCode, Uri};
 use serde::{Deserialize, Serialize};
@@ -27,13 +27,18 @@ use crate::agent::member::MEMBER;
 use crate::agent::pki::{Pki, Subject};
 use crate::agent::process::START;
 use crate::api::AgentClient;
-use crate::ids::{ClusterId, MemberId, Term};
+use crate::ids::{ClusterId, LogIndex, MemberId, Term};
+use crate::net::tls::Revoked;
 use crate::proto::etcdserverpb::Member;
 use crate::replica::Identity;
+use crate::transport::OPEN_TO_REVOKED;
 
 /// Where a member says how far its store has come, on its peer port. The id of the cluster of the
 /// node that asks follows, and after a `?` that of its member.
-pub(super) const PAGE: &str = "/kat/position/";
+pub(super) const PAGE: &str = OPEN_TO_REVOKED;
+
+/// The same on the join port, for a node whose CA was replaced.
+pub(super) const ON_JOIN_PORT: &str = "/join/position/";
 
 /// How long the members have to answer. They are asked at the same time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -102,11 +107,47 @@ pub(super) fn for_members() -> Router<NodeContext> {
     Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
 }
 
+/// The route on the join port.
+pub(super) fn for_join_port() -> Router<NodeContext> {
+    Router::new().route(&format!("{ON_JOIN_PORT}{{cluster}}"), get(answer_outsider))
+}
+
+/// Answers a caller without a valid certificate: it learns only whether this cluster has replaced
+/// its own.
+async fn answer_outsider(
+    State(local): State<NodeContext>,
+    UrlPath(asking): UrlPath<String>,
+) -> Result<Json<Answer>, Refusal> {
+    let cluster = relation(&local, &asking);
+    if cluster == Relation::Same {
+        let fix = "kat-agent token create   on a member prints the command to join again";
+        return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
+    }
+    let data_dir = local.paths.data_dir.clone();
+    let read = tokio::task::spawn_blocking(move || lineage::predecessors(&data_dir));
+    let predecessors = read.await.unwrap_or_default();
+    let position = Position::new((LogIndex(0), Term(0)), 0, None);
+    Ok(Json(Answer { cluster, position, promised: (0, 0), predecessors, replaced_by: None }))
+}
+
+fn relation(local: &NodeContext, asking: &str) -> Relation {
+    let asking = ClusterId(u64::from_str_radix(asking, 16).unwrap_or_default());
+    match local.replica.identity().cluster == asking {
+        true => Relation::Same,
+        false if local.replica.was_cluster(asking) => Relation::Recovered,
+        false => Relation::Other,
+    }
+}
+
 async fn answer(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
+    revoked: Option<Extension<Revoked>>,
     uri: Uri,
 ) -> Result<Json<Answer>, Refusal> {
+    if revoked.is_some() {
+        return answer_outsider(State(local), UrlPath(asking)).await;
+    }
     let replica = &local.replica;
     let stops = || Kind::STORE.report("the store stops", "start the node again");
     let last = replica.last_log_entry().await.ok_or_else(stops)?;
@@ -114,14 +155,9 @@ async fn answer(
     let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
     let (written, predecessors) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
     let position = Position::new(last, replica.reader().revision(), written);
-    let id = |text: &str| u64::from_str_radix(text, 16).unwrap_or_default();
-    let (asking, member) = (ClusterId(id(&asking)), MemberId(uri.query().map_or(0, id)));
-    let (term, index) = local.peers.promised(member);
-    let cluster = match replica.identity().cluster == asking {
-        true => Relation::Same,
-        false if replica.was_cluster(asking) => Relation::Recovered,
-        false => Relation::Other,
-    };
+    let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
+    let (term, index) = local.peers.promised(MemberId(member));
+    let cluster = relation(&local, &asking);
     let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
     Ok(Json(Answer { cluster, position, promised, predecessors, replaced_by }))
 }
@@ -318,7 +354,6 @@ impl fmt::Display for Advice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::LogIndex;
 
     fn position(term: u64, index: u64) -> Position {
         Position::new((LogIndex(index), Term(term)), 1, None)

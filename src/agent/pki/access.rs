@@ -16,12 +16,12 @@ use tokio::sync::Notify;
 use super::authority::Subject;
 use super::bundle::{Bundle, Ca};
 use super::clients::record_of;
-use super::identity::{Holder, key_of};
-use super::ledger::{Ledger, Phase, Progress};
-use super::pki::{NodeTls, Pki, renew};
-use super::reports::delete;
+use super::identity::Holder;
+use super::ledger::{Ledger, Phase, Progress, Step};
+use super::pki::{NodeTls, Pki, replace_key};
+use super::reports::{delete, retired_authority};
 use super::saved::{Saved, spooled};
-use super::{rotation, signer};
+use super::{rotation, signer, succession};
 use crate::agent::errors::Report;
 use crate::api::{OnRevoked, Revocations};
 
@@ -36,6 +36,8 @@ pub(crate) struct Access {
     digest: ArcSwap<String>,
     /// Signals a change of the ledger or the files to the task that acts on it.
     pub(crate) changed: Notify,
+    /// The keys of the node and of its CAs when it last connected to the other members.
+    connected_with: tokio::sync::Mutex<BTreeSet<String>>,
 }
 
 struct State {
@@ -58,6 +60,7 @@ impl Access {
             has_tls: tls.is_some(),
             digest: ArcSwap::default(),
             changed: Notify::new(),
+            connected_with: keys_in(dir).unwrap_or_default().into(),
         };
         access.enforce(&access.ledger());
         if let Some(tls) = tls {
@@ -107,21 +110,18 @@ impl Access {
     }
 
     fn enforce(&self, ledger: &Ledger) {
-        let own = signer::current(&self.dir).ok().map(|ca| ca.key);
-        let retired = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok());
-        let retired: Vec<_> = retired.filter(|ca| Some(&ca.key) != own.as_ref()).collect();
-        // Members keep the connections that they opened before a rotation: no message is lost.
-        let members = ledger.node_keys.iter().filter(|(_, id)| !ledger.removed.contains_key(id));
-        let members: BTreeSet<_> = members.map(|(key, _)| key.clone()).collect();
+        let retired: Vec<_> = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok()).collect();
         let (revoked, removed) = (ledger.revoked.clone(), ledger.removed.clone());
+        // Nodes of 0.2.0 compute the same hash.
         let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
-        let rules = Ledger { revoked, removed, ..Ledger::default() };
+        let replaced_keys = ledger.replaced_keys.clone();
+        let rules = Ledger { revoked, removed, replaced_keys, ..Ledger::default() };
         self.revocations.set(move |certificate| {
             if rules.revokes(certificate) {
                 return Some("its certificate is revoked");
             }
             let is_retired = retired.iter().any(|ca| certificate.is_signed_by(&ca.facts));
-            (is_retired && !members.contains(&key_of(certificate))).then_some("its CA was replaced")
+            is_retired.then_some("its CA was replaced")
         });
         self.digest.store(Arc::new(hex::encode(Sha256::digest(text))));
     }
@@ -149,18 +149,23 @@ impl Access {
 
     /// Renews the CA and the certificate of the node if they are due.
     pub(crate) fn renew(&self, node: &Subject) -> Result<(), Report> {
-        let _files = self.state.lock();
+        let state = self.state.lock();
         let authority = signer::keep_valid(&self.dir, Timestamp::now());
-        Pki::open(&self.dir)?.renew_if_due(node).and(authority)
+        let mut pki = Pki::open(&self.dir)?;
+        pki.renew_if_due(node).and(authority)?;
+        match state.saved.ledger.has_retired(&pki.ca().key) {
+            true => Err(retired_authority(&self.dir)),
+            false => Ok(()),
+        }
     }
 
-    /// Replaces the certificate of a node that is a member, if a revocation covers it: the files
-    /// of a restored node may be those of a removed one.
+    /// Replaces the key of a node that is a member, if a revocation covers it: the files of a
+    /// restored node may be those of a removed one.
     pub(crate) fn renew_if_revoked(&self, node: &Subject) -> Result<(), Report> {
         let state = self.state.lock();
         match Pki::open(&self.dir) {
             Ok(pki) if state.saved.ledger.revokes(pki.node()) => {
-                renew(&self.dir, node, Timestamp::now())
+                replace_key(&self.dir, node, Timestamp::now())
             }
             Ok(_) | Err(_) => Ok(()),
         }
@@ -178,20 +183,55 @@ impl Access {
         self.update_locked(&mut state, |saved| saved.ledger.merge_rotation(rotation))
     }
 
-    /// Does the steps of a rotation that are due on this node, and notes them in the ledger.
+    /// Does the steps of a rotation that are due on this node. Returns the last one that is done.
     pub(crate) fn follow_rotation(
         &self,
         node: &Subject,
         member: &str,
-        url: &str,
-    ) -> Result<(), Report> {
+    ) -> Result<Option<Step>, Report> {
         let mut state = self.state.lock();
-        let Some(step) = rotation::follow(&self.dir, &state.saved.ledger, node)? else {
-            return Ok(());
-        };
-        let key = Pki::open(&self.dir)?.node_key();
+        // First the records that need the old keys.
+        let key = rotation::old_key(&self.dir, &state.saved.ledger);
+        let endorsement = succession::endorse(&self.dir, &state.saved.ledger);
         self.update_locked(&mut state, |saved| {
-            let Some(rotation) = &mut saved.ledger.rotation else { return };
+            saved.ledger.node_keys.extend(key.map(|key| (key, member.to_owned())));
+            saved.ledger.successors.extend(endorsement);
+        })?;
+        rotation::follow(&self.dir, &state.saved.ledger, node)
+    }
+
+    /// Creates a CA if that of this node is retired: its files are an old copy. Only a node that is
+    /// alone may do that.
+    pub(crate) fn replace_retired_ca(&self, cluster: &str, node: &Subject) -> Result<(), Report> {
+        let state = self.state.lock();
+        match signer::current(&self.dir) {
+            Ok(ca) if state.saved.ledger.has_retired(&ca.key) => {
+                rotation::start_over(&self.dir, cluster, node)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Awaits `reconnect` if the node has replaced its key or dropped a CA since the last call.
+    /// Other callers wait for it too.
+    pub(crate) async fn if_keys_changed(&self, reconnect: impl Future<Output = ()>) {
+        let mut before = self.connected_with.lock().await;
+        let Some(now) = keys_in(&self.dir) else { return };
+        if !before.is_subset(&now) {
+            reconnect.await;
+        }
+        *before = now;
+    }
+
+    /// Notes a step in the ledger, and the keys that the node has given up. The other nodes then
+    /// close the connections that use them.
+    pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
+        let mut state = self.state.lock();
+        let key = Pki::open(&self.dir)?.node_key();
+        self.update_locked(&mut state, |Saved { ledger, .. }| {
+            let replaced = ledger.kept_keys(member).into_iter().filter(|old| *old != key);
+            ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
+            let Some(rotation) = &mut ledger.rotation else { return };
             let report = match rotation.members.get(member) {
                 Some(known) if known.step > step || known.step == step && known.url == url => {
                     return;
@@ -203,8 +243,14 @@ impl Access {
             };
             let progress = Progress { step, report, url: url.to_owned() };
             rotation.members.insert(member.to_owned(), progress);
-            saved.ledger.node_keys.insert((key, member.to_owned()));
         })
+    }
+
+    /// Whether a ledger, whose writer had the CA with the key `authority`, is about a CA that this
+    /// node trusts.
+    pub(crate) fn shares_ca(&self, ledger: &Ledger, authority: &str) -> bool {
+        let is_shared = |ca: &Ca| ca.key == authority || ledger.mentions(&ca.key);
+        Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
     }
 
     /// The key of the new CA as PEM, if a rotation is open and this node has the key.
@@ -221,4 +267,10 @@ impl Access {
         self.changed.notify_one();
         Ok(())
     }
+}
+
+/// The hashes of the node's key and of the keys of the CAs that it trusts.
+fn keys_in(dir: &Path) -> Option<BTreeSet<String>> {
+    let pki = Pki::open(dir).ok()?;
+    Some(pki.trusted().ok()?.into_iter().map(|ca| ca.key).chain([pki.node_key()]).collect())
 }

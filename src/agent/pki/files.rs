@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::small_file;
 
@@ -17,19 +17,34 @@ pub(super) const SECRET: u32 = 0o600;
 
 /// Replaces a file. The new one is on disk when this returns.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("."));
+    replace_all(&[(path, text, mode)])
+}
+
+/// Replaces files of one directory, in their order. All are written before the first is renamed,
+/// so a full disk changes none, and a reader hardly ever sees a mixture.
+pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
+    let directory = files.first().and_then(|(path, ..)| path.parent()).unwrap_or(Path::new("."));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let new = path.with_extension("new");
-    // A file that a crash has left may have another mode.
-    match fs::remove_file(&new) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
-        Ok(()) | Err(_) => {}
+    for (path, text, mode) in files {
+        let new = staged(path);
+        // A file that a crash has left may have another mode.
+        match fs::remove_file(&new) {
+            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
+            Ok(()) | Err(_) => {}
+        }
+        let mut file = File::options().write(true).create_new(true).mode(*mode).open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
     }
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
+    files.iter().try_for_each(|(path, ..)| fs::rename(staged(path), path))?;
     File::open(directory)?.sync_all()
+}
+
+/// The name of a file while it is written.
+pub(super) fn staged(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".new");
+    name.into()
 }
 
 /// Reads a file; `None` if it does not exist.

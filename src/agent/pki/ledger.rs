@@ -3,11 +3,14 @@
 //! Every node has a copy in a file, and the store has one. Copies are merged, and a merge never
 //! takes a revocation or a step of a rotation back, in whatever order copies meet. So neither a
 //! deleted key nor an old snapshot undoes anything. The ledger holds no secret.
+//!
+//! Release 0.2.0 drops the fields that it does not know, and the other nodes write them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::bundle::Ca;
 use super::identity::{self, Holder};
 use crate::api::CertificateFacts;
 
@@ -17,6 +20,9 @@ const CLIENTS_MAX: usize = 1000;
 
 /// How far the times of a removal and of a rotation right after it may be out of order.
 const CLOCK_SECONDS: i64 = 2;
+
+/// How long after an interrupted `rotate-ca` the same command counts as its repetition.
+const REPEATED_WITHIN_SECONDS: i64 = 30 * 24 * 3600;
 
 /// The shared state. Times are seconds since 1970, and keys are named by their hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +38,13 @@ pub(crate) struct Ledger {
     pub(crate) rotation: Option<Rotation>,
     /// The CAs that are no longer trusted, as PEM.
     pub(crate) retired: BTreeSet<String>,
-    /// The keys of nodes that took part in a rotation, each with the member id.
+    /// The keys that nodes had before a rotation, each with the member id.
     pub(crate) node_keys: BTreeSet<(String, String)>,
+    /// Those of them that their nodes have replaced, each with the next key. They are refused,
+    /// whatever CA has certified them: nodes of 0.2.0 keep their keys until they are upgraded.
+    pub(crate) replaced_keys: BTreeMap<String, String>,
+    /// The certificate of each new CA with its endorsement (`succession.rs`), as PEM.
+    pub(crate) successors: BTreeMap<String, String>,
 }
 
 /// A client certificate.
@@ -83,6 +94,12 @@ pub(crate) struct Rotation {
     pub(crate) finishes: bool,
     /// The progress of each member, by id.
     pub(crate) members: BTreeMap<String, Progress>,
+    /// When a command last waited for its end, and the id of the raft cluster then.
+    #[serde(default)]
+    pub(crate) awaited: Option<(i64, String)>,
+    /// Whether a command has reported its end to the operator.
+    #[serde(default)]
+    pub(crate) is_reported: bool,
 }
 
 /// The state of a rotation in the cluster. A phase ends when every member has done its step.
@@ -144,6 +161,8 @@ impl Ledger {
         }
         self.retired.extend(other.retired);
         self.node_keys.extend(other.node_keys);
+        merge_greatest(&mut self.replaced_keys, other.replaced_keys);
+        merge_greatest(&mut self.successors, other.successors);
         if let Some(rotation) = other.rotation {
             self.merge_rotation(rotation);
         }
@@ -172,10 +191,9 @@ impl Ledger {
         if ours.new == theirs.new {
             ours.phase = ours.phase.max(theirs.phase);
             ours.finishes |= theirs.finishes;
-            for (member, progress) in theirs.members {
-                let known = ours.members.entry(member).or_insert_with(|| progress.clone());
-                *known = progress.max(known.clone());
-            }
+            ours.awaited = ours.awaited.take().max(theirs.awaited);
+            ours.is_reported |= theirs.is_reported;
+            merge_greatest(&mut ours.members, theirs.members);
             return;
         }
         let is_later = (theirs.number, &theirs.new) > (ours.number, &ours.new);
@@ -195,7 +213,8 @@ impl Ledger {
                 let covers = |it: &RemovedNode| {
                     it.name == *name && issued <= it.at && !it.spared.contains(&key)
                 };
-                self.revoked.get(name).is_some_and(|it| issued <= it.nodes)
+                self.replaced_keys.contains_key(&key)
+                    || self.revoked.get(name).is_some_and(|it| issued <= it.nodes)
                     || self.removed.values().any(|it| !it.is_ambiguous && covers(it))
             }
         }
@@ -230,6 +249,36 @@ impl Ledger {
         self.rotation.as_ref().filter(|rotation| rotation.phase < Phase::Done)
     }
 
+    /// Whether the CA with this key is no longer trusted.
+    pub(crate) fn has_retired(&self, key: &str) -> bool {
+        self.retired.iter().any(|pem| Ca::parse(pem).is_ok_and(|ca| ca.key == key))
+    }
+
+    /// Whether the CA with this key occurs here.
+    pub(crate) fn mentions(&self, key: &str) -> bool {
+        let mut rotated = self.rotation.iter().flat_map(|it| [&it.old, &it.new]);
+        self.clients.values().any(|client| client.authority == key)
+            || rotated.any(|pem| Ca::parse(pem).is_ok_and(|ca| ca.key == key))
+            || self.has_retired(key)
+    }
+
+    /// Whether a node had this key before a rotation.
+    pub(crate) fn is_old_key(&self, key: &str) -> bool {
+        self.node_keys.iter().any(|(known, _)| known == key)
+    }
+
+    /// The keys that a member had before a rotation, and is not known to have replaced.
+    pub(crate) fn kept_keys(&self, member: &str) -> Vec<String> {
+        let keys = self.node_keys.iter().filter(|(_, id)| id == member).map(|(key, _)| key);
+        keys.filter(|key| !self.replaced_keys.contains_key(*key)).cloned().collect()
+    }
+
+    /// A key of a node, and the keys that have replaced it.
+    pub(crate) fn with_later_keys(&self, key: String) -> Vec<String> {
+        let keys = std::iter::successors(Some(key), |key| self.replaced_keys.get(key).cloned());
+        keys.take(self.replaced_keys.len() + 1).collect()
+    }
+
     /// The nodes that were removed after the newest CA was made, and so have had its key.
     pub(crate) fn exposed_to(&self) -> Vec<String> {
         let has_had_key = |id: &str, node: &RemovedNode| {
@@ -259,9 +308,44 @@ impl Ledger {
 }
 
 impl Rotation {
+    /// A rotation in its first phase.
+    pub(super) fn new(number: u32, began: i64, old: String, new: String) -> Rotation {
+        Rotation {
+            number,
+            began,
+            old,
+            new,
+            phase: Phase::Announced,
+            finishes: false,
+            members: BTreeMap::new(),
+            awaited: None,
+            is_reported: false,
+        }
+    }
+
     /// The last step that a member has reported.
     pub(crate) fn step_of(&self, member: &str) -> Option<Step> {
         self.members.get(member).map(|progress| progress.step)
+    }
+
+    /// Whether it has ended after its command was interrupted, so that the next command is a
+    /// repetition. After a recovery or a restore it is not: the lost nodes have this CA's key.
+    pub(crate) fn is_unreported(&self, cluster: &str, now: i64) -> bool {
+        let is_recent = |(at, of): &(i64, String)| {
+            of == cluster && now.saturating_sub(*at) < REPEATED_WITHIN_SECONDS
+        };
+        self.phase == Phase::Done
+            && !self.is_reported
+            && self.awaited.as_ref().is_some_and(is_recent)
+    }
+}
+
+/// Merges two maps. Of two values for one key, the greater stays.
+fn merge_greatest<V: Ord>(ours: &mut BTreeMap<String, V>, theirs: BTreeMap<String, V>) {
+    for (key, value) in theirs {
+        if ours.get(&key).is_none_or(|known| *known < value) {
+            ours.insert(key, value);
+        }
     }
 }
 
@@ -270,8 +354,7 @@ mod tests {
     use super::*;
 
     fn rotation(number: u32, old: &str, new: &str) -> Rotation {
-        let (old, new, members) = (old.to_owned(), new.to_owned(), BTreeMap::new());
-        Rotation { number, began: 0, old, new, phase: Phase::Announced, finishes: false, members }
+        Rotation::new(number, 0, old.to_owned(), new.to_owned())
     }
 
     fn merged(copies: &[&Ledger]) -> Ledger {
@@ -310,6 +393,21 @@ mod tests {
         assert_eq!(report("b", Step::HasKey, false), (Phase::Trusted, 0));
         assert_eq!(report("a", Step::Switched, true), (Phase::Switching, 0));
         assert_eq!(report("b", Step::Switched, true), (Phase::Done, 1));
+    }
+
+    #[test]
+    fn only_a_recent_interrupted_rotation_of_the_same_cluster_is_repeated() {
+        let done = Rotation { phase: Phase::Done, ..rotation(1, "old", "new") };
+        assert!(!done.is_unreported("1", 100), "release 0.2.0 has completed it");
+        let awaited = Rotation { awaited: Some((100, "1".into())), ..done.clone() };
+        let mut ledger = Ledger { rotation: Some(awaited.clone()), ..Ledger::default() };
+        ledger.merge_rotation(done.clone());
+        assert!(ledger.rotation.as_ref().unwrap().is_unreported("1", 200));
+        assert!(!awaited.is_unreported("2", 200));
+        assert!(!awaited.is_unreported("1", 100 + REPEATED_WITHIN_SECONDS));
+        ledger.merge_rotation(Rotation { is_reported: true, ..done });
+        ledger.merge_rotation(awaited);
+        assert!(!ledger.rotation.unwrap().is_unreported("1", 200));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! ```
 //!
 //! `bundle.rs` and `identity.rs` read certificates; `reports.rs` and `files.rs` access files.
+//! `succession.rs` links each CA to the one before.
 //!
 //! The first node creates the CA. Every node that joins gets its key, so each node can sign for
 //! itself and for clients, and no node depends on another. Learners get it, too: they
@@ -15,7 +16,8 @@
 //!
 //! - All nodes have one name in common, [`NODE_NAME`], which no client's certificate has. So
 //!   nodes authenticate each other by certificate, regardless of their addresses.
-//! - A new certificate keeps its key: one file is replaced, and no handshake sees half of it.
+//! - A renewed certificate keeps its key, but no key passes from one CA to the next: a node shows
+//!   its certificate to every caller, so a stolen key is all that a thief needs.
 //! - No private key is ever in the store.
 
 mod access;
@@ -31,6 +33,9 @@ mod reports;
 mod rotation;
 mod saved;
 mod signer;
+mod succession;
+#[cfg(test)]
+mod tests;
 
 pub(super) use access::Access;
 pub(super) use authority::Subject;
@@ -41,3 +46,4 @@ pub(super) use ledger::{Ledger, Phase, RemovedNode, Rotation, Step};
 pub(super) use pki::{NewNode, NodeTls, Pki, copy_certificates, hash_of, remove};
 pub(super) use reports::log_failure;
 pub(super) use saved::{KnownNode, Saved, read_ledger};
+pub(super) use succession::descendants;

@@ -19,14 +19,14 @@ use sha2::{Digest as _, Sha256};
 
 use super::authority::{Subject, Terms, key_hash, requester};
 use super::bundle::{Bundle, Ca};
-use super::files::{PUBLIC, SECRET, read};
+use super::files::{PUBLIC, SECRET, read, staged};
 use super::identity::{NODE_NAME, key_of};
 use super::reports::{
     ACCESS, AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, NODE, NODE_KEY, bad_request, delete,
-    log_failure, optional, require, unusable, write,
+    log_failure, optional, require, unusable, write, write_all,
 };
 use super::saved::{Saved, spooled};
-use super::signer::{self, key_in, signer};
+use super::signer::{self, hash_of_key, key_in, signer};
 use crate::agent::errors::{Report, disk};
 use crate::api::{BadTls, CertificateFacts, ClientTls, Tls, TlsOptions};
 
@@ -118,11 +118,15 @@ impl Pki {
         // Made while the clock was ahead: others do not accept it yet.
         let is_early = now.as_second() < not_before;
         let has_hosts = subject.hosts.iter().all(|host| self.node.hosts.contains(host));
-        is_old
-            || is_early
-            || !has_hosts
-            || self.node.common_name != subject.name
-            || !self.node.is_signed_by(&self.authority.facts)
+        is_old || is_early || !has_hosts || !self.may_keep_key(subject)
+    }
+
+    /// Whether the certificate shows that the key belongs to this node, under the present CA. Any
+    /// other key may be in a copy of the files that a rotation was to make worthless.
+    fn may_keep_key(&self, subject: &Subject) -> bool {
+        self.node.common_name == subject.name
+            && self.node.is_signed_by(&self.authority.facts)
+            && hash_of_key(&self.dir.join(NODE_KEY)).is_none_or(|key| key == self.node_key())
     }
 
     /// The CA that signs for this node.
@@ -246,10 +250,12 @@ pub(crate) struct NewNode {
 }
 
 impl NewNode {
-    /// Uses the key of an earlier attempt, or makes one. Nothing is written.
-    pub(crate) fn begin(dir: &Path) -> Result<NewNode, Report> {
+    /// Uses the key of an earlier attempt under the same CA, or makes one. Nothing is written.
+    pub(crate) fn begin(dir: &Path, authority: &str) -> Result<NewNode, Report> {
         let path = dir.join(NODE_KEY);
         let known = read(&path).map_err(|why| disk("read", &path, &why))?;
+        let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
+        let known = known.filter(|_| signer::current(dir).is_ok_and(|ours| ours.key == theirs.key));
         let key = match known.and_then(|text| KeyPair::from_pem(&text).ok()) {
             Some(key) => key,
             None => KeyPair::generate().map_err(|why| unusable(&path, &why))?,
@@ -320,7 +326,8 @@ pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
 pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
     for (name, _) in FILES {
         delete(&dir.join(name))?;
-        // A crash may have left a copy.
+        // A crash may have left a copy; up to 0.2.0, under the second name.
+        delete(&staged(&dir.join(name)))?;
         delete(&dir.join(name).with_extension("new"))?;
     }
     spooled(dir).iter().try_for_each(|(path, _)| delete(path))?;
@@ -341,17 +348,36 @@ fn set_aside(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Signs a new certificate for the node, whose key stays.
+/// Signs a new certificate for the node. The key stays if it may.
 pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
-    let authority = signer(dir)?;
-    let key = key_in(&dir.join(NODE_KEY))?;
-    let path = dir.join(NODE);
-    let certificate = authority.sign(subject, &key, terms(dir, subject, now));
-    let certificate = certificate.map_err(|why| unusable(&path, &why))?;
-    write(&path, &certificate, PUBLIC)?;
-    let (path, days) = (path.display().to_string(), subject.days);
-    tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
+    if !Pki::open(dir).is_ok_and(|pki| pki.may_keep_key(subject)) {
+        return replace_key(dir, subject, now);
+    }
+    let certificate = sign(dir, subject, &key_in(&dir.join(NODE_KEY))?, now)?;
+    write(&dir.join(NODE), &certificate, PUBLIC)?;
+    log_certificate(dir, subject);
     Ok(())
+}
+
+/// Gives the node a new key and its certificate. After a crash between the two files, the
+/// certificate is due.
+pub(super) fn replace_key(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
+    let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
+    let (certificate, key) = (sign(dir, subject, &key, now)?, key.serialize_pem());
+    let (key_file, cert_file) = (dir.join(NODE_KEY), dir.join(NODE));
+    write_all(dir, &[(&key_file, &key, SECRET), (&cert_file, &certificate, PUBLIC)])?;
+    log_certificate(dir, subject);
+    Ok(())
+}
+
+fn sign(dir: &Path, subject: &Subject, key: &KeyPair, now: Timestamp) -> Result<String, Report> {
+    let certificate = signer(dir)?.sign(subject, key, terms(dir, subject, now));
+    certificate.map_err(|why| unusable(&dir.join(NODE), &why))
+}
+
+fn log_certificate(dir: &Path, subject: &Subject) {
+    let (path, days) = (dir.join(NODE).display().to_string(), subject.days);
+    tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
 }
 
 /// The terms of a node certificate that no earlier revocation of its name covers.
@@ -432,13 +458,14 @@ mod tests {
         let pki = Pki::prepare(&first, "home", &subject(&["a"]), true).unwrap();
         // The second node was in another cluster before.
         Pki::prepare(&second, "garden", &subject(&["b"]), true).unwrap();
-        let node = NewNode::begin(&second).unwrap();
+        let node = NewNode::begin(&second, &pki.authority().unwrap()).unwrap();
         let request = node.request().unwrap();
         assert_eq!(Pki::requester(&request).unwrap(), node.id());
         let certificate = pki.sign_request(&request, &subject(&["b", NODE_NAME])).unwrap();
         node.write_key(&second, &pki.authority().unwrap()).unwrap();
         node.write_certificate(&second, &certificate, &pki.authority_key().unwrap()).unwrap();
-        assert_eq!(NewNode::begin(&second).unwrap().id(), node.id(), "it can go on");
+        let again = NewNode::begin(&second, &pki.authority().unwrap()).unwrap();
+        assert_eq!(again.id(), node.id(), "it can go on");
         let joined = Pki::open(&second).unwrap();
         assert_eq!(joined.authority_hash(), pki.authority_hash());
         assert!(joined.node.is_signed_by(&pki.authority.facts));

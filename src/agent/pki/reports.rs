@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::files::{read, replace};
+use super::files::{read, replace, replace_all};
 use crate::agent::errors::{Kind, Report, disk, quoted};
 
 pub(super) const AUTHORITY: &str = "ca.crt";
@@ -30,6 +30,10 @@ pub(super) fn delete(path: &Path) -> Result<(), Report> {
 
 pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
     replace(path, text, mode).map_err(|why| disk("write", path, &why))
+}
+
+pub(super) fn write_all(dir: &Path, files: &[(&Path, &str, u32)]) -> Result<(), Report> {
+    replace_all(files).map_err(|why| disk("write to", dir, &why))
 }
 
 pub(super) fn require(path: &Path) -> Result<String, Report> {
@@ -66,6 +70,17 @@ pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
         quoted(dir)
     );
     Kind::CERTIFICATES.report(what, fix).because(why)
+}
+
+/// The files of this node are a copy from before a rotation.
+pub(super) fn retired_authority(dir: &Path) -> Report {
+    let what =
+        format!("the CA in {} was replaced, and its certificates are refused", dir.display());
+    let fix = format!(
+        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node into {}, and restart",
+        quoted(dir)
+    );
+    Kind::CERTIFICATES.report(what, fix)
 }
 
 pub(super) fn bad_request(why: &dyn std::fmt::Display) -> Report {

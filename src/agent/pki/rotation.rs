@@ -4,7 +4,6 @@
 //! may have left. A node never drops the CA that signs for it, and never uses a new CA whose key
 //! it lacks: a ledger from a snapshot may be newer than the files.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use jiff::Timestamp;
@@ -14,9 +13,10 @@ use super::authority::{Authority, Subject, key_hash};
 use super::bundle::{Bundle, Ca};
 use super::files::{PUBLIC, SECRET};
 use super::ledger::{Ledger, Phase, Rotation, Step};
-use super::pki::Pki;
+use super::pki::{Pki, replace_key};
 use super::reports::{
     AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, bad_authority, delete, optional, require, write,
+    write_all,
 };
 use super::signer::{current, hash_of_key};
 use crate::agent::errors::{Kind, Report};
@@ -35,8 +35,29 @@ pub(super) fn begin(dir: &Path, cluster: &str, ledger: &Ledger) -> Result<Rotati
     let name = format!("kat cluster {cluster} {}", number + 1);
     let new = Authority::create(name, &key, now).map_err(|why| bad_authority(dir, &why))?;
     write(&dir.join(NEXT_KEY), &key.serialize_pem(), SECRET)?;
-    let (began, phase, members) = (now.as_second(), Phase::Announced, BTreeMap::new());
-    Ok(Rotation { number, began, old, new, phase, finishes: false, members })
+    Ok(Rotation::new(number, now.as_second(), old, new))
+}
+
+/// Gives a node that is alone a CA in place of a retired one, and trusts no other.
+pub(super) fn start_over(dir: &Path, cluster: &str, node: &Subject) -> Result<(), Report> {
+    let now = Timestamp::now();
+    let key = KeyPair::generate().map_err(|why| bad_authority(dir, &why))?;
+    let name = format!("kat cluster {cluster} {}", now.as_second());
+    let ca = Authority::create(name, &key, now).map_err(|why| bad_authority(dir, &why))?;
+    let (key_file, ca_file) = (dir.join(AUTHORITY_KEY), dir.join(AUTHORITY));
+    write_all(dir, &[(&key_file, &key.serialize_pem(), SECRET), (&ca_file, &ca, PUBLIC)])?;
+    let hint = "issue new client certificates, or put back the newest copy of pki/ and restart";
+    let text = "created a new CA: a rotation had replaced the one in the files of this node";
+    tracing::warn!(event = "ca_created", hint, "{text}");
+    [NEXT_KEY, EXPIRED].iter().try_for_each(|name| delete(&dir.join(name)))?;
+    replace_key(dir, node, now)
+}
+
+/// The key of this node, if it must not outlive the last rotation.
+pub(super) fn old_key(dir: &Path, ledger: &Ledger) -> Option<String> {
+    let (rotation, pki) = (ledger.rotation.as_ref()?, Pki::open(dir).ok()?);
+    let (old, key) = (Ca::parse(&rotation.old).ok()?, pki.node_key());
+    (pki.node().is_signed_by(&old.facts) || ledger.is_old_key(&key)).then_some(key)
 }
 
 /// Stores the key of the new CA, which another node has sent. Any other key is refused.
@@ -86,7 +107,12 @@ pub(super) fn follow(dir: &Path, ledger: &Ledger, node: &Subject) -> Result<Opti
     if hash_of_key(&dir.join(NEXT_KEY)).is_some_and(|next| next == new.key) {
         delete(&dir.join(NEXT_KEY))?;
     }
-    Pki::open(dir)?.renew_if_due(node)?;
+    let mut pki = Pki::open(dir)?;
+    if ledger.is_old_key(&pki.node_key()) {
+        replace_key(dir, node, Timestamp::now())?;
+    } else {
+        pki.renew_if_due(node)?;
+    }
     Ok(Some(if rotation.phase == Phase::Done { Step::Dropped } else { Step::Switched }))
 }
 

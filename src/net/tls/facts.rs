@@ -6,6 +6,7 @@ use x509_parser::prelude::FromDer as _;
 use super::names::Names;
 use super::options::BadTls;
 use super::pem::certificates;
+use super::signature::{PublicKey, Scheme};
 
 /// What a certificate says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +64,15 @@ impl CertificateFacts {
         let own = X509Certificate::from_der(&self.der);
         let issuer = X509Certificate::from_der(&issuer.der);
         let (Ok((_, own)), Ok((_, issuer))) = (own, issuer) else { return false };
-        own.issuer() == issuer.subject() && own.verify_signature(Some(issuer.public_key())).is_ok()
+        // By the algorithms of the verifier: no certificate that it accepts hides its issuer.
+        let (Ok(Some(key)), Ok(scheme)) = (
+            PublicKey::parse(issuer.public_key()),
+            Scheme::of_certificate(&own.signature_algorithm),
+        ) else {
+            return false;
+        };
+        own.issuer() == issuer.subject()
+            && key.verifies(scheme, own.tbs_certificate.as_ref(), &own.signature_value.data)
     }
 }
 

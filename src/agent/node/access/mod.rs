@@ -5,24 +5,28 @@
 //!                                                └─ revoke.rs ─┴─ others.rs
 //! ```
 //!
+//! `restored.rs` is the part of `snapshot restore` that concerns access.
+//!
 //! Each node keeps the ledger of `crate::agent::pki` in a file, and enforces that copy. Nodes
 //! replicate it through one key, which clients cannot write. If the key lacks entries, because a
 //! client has deleted it or a snapshot was restored, the nodes write it again.
 //!
 //! The ledger also holds the state of a CA rotation. Every node performs and reports its own steps,
 //! and a phase completes when all members have reported. Any node can therefore resume a rotation,
-//! and a member that is down or runs an older version only delays it. Nodes push the new CA key to
-//! each other's join port over TLS; no route returns it.
+//! and a member that is down only delays it. Nodes push the new CA key to each other's join port
+//! over TLS; no route returns it.
 
 mod others;
 mod removed;
 mod replicate;
+mod restored;
 mod revoke;
 mod rotate;
 mod routes;
 pub(super) mod wire;
 
 pub(super) use others::{is_current, laggards};
-pub(super) use replicate::{run, sync};
-pub(super) use routes::{for_admin, for_join_port, for_members};
+pub(super) use replicate::{merge_applied, run, sync};
+pub(super) use restored::SnapshotAccess;
+pub(super) use routes::{SUCCESSORS, for_admin, for_join_port, for_members};
 pub(crate) use wire::{Goal, RotationState};

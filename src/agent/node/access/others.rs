@@ -13,6 +13,9 @@ use crate::proto::etcdserverpb::Member;
 /// The route of the peer port that returns the hash of the revocations in force.
 pub(super) const DIGEST: &str = "/kat/access";
 
+/// The route of the peer port that a node has if it replaces its key in a rotation.
+pub(super) const REPLACES_KEY: &str = "/kat/access/replaces-key";
+
 /// How long a member may take to answer, and to enforce a new revocation.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
@@ -23,8 +26,20 @@ pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Caus
     if member == local.replica.identity().member.0 {
         return Ok(local.access.digest());
     }
-    match timeout(ANSWER_WITHIN, local.peers.page(MemberId(member), DIGEST)).await {
-        Ok(Ok(Some(digest))) => Ok(String::from_utf8_lossy(&digest).into_owned()),
+    read(local, member, DIGEST).await
+}
+
+/// Checks that a member can take part in a rotation. Release 0.2.0 would keep its key.
+pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), Cause> {
+    if member == local.replica.identity().member.0 {
+        return Ok(());
+    }
+    read(local, member, REPLACES_KEY).await.map(drop)
+}
+
+async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, Cause> {
+    match timeout(ANSWER_WITHIN, local.peers.page(MemberId(member), path)).await {
+        Ok(Ok(Some(text))) => Ok(String::from_utf8_lossy(&text).into_owned()),
         Ok(Ok(None)) => Err(Cause::OldVersion),
         Ok(Err(_)) | Err(_) => Err(Cause::Silent),
     }

@@ -84,7 +84,9 @@ fn add_revocation(
     }
     let namesakes = staying.values().filter(|node| node.name == name);
     let keys: Option<BTreeSet<_>> = namesakes.map(|node| node.key.clone()).collect();
-    let (is_ambiguous, spared) = (keys.is_none(), keys.unwrap_or_default());
+    let is_ambiguous = keys.is_none();
+    let keys = keys.into_iter().flatten();
+    let spared = keys.flat_map(|key| saved.ledger.with_later_keys(key)).collect();
     let (event, member) = ("node_revoked", id.as_str());
     if is_ambiguous {
         let hint = "kat-agent cert rotate-ca   revokes its access";

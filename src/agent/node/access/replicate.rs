@@ -21,7 +21,7 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::state::StateStore as _;
 
 /// The key of the ledger. It is below the prefix that no version lets clients write.
-const KEY: &str = "/kat/join/access";
+pub(super) const KEY: &str = "/kat/join/access";
 
 /// The route of the join port that receives the key of a new CA.
 pub(super) const NEW_KEY: &str = "/join/new-authority";
@@ -36,10 +36,13 @@ const SEND_WITHIN: Duration = Duration::from_secs(5);
 
 /// The value of the key.
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    /// The UID of the cluster. A snapshot of another cluster brings no ledger along.
+pub(super) struct Stored {
+    /// The UID of the cluster, and the key of the writer's CA. A snapshot of another cluster brings
+    /// its ledger along only together with its CA.
     uid: String,
-    ledger: Ledger,
+    #[serde(default)]
+    authority: String,
+    pub(super) ledger: Ledger,
 }
 
 /// Follows the store and the members. It never returns.
@@ -103,11 +106,21 @@ pub(in crate::agent::node) async fn sync(local: &NodeContext) -> Result<(), Repo
     if !member_ids(local).contains(&own) {
         return recorded;
     }
+    let renewed = local.access.renew_if_revoked(&subject(&local.location.config()));
+    let followed = follow_rotation(local, &own).await;
+    publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
+}
+
+async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
     let config = local.location.config();
     let (node, url) = (subject(&config), config.api_url().to_string());
-    let renewed = local.access.renew_if_revoked(&node);
-    let followed = local.access.follow_rotation(&node, &own, &url);
-    publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
+    let step = local.access.follow_rotation(&node, own)?;
+    if step.is_none() && member_ids(local).len() == 1 {
+        local.access.replace_retired_ca(&config.name, &node)?;
+    }
+    // Before the report, at which the other nodes close the old connections.
+    local.access.if_keys_changed(local.peers.reconnect()).await;
+    step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
 }
 
 async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
@@ -138,7 +151,9 @@ pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
     if ledger == stored {
         return advanced;
     }
-    let value = Stored { uid: local.record()?.uid, ledger };
+    let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
+    let (uid, authority) = (local.record()?.uid, authority.unwrap_or_default());
+    let value = Stored { uid, authority, ledger };
     let value = serde_json::to_vec(&value).expect("the ledger is plain data");
     let put = local.state.put(KEY, &value).await;
     put.map(drop).map_err(|why| store("store the revocations", &why))
@@ -149,7 +164,7 @@ fn member_ids(local: &NodeContext) -> Vec<String> {
 }
 
 /// Merges the value that the store of this node has, which needs no quorum.
-pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
+pub(in crate::agent::node) fn merge_applied(local: &NodeContext) -> Ledger {
     let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
     let found = found.and_then(|found| found.kvs.into_iter().next());
@@ -158,7 +173,10 @@ pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
 
 /// Merges a value of the key. Returns its ledger, which is empty if the value has none of ours.
 fn merge(local: &NodeContext, value: &[u8]) -> Ledger {
-    let is_ours = |stored: &Stored| local.record().is_ok_and(|record| record.uid == stored.uid);
+    let is_ours = |stored: &Stored| {
+        local.record().is_ok_and(|record| record.uid == stored.uid)
+            || local.access.shares_ca(&stored.ledger, &stored.authority)
+    };
     let Some(stored) = serde_json::from_slice(value).ok().filter(is_ours) else {
         return Ledger::default();
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::others::{ask, id, laggard};
+use super::others::{check_rotates, id, laggard};
 use super::replicate::{merge_applied, refresh, sync};
 use super::wire::{Cause, Goal, Laggard, RotationState};
 use crate::agent::errors::{Kind, Report};
@@ -21,9 +21,10 @@ pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationSt
     match goal {
         Goal::Look => drop(merge_applied(local)),
         Goal::TrustBoth => begin(local).await?,
-        Goal::DropOld => local.access.update(|saved| {
-            let trusted = saved.ledger.rotation.as_mut().filter(|it| it.phase == Phase::Trusted);
-            trusted.into_iter().for_each(|rotation| rotation.finishes = true);
+        Goal::DropOld => finish(local).await?,
+        Goal::Reported => local.access.update(|saved| {
+            let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == Phase::Done);
+            done.into_iter().for_each(|rotation| rotation.is_reported = true);
         })?,
     }
     if goal != Goal::Look {
@@ -42,17 +43,39 @@ async fn begin(local: &NodeContext) -> Result<(), Report> {
             return Ok(());
         }
     }
-    let unable = waiting(local, None, &members).await;
-    if !unable.is_empty() {
-        let why: Vec<_> = unable.iter().map(Laggard::to_string).collect();
-        let what = "the CA cannot be rotated now: every member must take part";
-        let fix = "bring all nodes up with this version (kat-agent status   shows them), and run \
-                   the same command again: nothing was changed";
-        return Err(Kind::UNSAFE.report(what, fix).because(why.join("\n")));
-    }
+    refuse_for(&waiting(local, None, &members).await)?;
     local.access.begin_rotation(&local.record()?.cluster_name)?;
     tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
     Ok(())
+}
+
+/// Lets the nodes switch to the new CA, and notes that a command waits for that.
+async fn finish(local: &NodeContext) -> Result<(), Report> {
+    if local.access.ledger().open_rotation().is_some_and(|open| !open.finishes) {
+        let mut unable = waiting(local, None, &local.replica.reader().members()).await;
+        unable.retain(|laggard| laggard.cause == Cause::OldVersion);
+        refuse_for(&unable)?;
+    }
+    let awaited = (Timestamp::now().as_second(), local.replica.identity().cluster.to_string());
+    local.access.update(|saved| {
+        if let Some(rotation) =
+            saved.ledger.rotation.as_mut().filter(|it| it.phase >= Phase::Trusted)
+        {
+            rotation.finishes = true;
+            rotation.awaited = rotation.awaited.take().max(Some(awaited));
+        }
+    })
+}
+
+fn refuse_for(unable: &[Laggard]) -> Result<(), Report> {
+    if unable.is_empty() {
+        return Ok(());
+    }
+    let why: Vec<_> = unable.iter().map(Laggard::to_string).collect();
+    let what = "the CA cannot be rotated now: every member must take part, and replace its key";
+    let fix = "bring all nodes up with this version (kat-agent status   shows them), and run the \
+               same command again: nothing was changed";
+    Err(Kind::UNSAFE.report(what, fix).because(why.join("\n")))
 }
 
 /// The rotation, as long as a member has a step to do.
@@ -89,10 +112,10 @@ async fn cause(
     rotation: Option<&Rotation>,
     member: &Member,
 ) -> Option<Laggard> {
-    let cause = match ask(local, member.id).await {
+    let cause = match check_rotates(local, member.id).await {
         Err(cause) => cause,
-        Ok(_) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => Cause::LacksKey,
-        Ok(_) => Cause::Slow,
+        Ok(()) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => Cause::LacksKey,
+        Ok(()) => Cause::Slow,
     };
     Some(laggard(member, cause))
 }
@@ -106,6 +129,10 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         None => (Pki::open(&local.paths.pki_dir)?.ca().key.clone(), String::new()),
     };
     let clients = &clients_of(&ledger, &old) - &clients_of(&ledger, &new);
+    let ended = ledger.rotation.as_ref().filter(|it| open.is_none() && key(&it.new) == old);
+    let (cluster, now) = (local.replica.identity().cluster.to_string(), Timestamp::now());
+    let keeping =
+        members.iter().filter(|it| ended.is_some() && !ledger.kept_keys(&id(it)).is_empty());
     Ok(RotationState {
         cluster: local.record()?.cluster_name,
         is_open: open.is_some(),
@@ -113,8 +140,20 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         finishes: open.is_some_and(|rotation| rotation.finishes),
         waiting: waiting(local, open, &members).await,
         clients: clients.into_iter().collect(),
-        exposed_to: ledger.exposed_to(),
+        exposed_to: exposed_to(&ledger, &members),
+        is_unreported: ended.is_some_and(|it| it.is_unreported(&cluster, now.as_second())),
+        kept_keys: keeping.map(|member| member.name.clone()).collect(),
     })
+}
+
+/// The former members that have had the key of the newest CA. Those that a recovery or a restore
+/// has left behind are known only by their ids.
+fn exposed_to(ledger: &Ledger, members: &[Member]) -> Vec<String> {
+    let took_part = ledger.rotation.iter().flat_map(|rotation| rotation.members.keys());
+    let lost = took_part.filter(|it| {
+        !ledger.removed.contains_key(*it) && members.iter().all(|member| id(member) != **it)
+    });
+    ledger.exposed_to().into_iter().chain(lost.map(|id| format!("member {id}"))).collect()
 }
 
 /// The clients that have a valid certificate of a CA.

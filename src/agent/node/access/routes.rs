@@ -1,16 +1,21 @@
 //! The routes about certificates: of the admin socket, of the peer port, and of the join port.
 
+use std::collections::BTreeMap;
+
 use axum::Router;
 use axum::extract::State;
 use axum::response::Json;
 use axum::routing::{get, post};
 
-use super::others::DIGEST;
+use super::others::{DIGEST, REPLACES_KEY};
 use super::replicate::{NEW_KEY, refresh};
 use super::wire::{Goal, Revoked, RotationState};
 use super::{revoke, rotate};
 use crate::agent::admin::Refusal;
 use crate::agent::node::context::node::NodeContext;
+
+/// The route of the join port that returns the endorsements of the cluster's CAs.
+pub(in crate::agent::node) const SUCCESSORS: &str = "/join/successors";
 
 type Answer<T> = Result<Json<T>, Refusal>;
 
@@ -24,12 +29,19 @@ pub(in crate::agent::node) fn for_admin() -> Router<NodeContext> {
 
 /// The routes of the peer port.
 pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
-    Router::new().route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
+    Router::new()
+        .route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
+        .route(REPLACES_KEY, get(async || "true"))
 }
 
-/// The routes of the join port. The sender needs no certificate: only the expected key is taken.
+/// The routes of the join port. The caller needs no certificate: only the expected key is taken,
+/// and endorsements are public.
 pub(in crate::agent::node) fn for_join_port() -> Router<NodeContext> {
-    Router::new().route(NEW_KEY, post(receive_key))
+    Router::new().route(NEW_KEY, post(receive_key)).route(SUCCESSORS, get(successors))
+}
+
+async fn successors(State(local): State<NodeContext>) -> Json<BTreeMap<String, String>> {
+    Json(local.access.ledger().successors)
 }
 
 async fn publish(State(local): State<NodeContext>) -> Answer<()> {

@@ -15,7 +15,7 @@ pub(crate) struct Laggard {
 pub(crate) enum Cause {
     /// It does not answer.
     Silent,
-    /// Its version knows neither revocation nor rotation.
+    /// Its version cannot do it.
     OldVersion,
     /// It answers, and has not done it yet.
     Slow,
@@ -55,6 +55,8 @@ pub(crate) enum Goal {
     TrustBoth,
     /// All nodes have certificates of the new CA, and trust only that one.
     DropOld,
+    /// The operator has seen the end of the rotation: the next command begins another.
+    Reported,
 }
 
 /// The state of the rotation.
@@ -74,4 +76,10 @@ pub(crate) struct RotationState {
     pub(crate) clients: Vec<String>,
     /// The nodes that were removed after the newest CA was made, and so have had its key.
     pub(crate) exposed_to: Vec<String>,
+    /// Whether the last rotation has ended after its command was interrupted.
+    #[serde(default)]
+    pub(crate) is_unreported: bool,
+    /// The members that still use a key from before the last rotation, which has ended.
+    #[serde(default)]
+    pub(crate) kept_keys: Vec<String>,
 }

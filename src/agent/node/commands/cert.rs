@@ -46,7 +46,7 @@ pub(crate) async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationStat
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
     loop {
         let is_reached = match goal {
-            Goal::Look => true,
+            Goal::Look | Goal::Reported => true,
             Goal::TrustBoth => !state.is_open || state.is_trusted,
             Goal::DropOld => !state.is_open,
         };

@@ -123,7 +123,7 @@ impl Attempt {
         news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
-        let node = NewNode::begin(&paths.pki_dir)?;
+        let node = NewNode::begin(&paths.pki_dir, &greeting.authority)?;
         let credentials = Credentials { token: token.id, secret: token.secret, key: node.id() };
         let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
         let question = Question { credentials, node: node_name, allow_degraded };

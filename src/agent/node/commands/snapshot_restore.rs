@@ -20,6 +20,7 @@ use crate::agent::config::{Config, Inputs, Purpose, Spec, Stored, load};
 use crate::agent::errors::{Failure, Kind, Report, disk};
 use crate::agent::log::printable;
 use crate::agent::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
+use crate::agent::node::access::SnapshotAccess;
 use crate::agent::node::backup::check::{Hash, check};
 use crate::agent::node::backup::destination::Destination;
 use crate::agent::node::backup::directory::{self, find};
@@ -97,6 +98,7 @@ pub struct PlannedRestore {
     pub plan: RestorePlan,
     file: File,
     keys: Keys,
+    access: SnapshotAccess,
     record: Record,
     config: Config,
     paths: Paths,
@@ -136,8 +138,11 @@ pub fn plan(
     let path = &options.file;
     let input = Input::open(path, &data_dir, progress)?;
     let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
-    let mut keys = Keys::default();
-    let examined = check(path, &input.file, hash, progress, &mut |row| keys.take(row))?;
+    let (mut keys, mut access) = (Keys::default(), SnapshotAccess::default());
+    let examined = check(path, &input.file, hash, progress, &mut |row| {
+        keys.take(row);
+        access.take(row);
+    })?;
     let has_old_store = old.is_some();
     let (record, config) = match old {
         Some(record) => (restored_record(record), place.config),
@@ -165,7 +170,7 @@ pub fn plan(
     };
     let next = start_command(&data_dir, &inputs.environment);
     let (file, paths) = (input.file, place.paths);
-    Ok(PlannedRestore { plan, file, keys, record, config, paths, destination, next })
+    Ok(PlannedRestore { plan, file, keys, access, record, config, paths, destination, next })
 }
 
 /// Returns the record of the node in a data directory, and refuses one that holds something else.
@@ -213,6 +218,12 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
 }
 
 impl PlannedRestore {
+    /// The warning about the certificates that the restore may let in again.
+    pub(crate) fn warning(&self) -> String {
+        let lines = self.access.warning(&self.paths.pki_dir);
+        format!("Warning      {}", lines.join("\n             "))
+    }
+
     /// Raises the revision above one that clients have seen, or by another amount than the default.
     pub(crate) fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
         if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
@@ -308,7 +319,7 @@ impl PlannedRestore {
         let import_as = ImportAs::NewCluster {
             genesis,
             revisions_skipped: (self.plan.revision_after - self.plan.revision).unsigned_abs(),
-            changes: self.keys.changes(&cluster),
+            changes: self.access.delete_tokens(self.keys.changes(&cluster)),
             keeps_alarms: false,
         };
         let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());

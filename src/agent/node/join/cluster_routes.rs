@@ -1,6 +1,6 @@
 //! The routes that joining nodes call, over TLS on the join port (`apiPort`).
 //!
-//! The clients have no certificate yet. Each request but the first shows a token.
+//! The clients have no certificate yet. Each request of a join but the first shows a token.
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use super::admission;
 use super::wire::{Admission, Application, Credentials, Greeting, Offer, Question, Standing};
 use crate::agent::admin::Refusal;
-use crate::agent::node::access;
 use crate::agent::node::context::node::NodeContext;
+use crate::agent::node::{access, survivors};
 use crate::agent::pki::Pki;
 use crate::api::{Listener, serve_pages};
 
@@ -32,6 +32,7 @@ pub(crate) async fn serve(local: NodeContext, listener: Listener) {
         .route("/join/complete", post(complete))
         .route("/join/cancel", post(cancel))
         .merge(access::for_join_port())
+        .merge(survivors::for_join_port())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(local);
     serve_pages(listener, routes, CancellationToken::new()).await;

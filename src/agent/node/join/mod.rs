@@ -41,5 +41,5 @@ pub(super) use absent::run;
 pub(super) use admitted::admitted;
 pub(super) use changes::change;
 pub use removal::Removal;
-pub(super) use tokens::KEYS;
+pub(super) use tokens::{KEYS, PREFIX as TOKENS};
 pub use wire::{NewToken, TokenRow};

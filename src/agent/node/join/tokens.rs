@@ -14,7 +14,7 @@ use crate::state::{Compare, KV, Op, StateStore};
 
 /// What clients of the store can read and delete, but not write.
 pub(crate) const KEYS: &str = "/kat/join/";
-const PREFIX: &str = "/kat/join/tokens/";
+pub(crate) const PREFIX: &str = "/kat/join/tokens/";
 
 /// How long a token is kept after it has expired, in seconds.
 const KEPT_SECONDS: i64 = 24 * 3600;

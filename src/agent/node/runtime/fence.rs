@@ -9,22 +9,31 @@
 //! - that names this cluster or that member as replaced (`survivors.rs`). A node of another cluster
 //!   at the address, or a copy that was restored elsewhere, stops nothing.
 //!
+//! A revocation does not keep a node from asking. After a rotation in the new cluster, no handshake
+//! on the peer port succeeds; the node then asks on the join port beside it, and trusts the CAs
+//! that descend from its own.
+//!
 //! The node disconnects from raft at once, but answers on its peer port a little longer: old nodes
 //! that cannot reach the new cluster learn it from there.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::Uri;
 use tokio::time::sleep;
 
 use crate::agent::errors::Report;
+use crate::agent::node::access::SUCCESSORS;
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::lineage::record_replacement;
 use crate::agent::node::data_dir::refusals::replaced;
-use crate::agent::node::survivors::{Answer, PAGE};
+use crate::agent::node::survivors::{Answer, ON_JOIN_PORT, PAGE};
+use crate::agent::pki::{NODE_NAME, Pki, descendants};
+use crate::api::{AgentClient, ClientTls};
 use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
 
@@ -93,8 +102,27 @@ async fn ask_all(local: &NodeContext) -> Option<String> {
 async fn ask(local: &NodeContext, member: &Member, url: &str) -> Option<String> {
     let own = local.replica.identity();
     let path = format!("{PAGE}{}?{}", own.cluster, own.member);
-    let body = local.peers.read_route(url, &path, ANSWER_WITHIN).await.ok()??;
-    Answer::parse(&body, member).ok()?.replacement(member)
+    let body = match local.peers.read_route(url, &path, ANSWER_WITHIN).await {
+        // The kind of a failed handshake.
+        Err(why) if why.kind() == ErrorKind::InvalidData => ask_after_rotation(local, url).await,
+        answer => answer.ok()?,
+    };
+    Answer::parse(&body?, member).ok()?.replacement(member)
+}
+
+/// Asks the node beside a peer URL, if its CA descends from one that this node trusts.
+async fn ask_after_rotation(local: &NodeContext, peer_url: &str) -> Option<Bytes> {
+    let url = local.config.api_url_beside(peer_url)?.to_string();
+    let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;
+    let trusted = Pki::open(&local.paths.pki_dir).and_then(|pki| pki.trusted()).ok()?;
+    let later = descendants(trusted, &serde_json::from_slice(&successors).ok()?);
+    let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_NAME);
+    get(tls, &url, &format!("{ON_JOIN_PORT}{}", local.replica.identity().cluster)).await
+}
+
+async fn get(tls: ClientTls, url: &str, path: &str) -> Option<Bytes> {
+    let (status, body) = AgentClient::new(tls).ask(url, path, None, ANSWER_WITHIN).await.ok()?;
+    status.is_success().then_some(body)
 }
 
 /// Whether only a node of this cluster's CA, or a process of this machine, can serve a URL.

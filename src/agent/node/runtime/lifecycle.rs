@@ -37,7 +37,7 @@ use crate::agent::node::keys::{self, Cluster};
 use crate::agent::node::moves::{self};
 use crate::agent::node::options::{api_options, history, quota, replica_options};
 use crate::agent::node::ports::{Ports, Served};
-use crate::agent::node::{certificates, space};
+use crate::agent::node::{access, certificates, space};
 use crate::agent::pki::{Access, NodeTls};
 use crate::agent::process::{Stop, notify, set_repair};
 use crate::api::Exclusion;
@@ -128,6 +128,7 @@ impl Node {
             memory: Arc::default(),
             samples: Arc::default(),
         };
+        access::merge_applied(&local);
         let Listeners { clients, peers, metrics } = listeners;
         let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
         member.connect();
@@ -154,18 +155,17 @@ impl Node {
             background.spawn(join::serve(local.clone(), listener));
         }
         let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
-        let (member_here, seen) = (&member, None);
         let serving = Serving {
             environment,
             config,
             location: Arc::clone(&local.location),
             paths,
             record,
-            member: member_here,
+            member: &member,
             state,
             stop,
             begin,
-            seen,
+            seen: None,
         };
         let outcome = fence::unless_replaced(local, serving.run(on_ready)).await;
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");

@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
 use crate::agent::access::must;
-use crate::agent::joining::{B, C, node};
+use crate::agent::joining::{B, C, node, token};
 use crate::agent::{Host, Process, block_on, connect, until};
 use crate::process::peer;
 
@@ -123,6 +123,14 @@ fn unrecorded(host: &Host, name: &str) {
     fs::write(host.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
 }
 
+/// Starts a watch of the keys that begin with `k`, whose events go to its log.
+fn watch(host: &Host, number: u16, files: &str) -> Process {
+    // `Process` keeps only the standard error.
+    let (client, mut watch) = (etcdctl(host, number, files), Command::new("sh"));
+    watch.args(["-c", "exec \"$@\" >&2", "sh"]).arg(client.get_program()).args(client.get_args());
+    Process::start(watch.args(["watch", "--prefix", "k"]), host.path("watch.log"))
+}
+
 /// Starts the first node again, and waits until it leads.
 fn restart(host: &Host, log: &str) -> Process {
     let mut agent = host.start(log, &["run"]);
@@ -158,10 +166,7 @@ fn a_revocation_holds_on_all_nodes_and_cannot_be_undone() {
     unrecorded(&host, "dave");
     run(&host, "snapshot save before.db");
     assert!(is_served(&host, 1, "alice") && is_served(&host, 1, "dave"));
-    // `Process` keeps only the standard error.
-    let (alice, mut watch) = (etcdctl(&host, 1, "alice"), Command::new("sh"));
-    watch.args(["-c", "exec \"$@\" >&2", "sh"]).arg(alice.get_program()).args(alice.get_args());
-    let watch = Process::start(watch.args(["watch", "--prefix", "k"]), host.path("watch.log"));
+    let watch = watch(&host, 1, "alice");
     until("the watch is open", || {
         must_write(&host, 0, "bob");
         watch.log().contains("value").then_some(())
@@ -190,7 +195,8 @@ fn a_revocation_holds_on_all_nodes_and_cannot_be_undone() {
 
     second.stop();
     first.stop();
-    run(&host, "snapshot restore before.db --confirm home");
+    let said = run(&host, "snapshot restore before.db --confirm home");
+    assert!(said.contains("A revocation or CA rotation that is neither"), "{said}");
     let _first = restart(&host, "run.log");
     check(0);
 }
@@ -242,7 +248,7 @@ fn the_ca_is_rotated_without_a_failed_write() {
     let (_second, _third) = (b.join(), c.join());
     let pki = [host.data_dir(), b.data_dir(), c.data_dir()].map(|dir| dir.join("pki"));
     let files = |name: &str| pki.clone().map(|dir| fs::read_to_string(dir.join(name)).unwrap());
-    let old = files("ca.key");
+    let (old, old_keys) = (files("ca.key"), files("node.key"));
     copy_files(&pki[2], &host.path("old"));
     std::thread::scope(|scope| {
         let endpoint = format!("http://127.0.0.1:{}", host.client_port + 4);
@@ -256,6 +262,7 @@ fn the_ca_is_rotated_without_a_failed_write() {
     });
     let (keys, authorities) = (files("ca.key"), files("ca.crt"));
     assert!(keys.iter().all(|key| *key == keys[0] && *key != old[0]));
+    assert!(files("node.key").iter().all(|key| !old_keys.contains(key)));
     assert!(authorities.iter().all(|it| it.matches("BEGIN").count() == 1));
     assert_eq!(status_of(&host, host.client_port + 1, "/members", "old/node"), "000");
     assert_eq!(status_of(&host, host.client_port + 1, "/members", "node-c/pki/node"), "200");
@@ -296,8 +303,70 @@ fn a_rotation_waits_for_clients_and_for_nodes_that_are_down() {
         run(&host, "cert rotate-ca --dry-run --json").contains("\"none\"").then_some(())
     });
     assert!((0..3).all(|number| !is_served(&host, number, "alice")));
+    // The repeated command makes no third CA.
+    assert!(run(&host, "cert rotate-ca --confirm home --json").contains("\"done\""));
     must_write(&host, 2, "new/alice");
     assert_eq!(states(&host, "alice").iter().filter(|it| *it == "untrusted").count(), 1);
+    let (exit, said) = host.refused(&from_b);
+    assert!(exit == 12 && said.contains("needed by alice"), "the next one begins: {said}");
+}
+
+#[test]
+fn a_copy_of_the_keys_is_worthless_after_a_rotation_and_after_a_restore() {
+    let host = secured();
+    let mut first = host.init();
+    let pki = host.data_dir().join("pki");
+    let copy = |from: &Path, to: &Path| {
+        copy_files(from, to);
+        fs::copy(from.join("ca.key"), to.join("ca.key")).unwrap();
+    };
+    copy(&pki, &host.path("old"));
+    let watch = watch(&host, 0, "old/node");
+    until("the watch is open", || {
+        must_write(&host, 0, "old/node");
+        watch.log().contains("value").then_some(())
+    });
+    run(&host, "cert rotate-ca");
+    let mut member = etcdctl(&host, 0, "kat-agent/etcd/pki/node");
+    must(&member.args(["--command-timeout=30s", "put", "k2", "secret"]).output().unwrap());
+    first.wait_for("closed a connection");
+    let deleted = token(&host, &[]);
+    run(&host, "snapshot save new.db");
+    first.stop();
+    assert!(!watch.log().contains("secret"));
+
+    // A new machine gets the outdated copy.
+    fs::remove_dir_all(host.data_dir()).unwrap();
+    copy(&host.path("old"), &pki);
+    let said = run(&host, "snapshot restore new.db --confirm home --node-name node-a");
+    assert!(said.contains("from before a CA rotation"), "{said}");
+    let mut first = restart(&host, "run.log");
+    assert!(!is_served(&host, 0, "old/node"));
+    first.wait_for("created a new CA");
+    until("the node's files work", || is_served(&host, 0, "kat-agent/etcd/pki/node").then_some(()));
+    assert!(!is_served(&host, 0, "old/node"));
+    let id = deleted["token"].as_str().unwrap().split('.').nth(1).unwrap();
+    assert!(!run(&host, "token list").contains(id), "a restore brings back no token");
+}
+
+#[test]
+fn lost_nodes_stop_although_they_are_revoked_or_their_ca_is_replaced() {
+    let host = secured();
+    let (b, c) = (node(&host, B), node(&host, C));
+    [host.init(), b.join(), c.join()].iter_mut().for_each(Process::kill);
+    let said = run(&host, "recover --confirm home");
+    assert!(said.contains("revoked while this node was away"), "{said}");
+    let _first = restart(&host, "run.log");
+    let assert_stops = |mut lost: Process| {
+        assert_eq!(lost.end().code(), Some(13), "{}", lost.log());
+        assert!(lost.log().contains("node-a was recovered or restored"), "{}", lost.log());
+    };
+    run(&host, "cert revoke node-b");
+    assert_eq!(status_of(&host, host.client_port + 1, "/members", "node-b/pki/node"), "403");
+    assert_stops(b.run());
+    run(&host, "cert rotate-ca");
+    run(&host, "cert rotate-ca");
+    assert_stops(c.run());
 }
 
 #[test]
