@@ -117,7 +117,7 @@ bench: rocksdb peers
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.
 FUZZ_SECONDS := 60
-FUZZ_TARGETS := requests json bolt wal snap entry snapshot segment
+FUZZ_TARGETS := requests json bolt wal snap entry snapshot segment certificate peer
 FUZZ := $(TARGET)/fuzz
 FUZZER := $(TARGET)/release/examples/kat-fuzz
 CORPUS := tests/fuzz/corpus

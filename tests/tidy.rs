@@ -23,7 +23,7 @@ use scanner::{File, Finding, read_house, words};
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["cli", "agent"]),
     ("cli", &["agent", "ids", "proto", "small_file"]),
-    ("fuzz", &["api", "replica", "store", "engine", "ids", "proto"]),
+    ("fuzz", &["api", "transport", "net", "replica", "store", "engine", "ids", "proto"]),
     (
         "agent",
         &[

@@ -1,5 +1,5 @@
 //! The targets of `make fuzz`: the parsers of client requests, of files that an operator
-//! supplies, and of what stock etcd writes.
+//! supplies, of what stock etcd writes, and of the certificates and messages of peers.
 //!
 //! A target takes arbitrary bytes and panics when it finds a bug. Its seeds are built here from
 //! valid messages. The fuzzer (`tests/fuzz/`) mutates them and keeps inputs that reach new code.

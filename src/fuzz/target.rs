@@ -2,6 +2,8 @@
 
 use super::{bolt, etcd, json, requests};
 use crate::engine::segments;
+use crate::net::tls;
+use crate::transport;
 
 /// A function that is fuzzed.
 #[derive(Debug)]
@@ -65,6 +67,18 @@ pub const TARGETS: &[Target] = &[
         run: segments::fuzz::run,
         seeds: segments::fuzz::seeds,
         found: include_str!("../../tests/fuzz/corpus/segment.hex"),
+    },
+    Target {
+        name: "certificate",
+        run: tls::fuzz::run,
+        seeds: tls::fuzz::seeds,
+        found: include_str!("../../tests/fuzz/corpus/certificate.hex"),
+    },
+    Target {
+        name: "peer",
+        run: transport::fuzz::run,
+        seeds: transport::fuzz::seeds,
+        found: include_str!("../../tests/fuzz/corpus/peer.hex"),
     },
 ];
 

@@ -44,3 +44,30 @@ fn any_byte_may_be_another() {
         }
     }
 }
+
+#[test]
+fn certificates_and_peer_streams_may_change_in_several_places() {
+    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut below = |bound: usize| {
+        random ^= random << 13;
+        random ^= random >> 7;
+        random ^= random << 17;
+        usize::try_from(random >> 40).unwrap() % bound
+    };
+    for target in TARGETS.iter().filter(|target| ["certificate", "peer"].contains(&target.name)) {
+        let corpus = target.corpus();
+        for _ in 0..4000 {
+            let mut bytes = corpus[below(corpus.len())].clone();
+            for _ in 0..=below(3) {
+                let (at, byte) = (below(bytes.len()), u8::try_from(below(256)).unwrap());
+                match below(8) {
+                    0 => bytes.insert(at, byte),
+                    1..4 => bytes[at] = byte,
+                    _ => bytes[at] ^= 1 << (byte % 8),
+                }
+            }
+            let ran = std::panic::catch_unwind(|| (target.run)(&bytes));
+            assert!(ran.is_ok(), "{}: {}", target.name, hex::encode(&bytes));
+        }
+    }
+}

@@ -29,6 +29,8 @@ mod agreement;
 mod calls;
 mod codec;
 mod finish;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod history;
 mod identity;
 mod incoming;

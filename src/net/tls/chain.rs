@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::time::ASN1Time;
 
 use super::authorities::Authorities;
-use super::signature::Scheme;
+use super::signature::{PublicKey, Scheme};
 use super::x509::Certificate;
 use super::{constraints, policies};
 
@@ -63,6 +63,9 @@ pub(super) fn verify(
     let leaf = Certificate::parse(der).map_err(Refusal::bad)?;
     let intermediates = intermediates.iter().map(|der| Certificate::parse(der));
     let intermediates = intermediates.collect::<Result<Vec<_>, _>>().map_err(Refusal::bad)?;
+    if intermediates.iter().chain([&leaf]).flat_map(|it| &it.key).any(PublicKey::is_too_large) {
+        return Err(Refusal::bad("a certificate has an RSA key larger than 8192 bits"));
+    }
     check_validity(&leaf, now)?;
     if authorities.contains(der) {
         return check_chain(&[&leaf], purpose);

@@ -11,7 +11,7 @@ use x509_parser::x509::X509Version;
 
 use super::file::TlsFile;
 use super::options::BadTls;
-use super::pem;
+use super::{pem, structure};
 
 /// The size limit of a list: about half a million entries.
 const BYTES_MAX: u64 = 32 << 20;
@@ -33,13 +33,14 @@ fn check_in(file: TlsFile<'_>, der: &[u8], shown: &[CertificateDer<'_>]) -> Resu
         let content = "holds a list of version 1: set `crlnumber` in the CA's OpenSSL settings";
         return Err(file.error("x509: unsupported crl version", content));
     }
+    let malformed = || file.error("x509: malformed crl", "holds a malformed revocation list");
+    let revoked = structure::revoked_serials(der).ok_or_else(malformed)?;
     for certificate in shown {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
             return Err(BadTls("x509: malformed certificate".to_owned()));
         };
         let serial = without_zeros(certificate.raw_serial());
-        let mut revoked = list.iter_revoked_certificates();
-        if revoked.any(|revoked| without_zeros(revoked.raw_serial()) == serial) {
+        if revoked.iter().any(|revoked| without_zeros(revoked) == serial) {
             let hex = hex::encode(serial);
             return Err(BadTls(format!("transport: certificate serial {hex} revoked")));
         }

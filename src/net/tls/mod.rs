@@ -9,7 +9,7 @@
 //!
 //!   own certificate   certificate.rs, private_key.rs
 //!   the other side's  verifier.rs: authorities.rs, names.rs, chain.rs, constraints.rs, policies.rs
-//!   formats           file.rs, pem.rs, x509.rs, signature.rs
+//!   formats           file.rs, pem.rs, x509.rs, signature.rs; structure.rs, der.rs, syntax.rs
 //! ```
 //!
 //! `facts.rs` reads names and dates from a certificate, for the agent that renews it.
@@ -30,9 +30,12 @@ mod chain;
 mod connect;
 mod constraints;
 mod crl;
+mod der;
 mod facts;
 mod file;
 mod flags;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod names;
 mod options;
 mod pem;
@@ -41,6 +44,8 @@ mod private_key;
 mod reverse;
 mod revocations;
 mod signature;
+mod structure;
+mod syntax;
 #[cfg(test)]
 mod testing;
 mod verifier;

@@ -118,7 +118,11 @@ pub(super) fn text(value: &Any<'_>) -> Option<String> {
             let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else {
                 return None;
             };
-            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
+            let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {
+                0xfdd0..=0xfdef | 0xfffe.. => None,
+                code => char::from_u32(code.into()),
+            };
+            units.iter().map(character).collect()
         }
         _ => None,
     }

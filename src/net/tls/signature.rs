@@ -19,8 +19,13 @@ use x509_parser::public_key::RSAPublicKey;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
+use super::der::{Der, INTEGER, SEQUENCE};
+
 /// The sizes of RSA keys whose signatures count.
 pub(super) const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
+
+/// The largest RSA key that the other side of a handshake may send; Go's limit.
+const SENT_RSA_BYTES_MAX: usize = 1024;
 
 /// The sizes of RSA keys that ring verifies, in bytes.
 const RING_RSA_BYTES: RangeInclusive<usize> = 256..=1024;
@@ -114,7 +119,7 @@ impl Scheme {
     }
 }
 
-/// The hash of RSA-PSS parameters. The verification itself fails for another mask function.
+/// The hash of RSA-PSS parameters, which the mask function MGF1 must use too.
 fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
     let parameters = RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?;
     let (oid, hash) = match parameters.salt_length() {
@@ -123,7 +128,18 @@ fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
         64 => (oid::OID_NIST_HASH_SHA512, Hash::Sha512),
         _ => return None,
     };
-    (*parameters.hash_algorithm_oid() == oid && parameters.trailer_field() == 1).then_some(hash)
+    let mask = parameters.mask_gen_algorithm().ok()?;
+    let has_mask = mask.mgf.to_id_string() == "1.2.840.113549.1.1.8" && mask.hash == oid;
+    let is_usual = has_mask && parameters.trailer_field() == 1;
+    (*parameters.hash_algorithm_oid() == oid && is_usual).then_some(hash)
+}
+
+/// The modulus of an RSA key without its sign, and the exponent; both are positive.
+fn rsa_numbers(key: &[u8]) -> Option<(&[u8], i64)> {
+    let mut numbers = Der(key).read(SEQUENCE)?;
+    let modulus = numbers.integer(INTEGER).filter(|bytes| bytes[0] < 0x80 && *bytes != [0])?;
+    let exponent = numbers.number(INTEGER).filter(|exponent| *exponent > 0)?;
+    Some((modulus.strip_prefix(&[0]).unwrap_or(modulus), exponent))
 }
 
 /// Verifies an ECDSA signature. This is a macro because the curves are types of three crates.
@@ -143,8 +159,18 @@ impl PublicKey {
         let bytes = info.subject_public_key.data.to_vec();
         let AlgorithmIdentifier { algorithm, parameters } = &info.algorithm;
         let algorithm = if *algorithm == oid::OID_PKCS1_RSAENCRYPTION {
+            if parameters.as_ref().is_none_or(|it| it.as_null().is_err()) {
+                return Err("RSA key missing NULL parameters");
+            }
+            let (_, exponent) = rsa_numbers(&bytes).ok_or("invalid RSA public key")?;
+            if i32::try_from(exponent).is_err() {
+                return Ok(None);
+            }
             alg_id::RSA_ENCRYPTION
         } else if *algorithm == oid::OID_SIG_ED25519 {
+            if parameters.is_some() || bytes.len() != 32 {
+                return Err("invalid Ed25519 public key");
+            }
             alg_id::ED25519
         } else if *algorithm == oid::OID_KEY_TYPE_EC_PUBLIC_KEY {
             let curve = parameters.as_ref().and_then(|curve| curve.as_oid().ok());
@@ -163,7 +189,22 @@ impl PublicKey {
         } else {
             return Ok(None);
         };
+        let is_valid = match algorithm {
+            id if id == alg_id::ECDSA_P256 => p256::PublicKey::from_sec1_bytes(&bytes).is_ok(),
+            id if id == alg_id::ECDSA_P384 => p384::PublicKey::from_sec1_bytes(&bytes).is_ok(),
+            id if id == alg_id::ECDSA_P521 => p521::PublicKey::from_sec1_bytes(&bytes).is_ok(),
+            _ => true,
+        };
+        if !is_valid || info.subject_public_key.unused_bits != 0 {
+            return Err("invalid public key");
+        }
         Ok(Some(PublicKey { algorithm, bytes }))
+    }
+
+    /// Whether the other side of a handshake must not send this key.
+    pub(super) fn is_too_large(&self) -> bool {
+        self.algorithm == alg_id::RSA_ENCRYPTION
+            && rsa_numbers(&self.bytes).is_some_and(|it| it.0.len() > SENT_RSA_BYTES_MAX)
     }
 
     /// Whether TLS 1.3 allows a scheme for this key: it ties each curve to one hash, and has no

@@ -2,6 +2,7 @@
 //!
 //! `x509-parser` reads more than Go's `crypto/x509` does, so [`Certificate::parse`] adds Go's
 //! checks: of the serial number, the names, the public key and the extensions.
+//! `structure.rs` has those of the encoding.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +14,14 @@ use x509_parser::x509::X509Version;
 
 use super::names::text;
 use super::signature::PublicKey;
+use super::structure::{self, Base, Constraints};
 
 /// The last arc of the OIDs below 2.5.29 of the extensions that decide whether a chain is valid:
 /// key usage, alternative names, basic constraints, name constraints, policies, policy mappings,
 /// policy constraints, extended key usage, inhibit anyPolicy.
 const ENFORCED: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
+
+const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
 
 /// A parsed certificate.
 pub(super) struct Certificate<'a> {
@@ -35,6 +39,9 @@ impl<'a> Certificate<'a> {
             Ok(_) | Err(_) => return Err("x509: malformed certificate".to_owned()),
         };
         check_fields(&x509).map_err(|why| format!("x509: {why}"))?;
+        if structure::count_extensions(der) != Some(x509.extensions().len()) {
+            return Err("x509: malformed certificate".to_owned());
+        }
         let mut seen = BTreeSet::new();
         for extension in x509.extensions() {
             let is_repeated = !seen.insert(extension.oid.as_bytes());
@@ -62,6 +69,12 @@ impl<'a> Certificate<'a> {
             _ => None,
         });
         names.unwrap_or_default()
+    }
+
+    /// The name constraints.
+    pub(super) fn name_constraints(&self) -> Option<Constraints<'a>> {
+        let found = self.x509.extensions().iter().find(|it| it.oid.as_bytes() == NAME_CONSTRAINTS);
+        structure::name_constraints(found?.value)
     }
 
     /// Whether another certificate has the same names and key, as a cross-signed one has.
@@ -148,28 +161,15 @@ fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
         {
             return Err("is incorrectly marked critical");
         }
-        ParsedExtension::SubjectAlternativeName(names) => {
-            !names.general_names.iter().all(is_well_formed)
-        }
         _ => false,
     };
-    if is_malformed { Err("is malformed") } else { Ok(()) }
+    let X509Extension { oid, critical, value, .. } = extension;
+    let checked = structure::check_extension(oid.as_bytes(), *critical, value);
+    checked.filter(|()| !is_malformed).ok_or("is malformed")
 }
 
 fn is_enforced(extension: &X509Extension<'_>) -> bool {
     matches!(extension.oid.as_bytes(), [0x55, 0x1d, arc] if ENFORCED.contains(arc))
-}
-
-fn is_well_formed(name: &GeneralName<'_>) -> bool {
-    match name {
-        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
-            text.is_ascii()
-        }
-        GeneralName::IPAddress(bytes) => [4, 16].contains(&bytes.len()),
-        // The tags of the four kinds above.
-        GeneralName::Invalid(tag, _) => ![1, 2, 6, 7].contains(&tag.0),
-        _ => true,
-    }
 }
 
 fn is_handled(extension: &X509Extension<'_>) -> bool {
@@ -182,12 +182,13 @@ fn is_handled(extension: &X509Extension<'_>) -> bool {
                 | GeneralName::IPAddress(_)
         )
     };
+    if extension.oid.as_bytes() == NAME_CONSTRAINTS {
+        let found = structure::name_constraints(extension.value);
+        return found
+            .is_some_and(|it| ![it.permitted, it.excluded].concat().contains(&Base::Other));
+    }
     match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),
-        ParsedExtension::NameConstraints(names) => {
-            let lists = names.permitted_subtrees.iter().chain(&names.excluded_subtrees);
-            lists.flatten().all(|subtree| is_known(&subtree.base))
-        }
         ParsedExtension::CRLDistributionPoints(_) => true,
         _ => is_enforced(extension),
     }

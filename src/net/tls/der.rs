@@ -1,0 +1,130 @@
+//! [`Der`]: reads DER as strictly as Go does, where `x509-parser` also takes BER.
+
+pub(super) const BOOLEAN: u8 = 0x01;
+pub(super) const INTEGER: u8 = 0x02;
+pub(super) const BIT_STRING: u8 = 0x03;
+pub(super) const OCTET_STRING: u8 = 0x04;
+pub(super) const OID: u8 = 0x06;
+pub(super) const UTC_TIME: u8 = 0x17;
+pub(super) const GENERALIZED_TIME: u8 = 0x18;
+pub(super) const SEQUENCE: u8 = 0x30;
+pub(super) const SET: u8 = 0x31;
+
+/// The bytes that are left to read. Each method returns `None` if they are malformed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Der<'a>(pub(super) &'a [u8]);
+
+impl<'a> Der<'a> {
+    /// Whether the next element has a tag.
+    pub(super) fn has(self, tag: u8) -> bool {
+        self.0.first() == Some(&tag)
+    }
+
+    /// Reads an element: its tag and its content.
+    pub(super) fn any(&mut self) -> Option<(u8, Der<'a>)> {
+        let (&[tag, first], rest) = self.0.split_first_chunk()?;
+        let (length, rest) = match first {
+            0..=0x7f => (usize::from(first), rest),
+            0x81..=0x84 => {
+                let (bytes, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
+                let length = bytes.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte));
+                (length >= 0x80 && bytes[0] != 0).then_some((length, rest))?
+            }
+            _ => return None,
+        };
+        let (content, rest) = rest.split_at_checked(length)?;
+        self.0 = rest;
+        (tag & 0x1f != 0x1f).then_some((tag, Der(content)))
+    }
+
+    /// Reads the content of an element with this tag.
+    pub(super) fn read(&mut self, tag: u8) -> Option<Der<'a>> {
+        self.any().filter(|(found, _)| *found == tag).map(|(_, content)| content)
+    }
+
+    /// The same for an element that may be absent; it then has no content.
+    pub(super) fn optional(&mut self, tag: u8) -> Option<Der<'a>> {
+        if self.has(tag) { self.read(tag) } else { Some(Der::default()) }
+    }
+
+    /// Calls `read` until nothing is left.
+    pub(super) fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        std::iter::from_fn(|| (!self.0.is_empty()).then(|| read(&mut self))).collect()
+    }
+
+    /// Reads a BOOLEAN that is false if it is absent.
+    pub(super) fn flag(&mut self) -> Option<bool> {
+        if !self.has(BOOLEAN) {
+            return Some(false);
+        }
+        match self.read(BOOLEAN)?.0 {
+            [0] => Some(false),
+            [0xff] => Some(true),
+            _ => None,
+        }
+    }
+
+    /// Reads the bytes of an integer with this tag.
+    pub(super) fn integer(&mut self, tag: u8) -> Option<&'a [u8]> {
+        match self.read(tag)?.0 {
+            [] | [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..] => None,
+            bytes => Some(bytes),
+        }
+    }
+
+    /// Reads an integer of 64 bits with this tag.
+    pub(super) fn number(&mut self, tag: u8) -> Option<i64> {
+        let bytes = self.integer(tag).filter(|bytes| bytes.len() <= 8)?;
+        let sign = if bytes[0] < 0x80 { 0 } else { -1 };
+        Some(bytes.iter().fold(sign, |sum, byte| (sum << 8) | i64::from(*byte)))
+    }
+
+    /// Reads the bytes of an OID whose arcs may have any size.
+    pub(super) fn long_oid(&mut self) -> Option<&'a [u8]> {
+        let bytes = self.read(OID)?.0;
+        (*bytes.last()? < 0x80 && arcs(bytes).all(|arc| arc[0] != 0x80)).then_some(bytes)
+    }
+
+    /// Reads the bytes of an OID whose arcs have 31 bits.
+    pub(super) fn oid(&mut self) -> Option<&'a [u8]> {
+        let fits = |arc: &[u8]| arc.len() < 5 || arc.len() == 5 && arc[0] < 0x88;
+        self.long_oid().filter(|bytes| arcs(bytes).all(fits))
+    }
+
+    /// Reads a BIT STRING: the number of unused bits, and its bytes.
+    pub(super) fn bits(&mut self) -> Option<(u8, &'a [u8])> {
+        let (&unused, bytes) = self.read(BIT_STRING)?.0.split_first()?;
+        let zeros = bytes.last().map_or(0, |last| last.trailing_zeros().min(7));
+        (u32::from(unused) <= zeros).then_some((unused, bytes))
+    }
+
+    /// Checks that the next element is a time that exists.
+    pub(super) fn time(&mut self) -> Option<()> {
+        let (tag, Der(text)) = self.any()?;
+        let (digits, zone) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);
+        let digits = str::from_utf8(digits).ok()?;
+        let century = if digits < "50" { "20" } else { "19" };
+        let full = match (tag, digits.len()) {
+            (UTC_TIME, 10) => format!("{century}{digits}00"),
+            (UTC_TIME, 12) => format!("{century}{digits}"),
+            (GENERALIZED_TIME, 14) => digits.to_owned(),
+            _ => return None,
+        };
+        let part = |at: usize| full[at..at + 2].parse::<i8>().ok();
+        jiff::civil::Date::new(full[..4].parse().ok()?, part(4)?, part(6)?).ok()?;
+        jiff::civil::Time::new(part(8)?, part(10)?, part(12)?, 0).ok()?;
+        match zone {
+            b"Z" => Some(()),
+            [b'+' | b'-', offset @ ..] => {
+                let offset = str::from_utf8(offset).ok().filter(|it| it.len() == 4)?;
+                let number = offset.parse::<u16>().ok().filter(|_| !offset.starts_with('+'))?;
+                ((1..2500).contains(&number) && number % 100 < 60).then_some(())
+            }
+            _ => None,
+        }
+    }
+}
+
+fn arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
+    oid.split_inclusive(|byte| *byte < 0x80)
+}

@@ -1,0 +1,121 @@
+//! The syntax of the names in certificates and name constraints: domains, mailboxes and URIs.
+//!
+//! The rules are those of Go's `crypto/x509` and `net/url`, by which etcd refuses a certificate.
+
+use std::net::Ipv6Addr;
+
+/// Whether a name is empty, or has labels of printable characters and no final dot.
+pub(super) fn is_domain(name: &str) -> bool {
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|it| it.is_ascii_graphic());
+    name.is_empty() || name.split('.').all(is_label)
+}
+
+/// The same for the base of a constraint, which may begin with a dot.
+pub(super) fn is_base(name: &str) -> bool {
+    name != "." && !name.starts_with("..") && is_domain(name.strip_prefix('.').unwrap_or(name))
+}
+
+/// Splits an email address (RFC 2821 §4.1.2) into its unquoted user and its domain.
+pub(super) fn mailbox(address: &str) -> Option<(String, &str)> {
+    let quoted = address.strip_prefix('"');
+    let (mut rest, mut user) = (quoted.unwrap_or(address).chars(), String::new());
+    let is_allowed = |c: char, is_escaped: bool| match quoted {
+        Some(_) => c.is_ascii() && !"\0\r\n".contains(c) && (is_escaped || c != '\t'),
+        None => is_escaped || c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c),
+    };
+    let end = if quoted.is_some() { '"' } else { '@' };
+    loop {
+        match rest.next()? {
+            c if c == end => break,
+            '\\' => user.push(rest.next().filter(|c| is_allowed(*c, true))?),
+            c => user.push(Some(c).filter(|c| is_allowed(*c, false))?),
+        }
+    }
+    let domain = match quoted {
+        Some(_) => rest.as_str().strip_prefix('@')?,
+        None if user.split('.').any(str::is_empty) => return None,
+        None => rest.as_str(),
+    };
+    is_domain(domain).then_some((user, domain))
+}
+
+/// The host of a URI with its port; empty if it has none, and `None` if the URI is malformed.
+pub(super) fn uri_host(uri: &str) -> Option<&str> {
+    let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
+    if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
+        return None;
+    }
+    let is_scheme = |text: &str| {
+        text.starts_with(|c: char| c.is_ascii_alphabetic())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    };
+    let (scheme, rest) = uri.split_once(':').filter(|it| is_scheme(it.0)).unwrap_or(("", uri));
+    let rest = rest.split('?').next()?;
+    if !scheme.is_empty() && !rest.starts_with('/') {
+        return Some("");
+    }
+    let after = rest.strip_prefix("//").filter(|it| !scheme.is_empty() || !it.starts_with('/'));
+    let Some(after) = after else {
+        return (has_valid_escapes(rest) && !rest.split('/').next()?.contains(':')).then_some("");
+    };
+    let (authority, path) = after.split_once('/').unwrap_or((after, ""));
+    let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let is_user =
+        user.chars().all(|c| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c));
+    let is_web = ["http", "https"].iter().any(|it| scheme.eq_ignore_ascii_case(it));
+    let is_valid = is_user && has_valid_escapes(user) && has_valid_escapes(path);
+    (is_valid && is_host(host, is_web) && is_domain(host)).then_some(host)
+}
+
+fn is_host(host: &str, is_web: bool) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.~!$&'()*+,;=:]<>\"".contains(c);
+    let is_plain = |text: &str| text.split("%25").all(|part| part.chars().all(is_allowed));
+    let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let Some(literal) = host.strip_prefix('[') else {
+        let port = if is_web { host.split_once(':') } else { host.rsplit_once(':') };
+        return is_plain(host) && port.is_none_or(|(_, port)| is_port(port));
+    };
+    let Some((literal, port)) = literal.rsplit_once(']') else { return false };
+    let (address, zone) = literal.split_once("%25").unwrap_or((literal, "none"));
+    address.parse::<Ipv6Addr>().is_ok()
+        && !zone.is_empty()
+        && is_plain(zone)
+        && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
+}
+
+fn has_valid_escapes(text: &str) -> bool {
+    let is_code = |code: &[u8]| code.iter().all(u8::is_ascii_hexdigit);
+    text.split('%').skip(1).all(|rest| rest.as_bytes().get(..2).is_some_and(is_code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uris_are_read_as_go_reads_them() {
+        let good = [
+            ("spiffe://a.test/b%20c?%#d", "a.test"),
+            ("https://u:p@a.test:80", "a.test:80"),
+            ("http://[fe80::1%25eth0]:1/", "[fe80::1%25eth0]:1"),
+            ("urn:uuid:1 %", ""),
+            ("file:///a b", ""),
+            ("//a.test", "a.test"),
+            ("a/b:c", ""),
+        ];
+        good.iter().for_each(|(uri, host)| assert_eq!(uri_host(uri), Some(*host), "{uri}"));
+        let bad = "http://a b/|http://a.test./|http://a..b|http://a:b|http://a:1:2|http://a/%zz|\
+                   http://a#%|:a|1:a|http://[1.2.3.4]|http://[::1|http://a%41|http://u u@a|a:\n";
+        bad.split('|').for_each(|uri| assert_eq!(uri_host(uri), None, "{uri}"));
+    }
+
+    #[test]
+    fn mailboxes_are_unquoted() {
+        for address in ["a.b@c.test", "\"a.b\"@c.test", "\\a.b@c.test"] {
+            assert_eq!(mailbox(address), Some(("a.b".to_owned(), "c.test")), "{address}");
+        }
+        for address in ["", "a", "@c", "a b@c", ".a@c", "a..b@c", "\"a@c", "\"a\"b@c", "a@c."] {
+            assert_eq!(mailbox(address), None, "{address}");
+        }
+    }
+}
