@@ -18,6 +18,10 @@ use super::clock::Timings;
 /// probe restarts the member, which a short pause of a disk is not worth.
 const REPORT_AFTER_MIN: Duration = Duration::from_secs(3);
 
+/// Beats of one thread without a tick which show that the process runs, and the driver does not.
+/// A pause of the whole process explains two: one before it, and one right after it.
+const BEATS_WITHOUT_TICK: usize = 3;
+
 /// A part of a member that can stand still.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
@@ -84,12 +88,15 @@ pub(super) struct Pulse {
     part: Part,
     /// Ticks since the last beat.
     silent: AtomicUsize,
+    /// Beats since the last tick.
+    beats: AtomicUsize,
 }
 
 impl Pulse {
     /// Reports progress.
     pub(super) fn beat(&self) {
         self.silent.store(0, Ordering::Relaxed);
+        self.beats.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -106,7 +113,8 @@ pub(super) struct Vitals {
 impl Vitals {
     /// Watches a part until the result is dropped.
     pub(super) fn watch(&self, part: Part) -> Arc<Pulse> {
-        let pulse = Arc::new(Pulse { part, silent: AtomicUsize::new(0) });
+        let pulse =
+            Arc::new(Pulse { part, silent: AtomicUsize::new(0), beats: AtomicUsize::new(0) });
         self.pulses.lock().push(Arc::downgrade(&pulse));
         pulse
     }
@@ -115,6 +123,7 @@ impl Vitals {
     pub(super) fn count_silence(&self, mut visit: impl FnMut(Part, usize)) {
         self.pulses.lock().retain(|pulse| {
             let Some(pulse) = pulse.upgrade() else { return false };
+            pulse.beats.store(0, Ordering::Relaxed);
             visit(pulse.part, pulse.silent.fetch_add(1, Ordering::Relaxed));
             true
         });
@@ -133,11 +142,17 @@ impl Vitals {
         self.verdict.lock().replace((now, stall))?.1
     }
 
-    /// The stall that the last tick has found, or that of the driver if that tick is long ago.
+    /// The stall that the last tick has found, or that of the driver if that tick is long ago
+    /// and other threads have run since.
     pub(super) fn stall(&self, now: Duration, timings: &Timings) -> Option<Stall> {
         let (ticked, stall) = (*self.verdict.lock())?;
         let lasts = now.saturating_sub(ticked);
-        if lasts > report_after(timings) {
+        let others_run = || {
+            let runs =
+                |pulse: Arc<Pulse>| pulse.beats.load(Ordering::Relaxed) >= BEATS_WITHOUT_TICK;
+            self.pulses.lock().iter().filter_map(Weak::upgrade).any(runs)
+        };
+        if lasts > report_after(timings) && others_run() {
             Some(Stall { part: Part::Driver, lasts })
         } else {
             stall

@@ -332,10 +332,15 @@ fn threads_that_do_not_run_are_stalls_and_an_idle_member_has_none() {
         member.pass(1, follow);
         assert_eq!(member.stalled_part(), None);
     }
+    let other = shared.progress.vitals.watch(Part::Listeners);
     member.clock.push(Duration::from_secs(60));
+    other.beat();
+    assert_eq!(member.stalled_part(), None, "the whole process was paused");
+    other.beat();
+    other.beat();
     assert_eq!(member.stalled_part(), Some(Part::Driver));
     member.pass(1, follow);
-    assert_eq!(member.stalled_part(), None, "a pause of the whole process is over at once");
+    assert_eq!(member.stalled_part(), None);
 }
 
 #[test]
