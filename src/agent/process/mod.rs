@@ -24,4 +24,4 @@ pub use panic::exit_on_panic;
 pub(super) use panic::{crash_report, set_repair};
 pub use priority::yield_to_others;
 pub(super) use service::{START, is_of_service, start_command};
-pub(super) use signals::{SecondSignal, Stop};
+pub(super) use signals::{AwaitedAnswer, SecondSignal, Stop};

@@ -8,8 +8,8 @@
 //! nothing else ends the process some time after the first signal. That is as safe as a crash.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -23,6 +23,28 @@ use crate::agent::log;
 
 /// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(9);
+/// How long it may take in all, if it waits for other nodes.
+const STOP_MAX: Duration = Duration::from_secs(120);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+static AWAITED_ANSWERS: AtomicUsize = AtomicUsize::new(0);
+
+/// A request to another node that a stop must not cut off. The time of an orderly stop begins
+/// again when this is dropped.
+pub(crate) struct AwaitedAnswer(());
+
+impl AwaitedAnswer {
+    pub(crate) fn begin() -> AwaitedAnswer {
+        AWAITED_ANSWERS.fetch_add(1, Ordering::SeqCst);
+        AwaitedAnswer(())
+    }
+}
+
+impl Drop for AwaitedAnswer {
+    fn drop(&mut self) {
+        AWAITED_ANSWERS.fetch_sub(1, Ordering::SeqCst);
+    }
+}
 
 /// Whether the process was asked to stop, and by which signal.
 #[derive(Clone, Debug)]
@@ -102,7 +124,13 @@ fn limit_stop(second: SecondSignal) -> io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let limit = move || {
         let Some(signal) = signals.forever().next() else { return };
-        thread::sleep(STOP_WITHIN);
+        let (signalled, mut since) = (Instant::now(), Instant::now());
+        while since.elapsed() < STOP_WITHIN && signalled.elapsed() < STOP_MAX {
+            thread::sleep(CHECK_EVERY);
+            if AWAITED_ANSWERS.load(Ordering::SeqCst) > 0 {
+                since = Instant::now();
+            }
+        }
         let hint = "check the disk and the kernel log; nothing that was acknowledged is lost";
         tracing::error!(event = "shutdown_stuck", hint, "the shutdown is stuck: exiting now");
         log::flush();

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::wire::Greeting;
 use crate::agent::errors::{Kind, Report};
 use crate::agent::pki::NODE_NAME;
+use crate::agent::process::AwaitedAnswer;
 use crate::api::{AgentClient, ClientTls};
 use crate::endpoint::Endpoint;
 
@@ -63,6 +64,8 @@ impl JoinClient {
         body: &impl Serialize,
     ) -> Result<T, Report> {
         let body = serde_json::to_vec(body).expect("a request is plain data");
+        // A join that is interrupted has to learn what the cluster has done, and to undo it.
+        let _awaited = AwaitedAnswer::begin();
         let (url, (status, body)) = self.ask(path, &body).await?;
         let garbled = |why: &dyn std::fmt::Display| {
             let what = format!("{url} sent an unexpected response");
