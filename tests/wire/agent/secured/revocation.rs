@@ -340,10 +340,13 @@ fn a_copy_of_the_keys_is_worthless_after_a_rotation_and_after_a_restore() {
     copy(&host.path("old"), &pki);
     let said = run(&host, "snapshot restore new.db --confirm home --node-name node-a");
     assert!(said.contains("from before a CA rotation"), "{said}");
-    let mut first = restart(&host, "run.log");
+    let first = restart(&host, "run.log");
     assert!(!is_served(&host, 0, "old/node"));
-    first.wait_for("created a new CA");
-    until("the node's files work", || is_served(&host, 0, "kat-agent/etcd/pki/node").then_some(()));
+    until("the node has a new CA and a new key", || {
+        let log = first.log();
+        log.split_once("created a new CA")?.1.contains("issued a new certificate").then_some(())
+    });
+    assert!(is_served(&host, 0, "kat-agent/etcd/pki/node"));
     assert!(!is_served(&host, 0, "old/node"));
     let id = deleted["token"].as_str().unwrap().split('.').nth(1).unwrap();
     assert!(!run(&host, "token list").contains(id), "a restore brings back no token");
