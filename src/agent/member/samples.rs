@@ -27,6 +27,10 @@ const NAME: &str = "revision-times";
 /// The most samples in a period. Those of a longer period are further apart.
 const SAMPLES_MAX: u32 = 2000;
 
+/// The beginning of 2020, in milliseconds. An earlier time of day is that of a clock that is not
+/// set yet, and says nothing about the time since.
+const CLOCK_MIN: i64 = 1_577_836_800_000;
+
 /// The samples of a member, and their file.
 pub(super) struct SampleFile {
     path: PathBuf,
@@ -129,7 +133,8 @@ impl Samples {
         {
             return None;
         }
-        let stopped = time_of_day.checked_sub(written.parse().ok()?)?.max(0);
+        let written: i64 = written.parse().ok()?;
+        let stopped = if written < CLOCK_MIN { 0 } else { time_of_day.max(written) - written };
         let sample = |line: Option<(&str, &str)>| {
             let (age, revision) = line?;
             Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))
@@ -181,17 +186,21 @@ mod tests {
     #[test]
     fn a_member_that_restarts_more_often_than_its_retention_compacts() {
         for (up, down) in [(1, 20), (50, 50), (350, 10), (990, 0), (200, 5000)] {
-            let longest = longest_history(up, down, |start, now| start + now);
+            let longest = longest_history(up, down, |start, now| CLOCK_MIN + start + now);
             assert!(longest <= 1300 + up + down, "{up} {down}: {longest}");
         }
         let longest = longest_history(550, 50, |_, now| now);
         assert!(longest < 3000, "with a clock that begins at zero: {longest}");
+        // The clock is set after the file was written, and before it is read.
+        let file = Samples([(0, 17)].into()).encode(0, 7, 5000);
+        assert_eq!(Samples::decode(&file, 7, CLOCK_MIN).unwrap().0, [(0, 17)]);
     }
 
     #[test]
     fn a_file_that_is_damaged_or_of_another_cluster_has_no_samples() {
-        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, 1000);
-        assert_eq!(Samples::decode(&text, 7, 1100).unwrap().0, [(-5130, 17), (-110, 90)]);
+        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, CLOCK_MIN);
+        let read = Samples::decode(&text, 7, CLOCK_MIN + 100).unwrap();
+        assert_eq!(read.0, [(-5130, 17), (-110, 90)]);
         assert!(Samples::decode(&text, 8, 1100).is_none());
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
