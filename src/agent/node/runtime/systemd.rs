@@ -55,7 +55,10 @@ async fn feed_watchdog(replica: &Replica) {
         // The driver of raft answers this between two of its turns.
         if timeout(limit, replica.matched()).await.is_ok() && replica.stall().is_none() {
             notify(&[NotifyState::Watchdog]);
+            sleep(limit / 3).await;
+        } else {
+            // Two short stalls at two checks must not add up to the limit.
+            sleep(CHECK_EVERY.min(limit / 3)).await;
         }
-        sleep(limit / 3).await;
     }
 }
