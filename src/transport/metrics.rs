@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use prometheus::core::{Collector as _, MetricVec, MetricVecBuilder};
-use prometheus::proto::MetricFamily;
+use prometheus::proto::{LabelPair, MetricFamily};
 use prometheus::{
     HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry, exponential_buckets,
 };
@@ -128,7 +128,7 @@ impl Metrics {
 /// Removes the series whose last label names no listed member.
 fn retain<T: MetricVecBuilder>(family: &MetricVec<T>, is_listed: &dyn Fn(&str) -> bool) {
     for metric in family.collect().iter().flat_map(MetricFamily::get_metric) {
-        let values: Vec<_> = metric.get_label().iter().map(|label| label.value()).collect();
+        let values: Vec<_> = metric.get_label().iter().map(LabelPair::value).collect();
         if values.last().is_some_and(|member| !is_listed(member)) {
             family.remove_label_values(&values).ok();
         }
