@@ -80,7 +80,11 @@ fn a_trial_restore_or_a_copy_leaves_the_backups_of_the_node_alone() {
     must(&host.output(&["snapshot", "save", "--data-dir", &trial]));
     assert_eq!(files(&live), before);
 
-    // A node that replaces a lost one takes its backups over.
+    // A node that replaces a lost one takes its backups over, also beside those of other nodes.
+    let is_claim = |path: &PathBuf| path.to_string_lossy().ends_with("node-a.owner");
+    let claim = before.into_keys().find(is_claim).unwrap();
+    let other = claim.to_string_lossy().replace("node-a.owner", "node-b.owner");
+    fs::write(other, r#"{"dataDir":"/elsewhere","host":"another machine"}"#).unwrap();
     restore(&new);
     let agent = run_until(&host, &["run", "--data-dir", &new], "Saved a backup");
     let saved = agent.line("Saved a backup");

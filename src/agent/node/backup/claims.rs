@@ -33,7 +33,7 @@ impl Claim {
 
     /// Writes the claim into a directory of backups, unless it is there already.
     pub(super) fn write(&self, directory: &Path, owner: &Owner) -> io::Result<()> {
-        let path = directory.join(format!("{}{}{ENDING}", prefix(owner), owner.node));
+        let path = file_of(directory, owner);
         let text = serde_json::to_vec(self)?;
         if read(&path).is_some_and(|found| found == text) { Ok(()) } else { fs::write(path, text) }
     }
@@ -56,6 +56,15 @@ pub(super) fn of_cluster(directory: &Path, owner: &Owner) -> Vec<Claim> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let files = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_claim));
     files.filter_map(|file| serde_json::from_slice(&read(&file.path())?).ok()).collect()
+}
+
+/// Returns the claim of one node in a directory of backups.
+pub(super) fn of_node(directory: &Path, owner: &Owner) -> Option<Claim> {
+    serde_json::from_slice(&read(&file_of(directory, owner))?).ok()
+}
+
+fn file_of(directory: &Path, owner: &Owner) -> PathBuf {
+    directory.join(format!("{}{}{ENDING}", prefix(owner), owner.node))
 }
 
 fn prefix(owner: &Owner) -> String {

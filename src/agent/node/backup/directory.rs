@@ -97,8 +97,11 @@ fn is_of_another_node(paths: &Paths) -> bool {
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
     let has_given_way = beside(&paths.data_dir).exists();
-    claims.iter().all(|claim| claim.data_dir != own.data_dir)
-        && claims.iter().any(|claim| has_given_way || !claim.has_lapsed(&owner))
+    let is_free = |claim: &Claim| !has_given_way && claim.has_lapsed(&owner);
+    // A node that has moved keeps its place, also in a directory that other nodes share.
+    let has_moved = claims::of_node(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
+    let is_own = |claim: &Claim| claim.data_dir == own.data_dir;
+    !(has_moved || claims.iter().any(is_own) || claims.iter().all(is_free))
 }
 
 /// The directory for the backups of a copy.
