@@ -299,9 +299,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_truncated_response_is_fetched_over_tcp() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // A port that is free for TCP may be taken for UDP.
+        let (listener, socket) = loop {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            if let Ok(socket) = UdpSocket::bind(listener.local_addr().unwrap()).await {
+                break (listener, socket);
+            }
+        };
         let server = listener.local_addr().unwrap();
-        let socket = UdpSocket::bind(server).await.unwrap();
         let serving = async {
             let mut message = vec![0; 512];
             let (length, client) = socket.recv_from(&mut message).await.unwrap();

@@ -83,7 +83,7 @@ fn proxies_pass_over_members_that_cannot_serve() {
                 }
                 Some(())
             };
-            until_async("several puts in a row succeed", puts).await;
+            Box::pin(until_async("several puts in a row succeed", puts)).await;
             assert_eq!(value(&mut connect(&cluster[0].endpoint()).await, kind).await, "1");
         });
     }
@@ -105,7 +105,7 @@ fn a_watch_leaves_a_member_that_hangs() {
                 timeout(ATTEMPT, watch.message()).await.ok()?.ok()?;
                 Some((watch, client))
             };
-            watches.push(until_async("a watch is created", watch).await);
+            watches.push(Box::pin(until_async("a watch is created", watch)).await);
         }
         servers[0].signal(Signal::STOP);
         servers[1].signal(Signal::CONT);
@@ -114,7 +114,7 @@ fn a_watch_leaves_a_member_that_hangs() {
         }
         for proxy in &proxies {
             let put = async || proxy.client().await.put("a", "1", None).await.ok();
-            until_async("the other member gets the calls", put).await;
+            Box::pin(until_async("the other member gets the calls", put)).await;
         }
     });
 }
@@ -153,12 +153,12 @@ fn the_grpc_proxy_lists_proxies_as_etcd_does() {
         let mut both = vec![address(&theirs), address(&ours)];
         both.sort();
         for proxy in [&theirs, &ours] {
-            until_async("both are listed", async || (proxy.listed().await == both).then_some(()))
-                .await;
+            let lists_both = async || (proxy.listed().await == both).then_some(());
+            Box::pin(until_async("both are listed", lists_both)).await;
         }
         assert_eq!(ours.server.terminate().signal(), Some(15));
         let is_alone = async || (theirs.listed().await == [address(&theirs)]).then_some(());
-        until_async("the proxy has removed its key", is_alone).await;
+        Box::pin(until_async("the proxy has removed its key", is_alone)).await;
     });
 }
 
