@@ -48,6 +48,7 @@ pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
         show(&state, false, global.format());
         return Ok(());
     }
+    state.check_version()?;
     if let Some(given) = &args.confirm {
         block_on(confirm(Some(given), &state.cluster, "", async || read_line()))??;
     }

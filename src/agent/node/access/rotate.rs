@@ -142,6 +142,7 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         clients: clients.into_iter().collect(),
         exposed_to: exposed_to(&ledger, &members),
         is_unreported: ended.is_some_and(|it| it.is_unreported(&cluster, now.as_second())),
+        replaces_key: true,
         kept_keys: keeping.map(|member| member.name.clone()).collect(),
     })
 }

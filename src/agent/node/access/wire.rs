@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::agent::errors::{Kind, Report};
+
 /// A member that has not done what the others have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Laggard {
@@ -82,4 +84,19 @@ pub(crate) struct RotationState {
     /// The members that still use a key from before the last rotation, which has ended.
     #[serde(default)]
     pub(crate) kept_keys: Vec<String>,
+    /// Whether the node that answers replaces its key in a rotation. Release 0.2.0 does not.
+    #[serde(default)]
+    pub(crate) replaces_key: bool,
+}
+
+impl RotationState {
+    /// Refuses a node that still runs an older version than the command.
+    pub(crate) fn check_version(&self) -> Result<(), Report> {
+        if self.replaces_key {
+            return Ok(());
+        }
+        let what = "the CA cannot be rotated now: this node runs an older version of kat";
+        let fix = "restart it with this version, and run the same command again";
+        Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
+    }
 }
