@@ -24,6 +24,16 @@ pub(crate) enum Program {
     Finished,
 }
 
+impl Program {
+    /// Returns the release, if this is stock etcd.
+    pub(crate) fn stock_release(&self) -> Option<Release> {
+        match self {
+            Program::Stock(version) => Release::parse(version),
+            Program::Compatible | Program::Finished => None,
+        }
+    }
+}
+
 /// Checks that kat can be in one cluster with stock etcd of a version.
 ///
 /// # Errors

@@ -19,7 +19,11 @@ use crate::agent::member::{NamedMembers, Origin};
 use crate::api::{MemberList, Transport};
 use crate::ids::{ClusterId, MemberId};
 use crate::proto::etcdserverpb::Member;
+use crate::store::etcd::Release;
 use crate::transport::{Program, check_stock_version};
+
+/// The id of a compatible cluster, and the oldest release among its stock members.
+type Compatible = (ClusterId, Option<Release>);
 
 /// The flags for a member without data.
 #[derive(Clone, Debug)]
@@ -105,19 +109,19 @@ impl Bootstrap {
         }
         match compatible {
             None => Ok(origin),
-            Some(cluster) if cluster == origin.identity.cluster => {
-                Ok(Origin { is_compatible: true, ..Origin::joined(own, cluster) })
+            Some((cluster, stock_release)) if cluster == origin.identity.cluster => {
+                Ok(Origin { is_compatible: true, stock_release, ..Origin::joined(own, cluster) })
             }
-            Some(cluster) => Err(other_cluster(cluster, origin.identity.cluster)),
+            Some((cluster, _)) => Err(other_cluster(cluster, origin.identity.cluster)),
         }
     }
 
-    /// Returns the member lists of the others, and the id of their cluster if it is compatible. An
-    /// error means that one runs a version of stock etcd that kat does not mix with.
+    /// Returns the member lists of the others, and their cluster if it is compatible. An error
+    /// means that one runs a version of stock etcd that kat does not mix with.
     async fn ask_others(
         &self,
         transport: &Transport,
-    ) -> Result<(Vec<MemberList>, Option<ClusterId>), Report> {
+    ) -> Result<(Vec<MemberList>, Option<Compatible>), Report> {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
         let (mut lists, mut programs) = (Vec::new(), Vec::new());
         for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
@@ -135,7 +139,8 @@ impl Bootstrap {
             }
         }
         let is_finished = programs.iter().any(|(_, program)| *program == Program::Finished);
-        Ok((lists, programs.first().filter(|_| !is_finished).map(|(cluster, _)| *cluster)))
+        let release = programs.iter().filter_map(|(_, program)| program.stock_release()).min();
+        Ok((lists, programs.first().filter(|_| !is_finished).map(|(id, _)| (*id, release))))
     }
 
     /// Finds this member in a cluster that exists.
@@ -145,7 +150,8 @@ impl Bootstrap {
             // Stock etcd does not say how recent its list is.
             lists.retain(|list| self.find_own(list).is_ok());
         }
-        Ok(Origin { is_compatible: compatible.is_some(), ..self.joined(lists)? })
+        let stock_release = compatible.and_then(|(_, release)| release);
+        Ok(Origin { is_compatible: compatible.is_some(), stock_release, ..self.joined(lists)? })
     }
 
     /// Finds this member in the newest list. A member that is behind may still list the one that

@@ -55,7 +55,11 @@ pub(crate) fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
         let engines = engines(directory)?;
         found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
         if origin.is_compatible {
-            begin_compatible(&*engines.states.open(0).map_err(|why| engine_failure(&why))?);
+            let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
+            begin_compatible(&*state);
+            if let Some(release) = origin.stock_release {
+                release.save(&*state);
+            }
         }
         randomize_boot(&engines);
         Ok(())

@@ -10,6 +10,7 @@ use crate::ids::{ClusterId, LogIndex, MemberId, Term};
 use crate::proto::etcdserverpb as pb;
 use crate::replica::{GENESIS, Identity};
 use crate::store::Genesis;
+use crate::store::etcd::Release;
 
 /// Members by name, with their peer URLs.
 pub(crate) type NamedMembers = BTreeMap<String, Vec<String>>;
@@ -21,6 +22,8 @@ pub(crate) struct Origin {
     pub(crate) genesis: Genesis,
     /// Whether the member joins a cluster that may have members of stock etcd.
     pub(crate) is_compatible: bool,
+    /// The oldest release among those, by whose rules the member applies the log that it receives.
+    pub(crate) stock_release: Option<Release>,
 }
 
 impl Origin {
@@ -49,6 +52,7 @@ impl Origin {
             identity: Identity { cluster, member: own },
             genesis: Genesis { cluster, members, index, term },
             is_compatible: false,
+            stock_release: None,
         }
     }
 
@@ -60,6 +64,7 @@ impl Origin {
             identity: Identity { cluster, member: own },
             genesis: Genesis { cluster, members: Vec::new(), index, term },
             is_compatible: false,
+            stock_release: None,
         }
     }
 }

@@ -118,8 +118,7 @@ pub(in crate::agent) async fn is_compatible(
     transport: &Transport,
 ) -> Result<bool, Report> {
     let others = ask(plan, transport).await?;
-    if let Some(release) = super::releases::oldest(others.iter().filter_map(|(_, it)| it.as_ref()))
-    {
+    if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
         plan.stock_release.set(release).ok();
     }
     let is_mixed = |(_, it): &Other| matches!(it, Some(Program::Stock(_) | Program::Compatible));

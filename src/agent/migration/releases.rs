@@ -4,8 +4,7 @@ use std::fs::File;
 
 use crate::agent::errors::{Kind, Report};
 use crate::ids::LogIndex;
-use crate::store::etcd::{Release, Review};
-use crate::transport::Program;
+use crate::store::etcd::Review;
 
 /// Refuses a member for which a takeover could change a result or a permission. `disputed` is the
 /// first entry after the database whose result depends on the release.
@@ -28,13 +27,4 @@ pub(super) fn check(disputed: Option<LogIndex>, review: &Review<&File>) -> Resul
         return Ok(());
     };
     Err(Kind::TAKEOVER.report(what, format!("nothing was changed; {fix}")).because(why))
-}
-
-/// Returns the release that a member follows from its takeover on: the oldest of the stock members.
-pub(super) fn oldest<'a>(programs: impl Iterator<Item = &'a Program>) -> Option<Release> {
-    let release = |program: &Program| match program {
-        Program::Stock(version) => Release::parse(version),
-        Program::Compatible | Program::Finished => None,
-    };
-    programs.filter_map(release).min()
 }

@@ -87,7 +87,9 @@ fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
         let imported = imported.map_err(bad_database)?;
         if is_compatible {
             etcd::begin_compatible(&*state);
-            plan.stock_release.get().inspect(|release| release.save(&*state));
+            if let Some(release) = plan.stock_release.get() {
+                release.save(&*state);
+            }
             plan.takeover.write_log(&*engines.log).map_err(unfit)?;
         } else {
             begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
