@@ -20,10 +20,8 @@ use crate::ids::MemberId;
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
 use crate::replica::{Failure, Replica};
+use crate::store::etcd::Release;
 use crate::store::{Caller, Request};
-
-/// For each minor version, the first release in which an update keeps the role of a member.
-const KEEPS_ROLE: [[u64; 3]; 2] = [[3, 5, 31], [3, 6, 12]];
 
 /// How long a stock member has to list its members, and the cluster to take a correction.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -31,9 +29,7 @@ const CORRECT_WITHIN: Duration = Duration::from_secs(20);
 
 /// Tells whether a release of etcd lists a member with the role that its last update names.
 pub(crate) fn overwrites_role(version: &str) -> bool {
-    let numbers = version.split(['.', '-', '+']).map_while(|number| number.parse().ok());
-    let release = <[u64; 3]>::try_from(numbers.take(3).collect::<Vec<_>>()).unwrap_or_default();
-    KEEPS_ROLE.iter().any(|fixed| release[..2] == fixed[..2] && release < *fixed)
+    Release::parse(version).is_some_and(Release::overwrites_role)
 }
 
 /// The list of a stock member.

@@ -12,7 +12,6 @@
 //! [`TABLE`] has the changes of results. The changes of form need no rule, because `decode.rs`
 //! reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names that are not UTF-8
 //! and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire type (from 3.7).
-//! Before 3.5.31 and 3.6.12, an update of its URLs also lists a learner as a voter (`votes.rs`).
 
 use std::fmt;
 
@@ -36,6 +35,9 @@ pub(in crate::store) enum Change {
     NestedPermissions,
     /// A put in a txn needs permissions for its lease and for `prev_kv`.
     PutPermissions,
+    /// An update of its URLs no longer lists a learner as a voter. kat does not follow the older
+    /// rule, but corrects the lists of those members (`transport/roles.rs`).
+    UpdateKeepsRole,
     /// NOSPACE refuses a txn whose only puts are in nested txns.
     NestedPutsCost,
     /// Permissions are still checked after an alarm is raised. Before, a member checked none until
@@ -53,12 +55,13 @@ pub(in crate::store) enum Change {
 
 /// Each change, with the first release of each minor version that has it. Minor versions after the
 /// last one have it from the start. 3.4 counts as having none, although its last patches have some.
-const TABLE: [(Change, &[[u32; 3]]); 11] = [
+const TABLE: [(Change, &[[u32; 3]]); 12] = [
     (Change::EmptyPasswordLocks, &[[3, 5, 0]]),
     (Change::ValidPermissions, &[[3, 5, 8]]),
     (Change::RootRevokes, &[[3, 5, 10]]),
     (Change::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
     (Change::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
+    (Change::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
     (Change::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
     (Change::AlarmsKeepAuth, &[[3, 5, 36]]),
     (Change::MaxLearners, &[[3, 6, 0]]),
@@ -84,6 +87,11 @@ impl Release {
         let firsts = rows.flat_map(|(_, firsts)| firsts.iter().copied().map(Release));
         let own = firsts.filter(|first| first.with_patch(0) == self.with_patch(0));
         own.max().unwrap_or(self.with_patch(0))
+    }
+
+    /// Tells whether this release lists a member with the role that its last update names.
+    pub(crate) fn overwrites_role(self) -> bool {
+        !Rules::of(self).has(Change::UpdateKeepsRole)
     }
 
     fn with_patch(self, patch: u32) -> Release {
