@@ -271,6 +271,11 @@ impl Member {
             return Err(status::AGENT_KEYS.into());
         }
         let reader = self.reader();
+        if reader.needs_exact_admission() {
+            self.replica.linearize().await?;
+            reader.admits(&caller, request)?;
+            return Ok(caller);
+        }
         let is_refused = || reader.is_auth_on() && reader.admits(&caller, request).is_err();
         // This member may not have the newest permissions yet. If it cannot get them, the
         // request is decided when it is applied.

@@ -12,8 +12,7 @@ use bytes::Bytes;
 
 use super::command::{AccountChange, Caller, Reply, Request, operation, read_entry};
 use super::compaction::Jobs;
-use super::etcd::{Limits, is_etcd_entry};
-use super::gate;
+use super::etcd::{Limits, Rules, is_etcd_entry};
 use super::outcome::{Answer, Applied, LeaseChange, Purged};
 use super::read::range::header;
 use super::reader::Reader;
@@ -144,7 +143,7 @@ impl Store {
         request: Request,
         work: &mut Work,
     ) -> Result<Reply, Rejection> {
-        gate::admit(&self.shared.state.read(), caller, &request)?;
+        self.shared.state.read().gate(Rules::OWN_LOG).admit(caller, &request)?;
         self.execute(index, request, work)
     }
 

@@ -71,6 +71,7 @@ pub(super) struct Accounts {
     roles: BTreeMap<String, Role>,
     /// By user; follows from the above.
     rights: BTreeMap<String, Rights>,
+    has_empty_keys: bool,
 }
 
 impl Default for Accounts {
@@ -81,6 +82,7 @@ impl Default for Accounts {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             rights: BTreeMap::new(),
+            has_empty_keys: false,
         }
     }
 }
@@ -116,6 +118,13 @@ impl Accounts {
     pub(super) fn refresh(&mut self) {
         let rights = |name: &String| (name.clone(), Rights::of(self.permissions_of_user(name)));
         self.rights = self.users.keys().map(rights).collect();
+        let mut all = self.roles.values().flat_map(|role| &role.key_permission);
+        self.has_empty_keys = all.any(|permission| permission.key.is_empty());
+    }
+
+    /// Whether a role has a permission with an empty key, which only an import can bring.
+    pub(super) fn has_empty_keys(&self) -> bool {
+        self.has_empty_keys
     }
 
     /// The permissions of a user, in the order of its roles.

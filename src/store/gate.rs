@@ -99,7 +99,11 @@ impl Check<'_> {
         }
         let name = &self.caller.user;
         let user = self.accounts.user(name).or(Err(Denied::PermissionDenied))?;
-        if holds(user, ROOT) || self.accounts.rights(name).is_some_and(are_allowed) {
+        let allow = |rights: &Rights| {
+            let wider = rights.with_empty_keys().filter(|_| self.rules.takes_empty_keys);
+            are_allowed(wider.unwrap_or(rights))
+        };
+        if holds(user, ROOT) || self.accounts.rights(name).is_some_and(allow) {
             Ok(())
         } else {
             Err(Denied::PermissionDenied)
@@ -235,7 +239,7 @@ impl<'a> Gate<'a> {
     }
 }
 
-/// Whether a command in kat's form may be applied.
+/// Whether a request of a client may be proposed.
 pub(super) fn admit(state: &State, caller: &Caller, request: &Request) -> Result<(), Rejection> {
     state.gate(Rules::OWN).admit(caller, request)
 }

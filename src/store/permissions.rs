@@ -42,17 +42,31 @@ pub(super) fn grants(permission: &Permission, access: Access) -> bool {
 pub(super) struct Rights {
     read: Cover,
     write: Cover,
+    /// The same with the permissions whose key is empty, if the user has any.
+    with_empty_keys: Option<Box<Rights>>,
 }
 
 impl Rights {
     /// All permissions together.
     pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Rights {
-        let valid: Vec<_> = permissions.filter(|permission| is_valid(permission)).collect();
+        let all: Vec<_> = permissions.collect();
+        let valid: Vec<_> = all.iter().copied().filter(|permission| is_valid(permission)).collect();
+        let has_empty_key = all.iter().any(|permission| permission.key.is_empty());
+        let with_empty_keys = has_empty_key.then(|| Box::new(Rights::merge(&all)));
+        Rights { with_empty_keys, ..Rights::merge(&valid) }
+    }
+
+    fn merge(permissions: &[&Permission]) -> Rights {
         let cover = |access| {
-            let granted = valid.iter().filter(|permission| grants(permission, access));
+            let granted = permissions.iter().filter(|permission| grants(permission, access));
             Cover::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
         };
-        Rights { read: cover(Access::Read), write: cover(Access::Write) }
+        Rights { read: cover(Access::Read), write: cover(Access::Write), with_empty_keys: None }
+    }
+
+    /// The rights as release 0.2.0 has them, if they differ: it takes an empty key for the first.
+    pub(super) fn with_empty_keys(&self) -> Option<&Rights> {
+        self.with_empty_keys.as_deref()
     }
 
     /// The keys that may be read, or written.

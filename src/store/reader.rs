@@ -361,6 +361,12 @@ impl Reader {
         gate::admit(&self.shared().state.read(), caller, request)
     }
 
+    /// Whether the log would allow writes that [`Reader::admits`] refuses: authentication is on,
+    /// and a role has a permission with an empty key.
+    pub(crate) fn needs_exact_admission(&self) -> bool {
+        self.is_auth_on() && self.shared().state.read().accounts.has_empty_keys()
+    }
+
     /// What tells a user's password from any other that it had or will have; `None`
     /// if there is no such user. Enforced or not.
     pub fn password_mark(&self, user: &str) -> Option<Bytes> {

@@ -134,11 +134,18 @@ pub(in crate::store) struct Rules {
     changes: u16,
     /// Whether the entry is in etcd's form.
     pub(in crate::store) is_etcd: bool,
+    /// Whether a permission with an empty key allows the keys before its end.
+    pub(in crate::store) takes_empty_keys: bool,
 }
 
 impl Rules {
-    /// The rules for kat's own entries.
-    pub(in crate::store) const OWN: Rules = Rules { changes: u16::MAX, is_etcd: false };
+    /// The rules for kat's clients.
+    pub(in crate::store) const OWN: Rules =
+        Rules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
+
+    /// The rules for kat's own entries. Release 0.2.0 may have proposed and applied them, so they
+    /// keep its result. A newer member refuses such a write before it proposes.
+    pub(in crate::store) const OWN_LOG: Rules = Rules { takes_empty_keys: true, ..Rules::OWN };
 
     fn of(release: Release) -> Rules {
         let has = |firsts: &[[u32; 3]]| {
@@ -147,7 +154,7 @@ impl Rules {
         };
         let rows = TABLE.iter().filter(|(_, firsts)| has(firsts));
         let changes = rows.fold(0, |changes, (change, _)| changes | (1 << *change as u16));
-        Rules { changes, is_etcd: true }
+        Rules { changes, is_etcd: true, takes_empty_keys: false }
     }
 
     /// Returns the rules of a cluster whose stock members run a release. Without one, or with one

@@ -164,6 +164,9 @@ fn a_permission_without_a_key_allows_nothing() {
     for key in ["\0", "k", "z"] {
         assert!(!rights.of_access(Access::Write).holds(&KeyRange::new(&key.into(), &"".into())));
     }
+    // An entry of release 0.2.0 keeps its result.
+    let in_log = rights.with_empty_keys().unwrap().of_access(Access::Write);
+    assert!(in_log.holds(&KeyRange::new(&"k".into(), &"".into())));
 }
 
 #[test]
