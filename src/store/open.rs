@@ -112,7 +112,7 @@ impl Store {
             alarms: rows.alarms()?,
             accounts: rows.accounts()?,
             members: rows.members()?,
-            stock: Release::load(&*engine),
+            stock: Release::load(engine),
             finished,
             published: Published { applied, revision, compacted: scheduled },
             allocated,

@@ -181,13 +181,19 @@ fn normal(data: &Bytes) -> Result<Content, Unreadable> {
     Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
 }
 
-/// Tells whether an entry is a write of keys or leases that has no name to escape.
+/// Tells whether an entry is a login, or a write of keys or leases, without a name to escape.
 fn has_plain_names(entry: &etcd::Entry) -> bool {
     let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
     match &entry.request {
         Some(Etcd::Login(login)) => !is_escaped && !names::is_escaped(&login.name),
-        Some(Etcd::Put(_) | Etcd::DeleteRange(_) | Etcd::Txn(_)) => !is_escaped,
-        Some(Etcd::LeaseGrant(_) | Etcd::LeaseRevoke(_) | Etcd::LeaseCheckpoint(_)) => !is_escaped,
+        Some(
+            Etcd::Put(_)
+            | Etcd::DeleteRange(_)
+            | Etcd::Txn(_)
+            | Etcd::LeaseGrant(_)
+            | Etcd::LeaseRevoke(_)
+            | Etcd::LeaseCheckpoint(_),
+        ) => !is_escaped,
         _ => false,
     }
 }
