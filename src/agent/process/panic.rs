@@ -24,7 +24,7 @@ struct DiskFailure {
     has_lost_data: bool,
 }
 
-const DISK_FAILURES: [DiskFailure; 6] = [
+const DISK_FAILURES: [DiskFailure; 7] = [
     DiskFailure {
         text: "disk full",
         exit: 14,
@@ -53,6 +53,14 @@ const DISK_FAILURES: [DiskFailure; 6] = [
         event: "store_file_lost",
         hint: "start again: the member continues with the saved copy. Keep other programs out of \
                the data directory",
+        has_lost_data: false,
+    },
+    DiskFailure {
+        text: "record lost",
+        exit: 1,
+        event: "log_record_lost",
+        hint: "check the kernel log, and start again: the member continues if its store holds the \
+               entries of that record",
         has_lost_data: false,
     },
     DiskFailure {

@@ -19,6 +19,10 @@ use crate::engine::{
 /// A file that exists only while the segments are an unfinished copy.
 pub(super) const COPYING: &str = "segment.copying";
 
+/// The errors of a read from a segment that is damaged, deleted or truncated.
+const LOST_RECORD: [io::ErrorKind; 3] =
+    [io::ErrorKind::InvalidData, io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof];
+
 /// Bytes of rows that are copied in one batch.
 const COPIED_BYTES: usize = 1 << 20;
 /// The free space that the move needs, beside twice the size of the log.
@@ -168,7 +172,13 @@ impl Engine for RaftLog {
                 rocks.scan(family, from, to, visit);
                 Ok(())
             }
-            Backend::Segments(segments) => segments.scan(family, (from, to), visit),
+            Backend::Segments(segments) => match segments.scan(family, (from, to), visit) {
+                // The next start skips the record if the store holds its entries.
+                Err(why) if LOST_RECORD.contains(&why.kind()) => {
+                    self.failure.raise_as(&format!("record lost in {}: {why}", self.path.display()))
+                }
+                scanned => scanned,
+            },
             Backend::Found(found) => found.scan(family, (from, to), visit),
         });
     }

@@ -193,3 +193,21 @@ fn a_clean_stop_vouches_for_the_end_of_the_log_only_until_the_next_start() {
         assert_eq!(last, (!starts_again).then_some(4));
     }
 }
+
+#[test]
+fn a_record_that_is_lost_while_the_log_runs_is_a_gap_at_the_next_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    log.upgrade();
+    append(&log, 0..5);
+    log.record().unwrap();
+    let mut bytes = fs::read(folder.path().join(SEGMENT)).unwrap();
+    bytes[50_000] ^= 1;
+    fs::write(folder.path().join(SEGMENT), bytes).unwrap();
+    let read = std::panic::AssertUnwindSafe(|| log.get(ENTRIES, &0_u64.to_be_bytes()));
+    assert!(std::panic::catch_unwind(read).is_err());
+    assert!(log.failure().is_some_and(|text| text.starts_with("record lost")));
+    drop(log);
+    let log = inspect(folder.path()).unwrap();
+    assert!(log.gap().is_some() && log.get(ENTRIES, &1_u64.to_be_bytes()).is_some());
+}
