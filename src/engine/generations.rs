@@ -80,7 +80,9 @@ impl RocksGenerations {
     /// Looks for lost files of the open generations. If there is one, this saves the rows for the
     /// next start, and panics.
     pub(crate) fn guard(&self) {
-        self.opened.lock().values().filter_map(Weak::upgrade).for_each(|engine| engine.guard());
+        // Opening or removing a large store takes seconds, and the caller has other duties.
+        let Some(opened) = self.opened.try_lock() else { return };
+        opened.values().filter_map(Weak::upgrade).for_each(|engine| engine.guard());
     }
 
     /// Does the same as [`Generations::open`] in a temporary copy of a damaged member, and first

@@ -169,6 +169,7 @@ impl Rocks {
         let _guarding = self.guarding.lock();
         let Some(file) = self.lost_file().filter(|_| self.failure.get().is_none()) else { return };
         let why = format!("{} is {LOST}", file.display());
+        tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
         match saved::write(self, &self.path, Options { families: self.families, wal: false }) {
             Ok(copy) => {
                 self.failure.raise_as(&format!("file lost: {why}; saved {}", copy.display()))

@@ -224,6 +224,11 @@ impl Replica {
         self.shared.crash.reason().map(str::to_owned)
     }
 
+    /// Runs work on the member's engines unless it has crashed. A panic crashes it.
+    pub(crate) fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        self.shared.contain(work)
+    }
+
     /// Tells whether dropping this handle closes the store.
     pub(crate) fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.shared) == 1

@@ -141,6 +141,7 @@ pub(in crate::agent) async fn run_member(
     }
     services.stop().await;
     background.shutdown().await;
+    member.save_lost_files().await;
     if timeout(flush_within, member.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start replays more of the raft log");
     }

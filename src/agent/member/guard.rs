@@ -10,11 +10,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::Builder;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::engine::{Guarded, RaftLog, RocksGenerations};
 use crate::replica::Replica;
@@ -26,12 +28,22 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// stall of the member.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const CRASHED_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a caller waits for a check, which may have to copy the store.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The thread. It also ends when this is dropped.
 pub(super) struct Guard {
-    stop: SyncSender<()>,
+    requests: Sender<Request>,
     /// Disconnected when the thread has ended.
     ended: Mutex<Receiver<()>>,
+}
+
+/// A turn that does not wait for the end of the pause.
+enum Request {
+    /// It responds when the files are checked.
+    Check(oneshot::Sender<()>),
+    /// It is the last one.
+    Stop,
 }
 
 struct Files {
@@ -51,41 +63,50 @@ impl Guard {
         states: Arc<RocksGenerations>,
         replica: Replica,
     ) -> Guard {
-        let (stop, stopped) = mpsc::sync_channel(1);
+        let (requests, received) = mpsc::channel();
         let files = Files { log, states, replica, had_lost_entries: false, is_failing: false };
         let (running, ended) = mpsc::channel();
         let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
-            files.run(&stopped);
+            files.run(&received);
             drop(running);
         });
         thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
-        Guard { stop, ended: Mutex::new(ended) }
+        Guard { requests, ended: Mutex::new(ended) }
+    }
+
+    /// Checks the files now, and waits until what they have lost is saved.
+    pub(super) async fn check(&self) {
+        let (respond, response) = oneshot::channel();
+        if self.requests.send(Request::Check(respond)).is_ok() {
+            timeout(CHECK_TIMEOUT, response).await.ok();
+        }
     }
 
     /// Checks the files once more, and records where the log ends. The other threads of the member
     /// have ended. This blocks.
     pub(super) fn stop(self, has_crashed: bool) {
         // The thread has ended already if it has crashed the member.
-        self.stop.send(()).ok();
+        self.requests.send(Request::Stop).ok();
         let limit = if has_crashed { CRASHED_STOP_TIMEOUT } else { STOP_TIMEOUT };
         self.ended.into_inner().recv_timeout(limit).ok();
     }
 }
 
 impl Files {
-    fn run(mut self, stopped: &Receiver<()>) {
-        let mut is_last = false;
-        while self.replica.crash_reason().is_none() {
-            self.check();
-            if is_last {
-                return self.report(self.log.record_stop());
+    fn run(mut self, requests: &Receiver<Request>) {
+        let (replica, mut request) = (self.replica.clone(), None);
+        while replica.contain(|| self.check()).is_some() {
+            match request {
+                Some(Request::Stop) => return self.report(self.log.record_stop()),
+                Some(Request::Check(respond)) => respond.send(()).unwrap_or_default(),
+                None => {}
             }
             self.report(self.log.record());
-            match stopped.recv_timeout(PAUSE) {
-                Ok(()) => is_last = true,
-                Err(RecvTimeoutError::Timeout) => {}
+            request = match requests.recv_timeout(PAUSE) {
+                Ok(request) => Some(request),
+                Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
-            }
+            };
         }
     }
 

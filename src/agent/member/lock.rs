@@ -8,9 +8,9 @@
 //! lock. A node that starts meanwhile waits for them. If it ended, the service manager would not
 //! start it again.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -139,10 +139,20 @@ fn write_number(file: &mut File) -> io::Result<()> {
 fn holder(path: &Path) -> String {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX);
     let number = text.ok().and_then(|text| text.trim().parse::<u32>().ok());
-    // The file may have the number of an earlier process.
-    match number.filter(|number| Path::new(&format!("/proc/{number}")).exists()) {
+    // The file may have the number of an earlier process, which another program has now.
+    match number.filter(|number| may_have_open(*number, path)) {
         Some(process) => format!("process {process}"),
         None => "another process".to_owned(),
+    }
+}
+
+/// Tells whether a process has a file open. The files of another user's process are hidden.
+fn may_have_open(process: u32, path: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let own = id(path);
+    match fs::read_dir(format!("/proc/{process}/fd")) {
+        Ok(files) => files.flatten().any(|file| id(&file.path()) == own),
+        Err(why) => why.kind() != io::ErrorKind::NotFound,
     }
 }
 

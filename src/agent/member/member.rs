@@ -282,6 +282,14 @@ impl Member {
         Ok(replica.linearize().await?)
     }
 
+    /// Saves the contents of files that were deleted just now. A caller that does not wait for the
+    /// end of [`Member::stop`] needs this first.
+    pub(crate) async fn save_lost_files(&self) {
+        if self.replica.stall().is_none() {
+            self.guard.check().await;
+        }
+    }
+
     /// Stops the threads and flushes all data to disk.
     pub(crate) async fn stop(self) {
         let Member { running, guard, replica, peers, api } = self;

@@ -72,7 +72,7 @@ fn member(upgrades: bool) -> Server {
         server.wait_for("log_upgraded");
     }
     put(&server, 0..40);
-    server.terminate();
+    stop(&mut server);
     server.start_again();
     put(&server, 40..80);
     server
@@ -85,6 +85,18 @@ fn on_rocksdb() -> Server {
     server.terminate();
     server.start_again_as(Program::Kat);
     server
+}
+
+/// Stops a member cleanly. On a busy machine it may exit before it has flushed its store.
+fn stop(server: &mut Server) {
+    until("the member stops cleanly", || {
+        server.terminate();
+        if !server.log().contains("the store is not flushed") {
+            return Some(());
+        }
+        server.start_again();
+        None
+    });
 }
 
 /// Kills a member when the record beside its log covers all puts so far.
@@ -233,7 +245,7 @@ fn damage_in_records_that_the_store_holds_costs_a_warning() {
     crash(&mut server);
     let crashed = files(&server.path("data"));
     server.start_again();
-    server.terminate();
+    stop(&mut server);
     let (stopped, segment) = (files(&server.path("data")), server.path(SEGMENT));
     let mut check = |case: &str, whole: &Files, damage: &dyn Fn()| {
         put_back(&server, whole);
@@ -258,11 +270,11 @@ fn damage_in_records_that_the_store_holds_costs_a_warning() {
 #[test]
 fn a_stopped_member_with_a_damaged_log_on_rocksdb_starts_and_can_go_back_to_etcd() {
     let mut server = member(false);
-    server.terminate();
+    stop(&mut server);
     let all = files(&server.path("data/member/log"));
     let wal = all.keys().rfind(|path| path.extension().is_some_and(|end| end == "log")).unwrap();
     change(wal, |bytes| {
-        let at = find(bytes, "value-50-");
+        let at = bytes.len() / 2;
         bytes[at] ^= 1;
     });
     assert!(serves(&mut server, "a bit") && server.log().contains("log_damage_skipped"));
