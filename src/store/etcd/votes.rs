@@ -157,3 +157,56 @@ impl Reader {
         self.shared().state.read().members.mislisted().collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::{begin_compatible, encode};
+    use super::*;
+    use crate::engine::Memory;
+    use crate::ids::{ClusterId, LogIndex, Term};
+    use crate::proto::kat::log::{MemberPromote, MemberUpdate};
+    use crate::store::{Caller, ENGINE, Genesis, Options, Request};
+
+    fn apply(store: &mut Store, entry: &Bytes) {
+        store.apply(LogIndex(store.reader().applied().0 + 1), Term(1), entry);
+    }
+
+    fn own(store: &Store, request: Request) -> Bytes {
+        encode(&store.reader(), 9, &Caller::default(), request).unwrap().into()
+    }
+
+    /// Returns an update as stock etcd proposes it: without the role.
+    fn stock_update(member: u64) -> Bytes {
+        let context = format!(r#"{{"id":{member},"peerURLs":["{member}"]}}"#).into();
+        let change = ConfChange { id: 9, kind: Some(Kind::Update.into()), member, context };
+        [&[CONF_CHANGE_TAG], &change.encode_to_vec()[..]].concat().into()
+    }
+
+    #[test]
+    fn the_next_update_of_kat_lists_a_mislisted_member_as_a_learner() {
+        for is_promoted in [false, true] {
+            let member = |id| Member { id, is_learner: id == 2, ..Member::default() };
+            let (engine, members) = (Arc::new(Memory::new(ENGINE)), vec![member(1), member(2)]);
+            let (cluster, index, term) = (ClusterId(7), LogIndex(1), Term(1));
+            Store::found(&*engine, &Genesis { cluster, members, index, term });
+            begin_compatible(&*engine);
+            let mut store = Store::open(engine, &Options::default()).unwrap();
+            apply(&mut store, &stock_update(1));
+            apply(&mut store, &stock_update(2));
+            if is_promoted {
+                let promotion = own(&store, Request::MemberPromote(MemberPromote { member: 2 }));
+                apply(&mut store, &promotion);
+            }
+            assert_eq!(store.reader().mislisted_members(), [MemberId(2)]);
+
+            let update = MemberUpdate { member: 2, peer_urls: vec!["2".to_owned()] };
+            let update = own(&store, Request::MemberUpdate(update));
+            assert_eq!(Step::read(&update), Some((MemberId(2), Step::Update { is_learner: true })));
+            apply(&mut store, &update);
+            assert!(store.reader().mislisted_members().is_empty());
+            assert_eq!(store.reader().is_learner(MemberId(2)), !is_promoted);
+        }
+    }
+}
