@@ -67,6 +67,7 @@ pub(super) use member::{
 pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
 pub(super) use salvage::Salvaged;
+pub(super) use samples::NAME as REVISION_TIMES;
 pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;

@@ -22,7 +22,8 @@ use super::data_dir::MEMBER;
 use crate::replica::Replica;
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
-const NAME: &str = "revision-times";
+/// The name of the file, in the directory of the member.
+pub(crate) const NAME: &str = "revision-times";
 
 /// The most samples in a period. Those of a longer period are further apart.
 const SAMPLES_MAX: u32 = 2000;

@@ -16,7 +16,8 @@ use super::quota::{self, Excess};
 use super::takeover;
 use crate::agent::errors::{Failure, Kind, Report, damaged, disk};
 use crate::agent::member::{
-    DATABASE, LOCK, LOG, Lock, STATE, WAL, marker, refuse_node, wal_files, with_engines,
+    DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files,
+    with_engines,
 };
 use crate::ids::LogIndex;
 use crate::replica::Identity;
@@ -125,8 +126,7 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
             entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));
         stores.try_for_each(|store| remove(&store.path()))?;
         remove(&files.path(LOG))?;
-        remove(&files.path(WAL_DIR))?;
-        remove(&files.path(QUOTA))?;
+        [WAL_DIR, QUOTA, REVISION_TIMES].iter().try_for_each(|name| remove(&files.path(name)))?;
         files.remove_old()?;
     } else {
         // The command may have seen the directory under another path than the member does.
