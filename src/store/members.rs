@@ -47,6 +47,8 @@ pub(super) struct Members {
     /// Learners that older releases of etcd list as voters (`etcd/votes.rs`). They are in no row,
     /// and decide no outcome.
     mislisted: BTreeSet<MemberId>,
+    /// The URLs of each member's last update that named no learner; in no row either.
+    requested_urls: BTreeMap<MemberId, Vec<String>>,
 }
 
 impl Default for Members {
@@ -59,6 +61,7 @@ impl Default for Members {
             downgrade: None,
             is_compatible: false,
             mislisted: BTreeSet::new(),
+            requested_urls: BTreeMap::new(),
         }
     }
 }
@@ -187,6 +190,7 @@ impl Members {
         }
         self.by_id.remove(&id);
         self.mislisted.remove(&id);
+        self.requested_urls.remove(&id);
         self.removed.insert(id);
         batch.delete(MEMBERS, &id.0.to_be_bytes());
         write_removed(id, batch);
@@ -219,9 +223,17 @@ impl Members {
     pub(super) fn note_update(&mut self, id: MemberId, is_learner: bool) {
         if is_learner {
             self.mislisted.remove(&id);
-        } else if self.by_id.get(&id).is_some_and(|member| member.is_learner) {
-            self.mislisted.insert(id);
+        } else if let Some(member) = self.by_id.get(&id) {
+            self.requested_urls.insert(id, member.peer_ur_ls.clone());
+            if member.is_learner {
+                self.mislisted.insert(id);
+            }
         }
+    }
+
+    /// Returns the URLs of a member's last update that named no learner.
+    pub(super) fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
+        self.requested_urls.get(&id).cloned()
     }
 
     /// Returns the members whose last update as learners has named them voters.

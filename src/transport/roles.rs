@@ -151,16 +151,25 @@ impl Transport {
 
 /// Lists a member as a learner again, and repeats its promotion if it has had one.
 async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
+    let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
     let Some(member) = members.into_iter().find(|it| it.id == id.0) else { return Ok(()) };
     let (event, text) = ("migration_role_corrected", "an update has listed a learner as a voter");
     tracing::warn!(event, member = id.to_string(), "{text} in older releases of etcd");
-    let update = MemberUpdate { member: id.0, peer_urls: member.peer_ur_ls };
-    change(replica, Request::MemberUpdate(update)).await?;
-    if replica.reader().voters().contains(&id) {
-        change(replica, Request::MemberPromote(MemberPromote { member: id.0 })).await?;
+    let mut peer_urls = member.peer_ur_ls;
+    loop {
+        change(replica, Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls })).await?;
+        if replica.reader().voters().contains(&id) {
+            change(replica, Request::MemberPromote(MemberPromote { member: id.0 })).await?;
+        }
+        // A client's next update may have come first, and the correction has then undone it.
+        let newest = replica.reader().requested_urls(id);
+        let Some(urls) = newest.filter(|urls| Some(urls) != requested.as_ref()) else {
+            return Ok(());
+        };
+        requested = Some(urls.clone());
+        peer_urls = urls;
     }
-    Ok(())
 }
 
 /// Puts a change into the log. kat itself may reject it.

@@ -156,6 +156,11 @@ impl Reader {
     pub(crate) fn mislisted_members(&self) -> Vec<MemberId> {
         self.shared().state.read().members.mislisted().collect()
     }
+
+    /// Returns the URLs of a member's last update through stock etcd since this member's start.
+    pub(crate) fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
+        self.shared().state.read().members.requested_urls(id)
+    }
 }
 
 #[cfg(test)]
@@ -201,11 +206,12 @@ mod tests {
             }
             assert_eq!(store.reader().mislisted_members(), [MemberId(2)]);
 
-            let update = MemberUpdate { member: 2, peer_urls: vec!["2".to_owned()] };
+            let update = MemberUpdate { member: 2, peer_urls: vec!["older".to_owned()] };
             let update = own(&store, Request::MemberUpdate(update));
             assert_eq!(Step::read(&update), Some((MemberId(2), Step::Update { is_learner: true })));
             apply(&mut store, &update);
             assert!(store.reader().mislisted_members().is_empty());
+            assert_eq!(store.reader().requested_urls(MemberId(2)), Some(vec!["2".to_owned()]));
             assert_eq!(store.reader().is_learner(MemberId(2)), !is_promoted);
         }
     }
