@@ -8,6 +8,8 @@
 //!   between two flushes. The larger tables of a busy member never form one.
 //! - The first table of a run has at most half of its bytes. So a table is rewritten only when that
 //!   doubles its size, and not for each few rows that follow it.
+//! - A small table with the deletions of a purge may span gigabytes on the levels below. A run that
+//!   would bring those in is left to RocksDB.
 
 use std::ops::Range;
 
@@ -18,8 +20,11 @@ const TABLES_MAX: usize = 2048;
 /// The most bytes in a run.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// The free space that a merge needs. RocksDB stops taking writes if a merge fills the disk.
-pub(super) const FREE_BYTES_MIN: u64 = 2 * BYTES_MAX;
+/// The most bytes in a run and in the tables of other levels that RocksDB rewrites with it.
+const REWRITTEN_BYTES_MAX: u64 = 128 << 20;
+
+/// The free space that a merge leaves. RocksDB stops taking writes if a merge fills the disk.
+pub(super) const FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// A file of sorted rows.
 pub(super) struct Table {
@@ -30,26 +35,59 @@ pub(super) struct Table {
     pub(super) bytes: u64,
 }
 
-/// Returns one table that stands for the next run to merge, if there is one.
+/// Returns one table that stands for the next run to merge, if there is one. Its bytes are all that
+/// the merge rewrites.
 pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
-    // RocksDB empties level 0 by itself.
-    tables.retain(|table| table.level > 0);
     tables.sort_by(|a, b| {
         (&a.family, a.level, &a.first_key).cmp(&(&b.family, b.level, &b.first_key))
     });
-    let mut levels = tables.chunk_by(|a, b| a.family == b.family && a.level == b.level);
-    levels.find_map(|level| {
-        let sizes: Vec<_> = level.iter().map(|table| table.bytes).collect();
-        let run = find_run(&sizes)?;
-        let (first, last) = (&level[run.start], &level[run.end - 1]);
-        Some(Table {
-            family: first.family.clone(),
-            level: first.level,
-            first_key: first.first_key.clone(),
-            last_key: last.last_key.clone(),
-            bytes: sizes[run].iter().sum(),
-        })
+    tables.chunk_by(|a, b| a.family == b.family).find_map(|family| {
+        let levels: Vec<_> = family.chunk_by(|a, b| a.level == b.level).collect();
+        // RocksDB empties level 0 by itself.
+        levels.iter().filter(|level| level[0].level > 0).find_map(|level| run_in(level, &levels))
     })
+}
+
+/// Finds the first run of one level that is cheap enough, given all levels of its family.
+fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
+    let sizes: Vec<_> = level.iter().map(|table| table.bytes).collect();
+    let mut from = 0;
+    loop {
+        let run = find_run(&sizes[from..])?;
+        let (first, last) = (&level[from + run.start], &level[from + run.end - 1]);
+        let bytes = rewritten_bytes(levels, &first.first_key, &last.last_key);
+        if bytes <= REWRITTEN_BYTES_MAX {
+            return Some(Table {
+                family: first.family.clone(),
+                level: first.level,
+                first_key: first.first_key.clone(),
+                last_key: last.last_key.clone(),
+                bytes,
+            });
+        }
+        from += run.start + run.len() / TABLES_MIN;
+    }
+}
+
+/// Returns the bytes that a merge of these keys rewrites at most. It goes from the first level to
+/// the last, and each table that it meets widens the range for the levels below.
+fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'a [u8]) -> u64 {
+    let mut bytes = 0;
+    for &level in levels {
+        // The tables of level 0 overlap one another, so one may bring in all the others.
+        let met = if level[0].level == 0 {
+            let meets = |it: &Table| *it.first_key <= *last && *first <= *it.last_key;
+            if level.iter().any(meets) { level } else { &[] }
+        } else {
+            let rest = &level[level.partition_point(|it| *it.last_key < *first)..];
+            &rest[..rest.partition_point(|it| *it.first_key <= *last)]
+        };
+        for table in met {
+            bytes += table.bytes;
+            (first, last) = (first.min(&table.first_key[..]), last.max(&table.last_key[..]));
+        }
+    }
+    bytes
 }
 
 /// Finds the first run among the sizes of neighbouring tables.
@@ -105,6 +143,24 @@ mod tests {
     #[test]
     fn the_tables_of_a_busy_member_are_not_rewritten() {
         assert_eq!(flush_all(std::iter::repeat_n(2 << 20, 500)).1, 0);
+    }
+
+    #[test]
+    fn a_run_that_would_rewrite_a_large_store_is_passed_over() {
+        let table = |level, first: u8, last: u8, bytes| {
+            let (first_key, last_key) = (vec![first], vec![last]);
+            Table { family: "revisions".to_owned(), level, first_key, last_key, bytes }
+        };
+        let next = |deletions: Table| {
+            let old = (0..50).map(|key| table(6, key, key, 64 << 20));
+            let new = (100..120).map(|key| table(5, key, key, 1000));
+            let run = next_run(old.chain(new).chain([deletions]).collect());
+            run.map(|run| (run.first_key[0], run.last_key[0], run.bytes))
+        };
+        assert_eq!(next(table(5, 3, 99, 1000)), Some((100, 119, 20_000)));
+        assert_eq!(next(table(5, 49, 99, 1000)), Some((49, 119, 21_000 + (64 << 20))));
+        assert_eq!(next(table(0, 3, 130, 1000)), None);
+        assert_eq!(next(table(0, 125, 130, 1000)), Some((100, 119, 20_000)));
     }
 
     #[test]

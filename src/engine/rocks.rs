@@ -342,12 +342,12 @@ impl Engine for Rocks {
         let (Some(run), before) = self.small_tables() else { return false };
         // The merge might have to wait for a compaction, which can take hours.
         let is_busy = self.sum("rocksdb.num-running-compactions") > 0;
-        if is_busy || self.free_bytes() < merge::FREE_BYTES_MIN {
+        if is_busy || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
             return false;
         }
         let Some(family) = self.db.cf_handle(&run.family) else { return false };
         let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         self.db.compact_range_cf_opt(family, Some(&run.first_key), Some(&run.last_key), &options);
         let (next, after) = self.small_tables();
         next.is_some() && after < before
