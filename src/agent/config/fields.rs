@@ -105,7 +105,7 @@ pub(super) static FIELDS: &[Field] = &[
         Words(&["default", "slow-disk", "wan"]), "default",
         "raft heartbeat/election timeout: 100/1000, 250/2500, 500/5000 ms"),
     row("storeQuotaMiB", "KAT_STORE_QUOTA_MIB", (Cluster, LIVE), ZeroOr(16), "0",
-        "size limit before the NOSPACE alarm, 0 is up to 40% of the file system"),
+        "size limit before the NOSPACE alarm, 0 is a share of the file system"),
     row("storeCompactionHours", "KAT_STORE_COMPACTION_HOURS", (Cluster, RESTART),
         Whole(0, 168), "1", "history that automatic compaction keeps, 0 is off"),
     row("tls.clientTLS", "KAT_TLS_CLIENT_TLS", (Cluster, RESTART), Words(&["auto", "always"]),

@@ -69,7 +69,7 @@ pub struct Spec {
     pub leader_lease_ttl_seconds: u32,
     /// The pace of raft.
     pub store_profile: StoreProfile,
-    /// How large the store may grow, in MiB; 0 is up to 40% of its file system.
+    /// How large the store may grow, in MiB; 0 is a share of its file system.
     #[serde(rename = "storeQuotaMiB")]
     pub store_quota_mib: u64,
     /// How much history automatic compaction keeps; 0 is all of it.
