@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_dir::state_file::HeldKey;
 use crate::agent::process::notify;
+use crate::replica::Replica;
 use crate::state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
 
 /// The pause before a node campaigns again after it lost leadership. A random part of up to
@@ -48,12 +49,19 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Starts to campaign and to observe, under the node's name.
-    pub(super) fn enter(store: Arc<dyn StateStore>, node: &str, ttl_seconds: i64) -> Election {
+    /// Starts to campaign and to observe, under the node's name. `member` is that of the node, if
+    /// it has one.
+    pub(super) fn enter(
+        store: Arc<dyn StateStore>,
+        member: Option<Replica>,
+        node: &str,
+        ttl_seconds: i64,
+    ) -> Election {
         let leaving = CancellationToken::new();
         let (role_sender, role) = watch::channel(Role::Unknown);
         let candidate = Candidate {
             store: store.clone(),
+            member,
             node: node.to_owned(),
             ttl_seconds,
             leaving: leaving.clone(),
@@ -133,6 +141,7 @@ pub(super) async fn withdraw(store: &dyn StateStore, node: &str) {
 
 struct Candidate {
     store: Arc<dyn StateStore>,
+    member: Option<Replica>,
     node: String,
     ttl_seconds: i64,
     leaving: CancellationToken,
@@ -142,20 +151,49 @@ struct Candidate {
 impl Candidate {
     async fn campaign(&self) {
         loop {
-            match self.store.campaign(&self.node, self.ttl_seconds).await {
-                Ok(leadership) => {
-                    self.on_elected(&leadership);
-                    leadership.lost.cancelled().await;
-                    self.on_lost(leadership.lost_reason());
+            let outcome = tokio::select! {
+                biased;
+                () = self.stuck() => None,
+                outcome = self.store.campaign(&self.node, self.ttl_seconds) => Some(outcome),
+            };
+            match outcome {
+                None => {}
+                Some(Ok(leadership)) => self.lead(&leadership).await,
+                Some(Err(Error::Closed)) => return,
+                Some(Err(_)) if self.leaving.is_cancelled() => return,
+                Some(Err(error)) => {
+                    tracing::warn!(event = "no_campaign", %error, "cannot campaign")
                 }
-                Err(Error::Closed) => return,
-                Err(_) if self.leaving.is_cancelled() => return,
-                Err(error) => tracing::warn!(event = "no_campaign", %error, "cannot campaign"),
             }
             tokio::select! {
                 () = self.leaving.cancelled() => return,
                 () = sleep(PAUSE + random_up_to(PAUSE)) => {}
             }
+        }
+    }
+
+    /// Leads until the role is lost, or the member is stuck.
+    async fn lead(&self, leadership: &Leadership) {
+        self.on_elected(leadership);
+        tokio::select! {
+            biased;
+            () = leadership.lost.cancelled() => self.on_lost(leadership.lost_reason()),
+            () = self.stuck() => {
+                self.on_lost(Some(LostReason::Resigned));
+                // The other members carry it out, although this one cannot confirm that.
+                self.store.resign().await.ok();
+            }
+        }
+    }
+
+    /// Returns once the member has been stuck for as long as the lease lives, if other voters
+    /// exist. It would go on renewing the lease, which needs no disk.
+    async fn stuck(&self) {
+        let Some(member) = &self.member else { return std::future::pending().await };
+        let ttl = Duration::from_secs(self.ttl_seconds.unsigned_abs());
+        let is_stuck = || member.stall().is_some_and(|stall| stall.lasts >= ttl);
+        while !is_stuck() || member.reader().voters().len() < 2 {
+            sleep(PAUSE).await;
         }
     }
 

@@ -1,10 +1,12 @@
 //! gRPC's standard health service. It knows one service, the whole server, which is
-//! `SERVING` while the server runs.
+//! `SERVING` while the server runs and its member is not stuck.
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, stream};
+use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
 use crate::api::member::Member;
@@ -12,16 +14,22 @@ use crate::api::metrics::calls::Call;
 use crate::proto::health as pb;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_server::Health;
+use crate::replica::Replica;
+
+/// How often a watch checks the member.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The service `Health`.
 pub(crate) struct HealthService {
     call: Arc<Call>,
+    replica: Replica,
 }
 
 impl HealthService {
     /// The service of this member.
     pub(crate) fn new(member: &Member) -> HealthService {
-        HealthService { call: member.metrics.calls.get("/grpc.health.v1.Health/Watch") }
+        let call = member.metrics.calls.get("/grpc.health.v1.Health/Watch");
+        HealthService { call, replica: member.replica.clone() }
     }
 }
 
@@ -36,33 +44,43 @@ impl Health for HealthService {
         if !request.into_inner().service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(Response::new(state(ServingStatus::Serving)))
+        Ok(Response::new(state(status_of(&self.replica))))
     }
 
     async fn list(
         &self,
         _request: Request<pb::HealthListRequest>,
     ) -> Result<Response<pb::HealthListResponse>, Status> {
-        let statuses = [(String::new(), state(ServingStatus::Serving))];
+        let statuses = [(String::new(), state(status_of(&self.replica)))];
         Ok(Response::new(pb::HealthListResponse { statuses: statuses.into() }))
     }
 
     type WatchStream = States;
 
-    /// The state changes only when the server stops, which ends the stream.
+    /// Sends the state, and then each change. The stream ends when the server stops.
     async fn watch(
         &self,
         request: Request<pb::HealthCheckRequest>,
     ) -> Result<Response<States>, Status> {
         let is_known = request.into_inner().service.is_empty();
-        let status = if is_known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
-        let call = Arc::clone(&self.call);
-        let first = stream::once(async move {
-            call.sent.inc();
-            Ok(state(status))
+        let watched = (Arc::clone(&self.call), self.replica.clone(), None::<ServingStatus>);
+        let states = stream::unfold(watched, move |(call, replica, sent)| async move {
+            loop {
+                let status =
+                    if is_known { status_of(&replica) } else { ServingStatus::ServiceUnknown };
+                if Some(status) != sent {
+                    call.sent.inc();
+                    return Some((Ok::<_, Status>(state(status)), (call, replica, Some(status))));
+                }
+                sleep(CHECK_EVERY).await;
+            }
         });
-        Ok(Response::new(Box::pin(first.chain(stream::pending()))))
+        Ok(Response::new(Box::pin(states)))
     }
+}
+
+fn status_of(replica: &Replica) -> ServingStatus {
+    if replica.stall().is_some() { ServingStatus::NotServing } else { ServingStatus::Serving }
 }
 
 fn state(status: ServingStatus) -> pb::HealthCheckResponse {

@@ -6,6 +6,7 @@ use etcd_client::{AlarmAction, AlarmType};
 use rustix::process::Signal;
 
 use super::invariant::Running;
+use super::joining::{B, C, node};
 use super::{Host, block_on, until};
 use crate::disk::SlowDisk;
 
@@ -56,6 +57,23 @@ fn a_node_whose_disk_hangs_ends_on_sigterm() {
             "{status}: {log}"
         );
     }
+}
+
+#[test]
+fn a_kat_leader_whose_disk_hangs_resigns_and_observes_its_successor_later() {
+    let (host, disk) = (Host::for_nodes("home"), SlowDisk::new());
+    let mut init = host.command(&["init", "--node-name", "node-a"]);
+    let mut a = host.start_command("init.log", init.envs(disk.variables("hangs")));
+    a.wait_for("Became leader: node-a");
+    let (b, c) = (node(&host, B).join(), node(&host, C).join());
+    fs::write(host.path("hangs"), "yes").unwrap();
+    let writer = Running::on(&host, &b, "node-b", 4);
+    until("the others take a write", || writer.takes_write().then_some(()));
+    until("another node leads", || {
+        [&b, &c].iter().any(|other| other.log().contains("Became leader")).then_some(())
+    });
+    fs::remove_file(host.path("hangs")).unwrap();
+    a.wait_for("observing leader node-");
 }
 
 #[test]

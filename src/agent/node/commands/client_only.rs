@@ -279,7 +279,7 @@ async fn take_part(
     let node = config.node_name.as_str();
     tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
     let ttl = i64::from(config.spec.leader_lease_ttl_seconds);
-    let election = Election::enter(state, node, ttl);
+    let election = Election::enter(state, None, node, ttl);
     let mut background = JoinSet::new();
     background.spawn(reload::reload_on_signal(inputs));
     background.spawn(status::log_on_signal_without_member(election.role(), node.to_owned()));

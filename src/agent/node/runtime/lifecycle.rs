@@ -223,7 +223,8 @@ impl Serving<'_> {
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
-        let election = Election::enter(state.clone(), &self.config.node_name, ttl);
+        let replica = Some(member.replica().clone());
+        let election = Election::enter(state.clone(), replica, &self.config.node_name, ttl);
         notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
         let outcome = tokio::select! {
             outcome = self.keep_record(&election, &*state, on_ready) => outcome,
