@@ -58,10 +58,9 @@ pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
         go(Goal::Reported).ok();
     };
     if state.is_unreported && !args.keep_old {
-        report_end(&RotationState { clients: Vec::new(), ..state });
-        print_error("The interrupted rotation had ended by itself, and no other CA was made now.");
-        print_error("To replace the present CA too, run the same command again.");
-        return Ok(());
+        let state = RotationState { clients: Vec::new(), ..state };
+        report_end(&state);
+        return Ok(state.check_not_exposed()?);
     }
     let state = if state.finishes { state } else { go(Goal::TrustBoth)? };
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
@@ -77,7 +76,7 @@ pub(super) fn run(args: &RotateArgs, global: &Global) -> Result<(), Failure> {
         return Err(Report { fix, ..report }.into());
     }
     let done = go(Goal::DropOld)?;
-    report_end(&RotationState { clients: state.clients, ..done });
+    report_end(&RotationState { clients: state.clients, is_unreported: false, ..done });
     Ok(())
 }
 
@@ -91,13 +90,18 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
         (_, _, _, false) => ("trusted", "all nodes trust both CAs; the new one signs for clients"),
         _ => ("switching", "the nodes get new certificates, and then drop the old CA"),
     };
+    let is_repeated = is_done && state.is_unreported;
     if format == Format::Json {
         return print(json!({
             "cluster": state.cluster, "phase": phase, "waiting": waiting, "clients": clients,
-            "exposedTo": exposed_to, "keptKeys": state.kept_keys,
+            "exposedTo": exposed_to, "keptKeys": state.kept_keys, "repeated": is_repeated,
         }));
     }
     print(format_args!("Rotation  {text}"));
+    if is_repeated {
+        print("Repeated  the interrupted rotation had ended by itself, and no CA was made now;");
+        print("          to replace the present CA too, run the same command again");
+    }
     waiting.iter().for_each(|laggard| print(format_args!("Waiting   {laggard}")));
     if !state.kept_keys.is_empty() {
         let nodes = names(&state.kept_keys);

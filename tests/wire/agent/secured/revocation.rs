@@ -304,7 +304,9 @@ fn a_rotation_waits_for_clients_and_for_nodes_that_are_down() {
     });
     assert!((0..3).all(|number| !is_served(&host, number, "alice")));
     // The repeated command makes no third CA.
-    assert!(run(&host, "cert rotate-ca --confirm home --json").contains("\"done\""));
+    let said = run(&host, "cert rotate-ca --confirm home --json");
+    let said: Value = serde_json::from_str(&said).unwrap();
+    assert!(said["phase"] == "done" && said["repeated"] == true, "{said}");
     must_write(&host, 2, "new/alice");
     assert_eq!(states(&host, "alice").iter().filter(|it| *it == "untrusted").count(), 1);
     let (exit, said) = host.refused(&from_b);
