@@ -96,7 +96,9 @@ pub use self::lessor::{Lessor, Remaining};
 pub use self::open::{
     Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
 };
-pub(crate) use self::open::{Stopped, apply_remains, begin_restored, read_stopped, skip_gap};
+pub(crate) use self::open::{
+    Stopped, apply_remains, begin_restored, check_engines, read_stopped, skip_gap,
+};
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
 pub use self::received::{Received, Restored};

@@ -34,7 +34,7 @@ use crate::consensus::{self, Committed, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations};
 use crate::ids::{ClusterId, LogIndex, Term};
 use crate::store::etcd::Limits;
-use crate::store::{self, Genesis, ImportAs, Imported, Reader, Store};
+use crate::store::{self, Genesis, ImportAs, Imported, Inspected, Reader, Store};
 
 /// Where the log of every cluster begins: behind the founding.
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
@@ -156,6 +156,19 @@ fn open_checked(
     engines: &Engines,
     options: &store::Options,
 ) -> Result<(Log, Store, u64), Unusable> {
+    let ((log, store, generation), states) = (inspect(engines, options)?, &engines.states);
+    // First: a store that has arrived in part may have filled the disk, and opening takes space.
+    states.retain(generation);
+    log.resume().map_err(damaged)?;
+    Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
+}
+
+/// Does all checks of a start, and changes no file.
+pub(crate) fn check_engines(engines: &Engines) -> Result<(), Unusable> {
+    inspect(engines, &store::Options::default()).map(drop)
+}
+
+fn inspect(engines: &Engines, options: &store::Options) -> Result<(Log, Inspected, u64), Unusable> {
     let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
     let generation = generation.map_err(damaged)?;
     if !states.exists(generation) {
@@ -169,10 +182,7 @@ fn open_checked(
     drop(state);
     let (applied, term) = store.position;
     let log = Log::inspect(Arc::clone(&engines.log), applied, Some(term)).map_err(damaged)?;
-    // First: a store that has arrived in part may have filled the disk, and opening takes space.
-    states.retain(generation);
-    log.resume().map_err(damaged)?;
-    Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
+    Ok((log, store, generation))
 }
 
 /// Checks a log that has a gap against its store, and makes it writable.

@@ -95,6 +95,7 @@ pub use command::{
 pub use gate::cost;
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
+pub(crate) use open::Inspected;
 pub use open::rename_cluster;
 pub use outcome::{
     Answer, Applied, Damaged, Hashed, ImportError, LeaseChange, LeaseView, Membership, Purged,

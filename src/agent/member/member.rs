@@ -22,8 +22,8 @@ use crate::ids::{ClusterId, MemberId};
 use crate::proto::kat::log::{MemberAttributes, MemberUpdate};
 use crate::replica::{
     Engines, Failure, FoundError, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica,
-    Running, SystemClock, Unavailable, Unusable, found, found_from, rename_cluster, set_first_boot,
-    skip_gap, start_with_limits,
+    Running, SystemClock, Unavailable, Unusable, check_engines, found, found_from, rename_cluster,
+    set_first_boot, skip_gap, start_with_limits,
 };
 use crate::store::etcd::{Limits, begin_compatible};
 use crate::store::{self, Caller, ImportAs, ImportError, Imported, Request};
@@ -130,7 +130,23 @@ pub(crate) fn engines(place: &Path) -> Result<Engines, Report> {
     Ok(engines)
 }
 
+/// Opens the log of an existing member for reading.
+fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
+    check_files(place)?;
+    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+    let log = log.map_err(|why| engine_failure(&why))?;
+    Ok((Arc::new(log), Arc::new(RocksGenerations::new(place.to_owned(), STATE, store::ENGINE))))
+}
+
 impl Member {
+    /// Refuses a damaged member as [`Member::open`] does, and changes no file. This blocks for
+    /// about as long. The caller holds the lock of the directory.
+    pub(crate) fn check(data_dir: &Path) -> Result<(), Report> {
+        let place = data_dir.join(MEMBER);
+        let (log, states) = inspect(&place)?;
+        check_engines(&Engines { log, states }).map_err(|why| unusable(&place, &why))
+    }
+
     /// Opens the member of a data directory and starts its threads. It has no connections to
     /// other members yet. This blocks. The caller holds the lock of the directory. If the member is
     /// refused as damaged, no file has changed.
@@ -141,10 +157,7 @@ impl Member {
         peers: Transport,
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
-        check_files(&place)?;
-        let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
-        let log = Arc::new(log.map_err(|why| engine_failure(&why))?);
-        let states = Arc::new(RocksGenerations::new(place.clone(), STATE, store::ENGINE));
+        let (log, states) = inspect(&place)?;
         let engines = Engines { log: log.clone(), states: states.clone() };
         let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)

@@ -72,5 +72,5 @@ pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;
-pub(super) use stopped::{StoppedMember, with_engines};
+pub(super) use stopped::{StoppedMember, catch, with_engines};
 pub(super) use usage::is_worth_freeing;

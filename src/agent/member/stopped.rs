@@ -117,7 +117,7 @@ fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
 
 /// Returns the text of a panic as an error. The engine panics when it reads damaged data, which
 /// must end a node, but not a command that looks for the damage.
-pub(super) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let hook = Arc::new(panic::take_hook());
     let (here, of_others) = (thread::current().id(), Arc::clone(&hook));
     panic::set_hook(Box::new(move |panic| {

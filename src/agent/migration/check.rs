@@ -5,8 +5,8 @@ use std::path::Path;
 use super::files::{Files, free_bytes, require_space};
 use super::others::{self, TlsFiles};
 use super::plan::{Plan, seconds};
-use crate::agent::errors::{Failure, Kind};
-use crate::agent::member::{LOG, transport};
+use crate::agent::errors::{Failure, Kind, Report};
+use crate::agent::member::{LOG, catch, transport};
 use crate::ids::MemberId;
 use crate::replica::Identity;
 use crate::store::etcd::Limits;
@@ -36,7 +36,7 @@ pub(crate) async fn check(
 ) -> Result<Checked, Failure> {
     // The flag of the member is not known here, and only the list of other members depends on it.
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
-    let Some(plan) = Plan::read(data_dir, wal_dir, limits)? else {
+    let Some(plan) = reading(|| Plan::read(data_dir, wal_dir, limits))? else {
         let (what, fix) = match Files::new(data_dir, wal_dir).has(LOG) {
             true => ("belongs to kat already", "there is nothing to take over"),
             false => {
@@ -48,7 +48,7 @@ pub(crate) async fn check(
     // Without files, members with TLS are reported as not answering.
     let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
     let others = others::ask(&plan, &transport(tls.transpose()?, None)?).await?;
-    let (imported, row_bytes) = plan.measure()?;
+    let (imported, row_bytes) = reading(|| plan.measure())?;
     let (disk_bytes, member_dir) = (plan.space(row_bytes), &plan.files.member_dir);
     require_space(member_dir, disk_bytes)?;
     let name = |program| match program {
@@ -65,5 +65,13 @@ pub(crate) async fn check(
         free_bytes: free_bytes(member_dir),
         seconds: seconds(row_bytes + plan.takeover.log_bytes(), imported.versions),
         others: others.collect(),
+    })
+}
+
+/// Reports a panic in a reader of etcd's files as an error: they may be damaged in any way.
+fn reading<T>(work: impl FnOnce() -> Result<T, Report>) -> Result<T, Report> {
+    catch(work).unwrap_or_else(|why| {
+        let fix = "nothing was changed: check that etcd itself starts on this directory";
+        Err(Kind::TAKEOVER.report("cannot read the files of etcd", fix).because(why))
     })
 }

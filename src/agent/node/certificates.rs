@@ -39,6 +39,11 @@ pub(super) fn subject(config: &Config) -> Subject {
     Subject { name: config.node_name.clone(), hosts, days: config.spec.cert_lifetime_days }
 }
 
+/// Tells whether [`prepare`] would only read files.
+pub(super) fn are_prepared(config: &Config, paths: &Paths) -> bool {
+    Pki::is_prepared(&paths.pki_dir, &subject(config))
+}
+
 /// Makes or renews the certificates, and loads them.
 pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option<NodeTls> {
     // Other members would not accept the certificates of another CA.

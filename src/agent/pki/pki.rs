@@ -71,6 +71,14 @@ impl Pki {
         Ok(Pki { dir: dir.to_owned(), authority, node })
     }
 
+    /// Tells whether [`Pki::prepare`] would write no file.
+    pub(crate) fn is_prepared(dir: &Path, subject: &Subject) -> bool {
+        let now = Timestamp::now();
+        Pki::open(dir).is_ok_and(|pki| {
+            !pki.is_due(subject, now) && signer::is_kept_valid(dir, &pki.authority, now)
+        })
+    }
+
     /// Makes what is missing, and renews the certificate of the node if it is due. Only a node
     /// that is alone may make a CA: others would not accept its certificates.
     pub(crate) fn prepare(

@@ -76,17 +76,14 @@ pub(super) fn original(dir: &Path, ca: &Ca) -> Option<Ca> {
 /// so each node does that by itself, when nodes can no longer connect to agree on anything.
 /// If a wrong clock was the cause, the original comes back once the clock is right.
 pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
-    let is_valid = |ca: &Ca| {
-        (ca.facts.not_before..ca.facts.not_after - LEFT_SECONDS_MIN).contains(&now.as_second())
-    };
     // Files that cannot be read are reported where they are used.
     let Ok(ca) = current(dir) else { return Ok(()) };
     let original = original(dir, &ca);
-    if let Some(original) = original.as_ref().filter(|it| is_valid(it)) {
+    if let Some(original) = original.as_ref().filter(|it| is_valid_at(it, now)) {
         put_first(dir, original)?;
         return delete(&dir.join(EXPIRED));
     }
-    if is_valid(&ca) {
+    if is_valid_at(&ca, now) {
         return Ok(());
     }
     let renewed = sign_again(dir, &ca, now)?;
@@ -98,6 +95,15 @@ pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
     let hint = "check the clock; clients elsewhere need the new ca.crt of this node";
     tracing::warn!(event, valid, hint, "the CA is expired or not yet valid, and was renewed");
     Ok(())
+}
+
+/// Tells whether [`keep_valid`] has nothing to do for the current CA.
+pub(super) fn is_kept_valid(dir: &Path, ca: &Ca, now: Timestamp) -> bool {
+    is_valid_at(ca, now) && original(dir, ca).is_none_or(|it| !is_valid_at(&it, now))
+}
+
+fn is_valid_at(ca: &Ca, now: Timestamp) -> bool {
+    (ca.facts.not_before..ca.facts.not_after - LEFT_SECONDS_MIN).contains(&now.as_second())
 }
 
 fn sign_again(dir: &Path, ca: &Ca, now: Timestamp) -> Result<Ca, Report> {

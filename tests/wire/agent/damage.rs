@@ -321,6 +321,38 @@ fn a_running_member_saves_its_store_when_its_files_are_deleted() {
     }
 }
 
+#[test]
+fn the_commands_of_a_migration_do_not_abort_on_damaged_files() {
+    let mut server = kat().program(Program::Etcd).start();
+    server.await_versions();
+    put(&server, 0..40);
+    server.terminate();
+    let (host, data) = (Host::new("home"), server.path("data"));
+    let run = |command: &str| {
+        let output = host.output(&["migrate", command, "--data-dir", data.to_str().unwrap()]);
+        let is_reported = String::from_utf8_lossy(&output.stderr).contains("KAT-E");
+        assert!(output.status.success() || is_reported, "{output:?}");
+        output.status.success()
+    };
+    let wal = "member/wal/0000000000000000-0000000000000000.wal";
+    for path in ["member/snap/db", wal].map(|name| data.join(name)) {
+        let whole = fs::read(&path).unwrap();
+        for way in 1..6 {
+            damage(&path, way, 4099 * usize::from(way));
+            run("check");
+            fs::write(&path, &whole).unwrap();
+        }
+    }
+    server.start_again_as(Program::Kat);
+    stop(&mut server);
+    let store = files(&data.join("member/state"));
+    for path in store.keys().filter(|path| path.extension().is_some_and(|end| end == "sst")) {
+        change(path, |bytes| bytes[0] ^= 1);
+    }
+    let damaged = files(&data.join("member"));
+    assert!(!run("back") && files(&data.join("member")) == damaged);
+}
+
 /// A store of this size is loaded by several threads, each of which may meet the damage.
 #[test]
 fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
@@ -337,6 +369,8 @@ fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
     for (path, _) in whole.iter().filter(|(_, bytes)| bytes.len() > 1 << 20) {
         change(path, |bytes| bytes.iter_mut().step_by(1 << 19).for_each(|byte| *byte ^= 1));
     }
+    // A start would issue another one.
+    fs::remove_file(host.data_dir().join("pki/node.crt")).unwrap();
     let damaged = files(&host.data_dir());
     for command in ["status", "snapshot save saved.db", "recover --confirm home", "run"] {
         let output = host.output(&command.split(' ').chain(["--json"]).collect::<Vec<_>>());

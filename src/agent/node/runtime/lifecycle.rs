@@ -9,7 +9,7 @@
 //! The store is closed last, so that every acknowledged write is flushed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -112,8 +112,7 @@ impl Node {
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
         lineage::check_not_replaced(&paths.data_dir)?;
         let tracker = Tracker::new(&config, inputs.last_address);
-        let tls = certificates::prepare(&config, &paths, &record);
-        let member = open(&config, &paths, tls.as_ref()).await?;
+        let (member, tls) = open(&config, &paths, &record).await?;
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
         let local = NodeContext {
             config: Arc::new(config.clone()),
@@ -179,21 +178,37 @@ impl Node {
     }
 }
 
-/// Opens the member of a node.
-async fn open(config: &Config, paths: &Paths, tls: Option<&NodeTls>) -> Result<Member, Report> {
-    let (options, api) = (replica_options(config, &paths.data_dir), api_options(config));
-    let (data_dir, tls) = (paths.data_dir.clone(), tls.map(|tls| tls.others.clone()));
+/// Opens the member of a node, and its certificates.
+async fn open(
+    config: &Config,
+    paths: &Paths,
+    record: &Record,
+) -> Result<(Member, Option<NodeTls>), Report> {
     // It becomes one line of the log, in which three spaces end a command.
-    set_repair(repair(&data_dir).replace('\n', "   "));
-    let open = move || {
-        let peers = transport(tls, None)?;
-        Member::open(&data_dir, &options, api, peers)
-    };
-    let opened = tokio::task::spawn_blocking(open).await;
-    let opened = opened.map_err(|why| {
+    set_repair(repair(&paths.data_dir).replace('\n', "   "));
+    if !certificates::are_prepared(config, paths) {
+        // The member needs them to open, and a refused start changes no file.
+        on_member(paths, Member::check).await?;
+    }
+    let tls = certificates::prepare(config, paths, record);
+    let (options, api) = (replica_options(config, &paths.data_dir), api_options(config));
+    let others = tls.as_ref().map(|tls| tls.others.clone());
+    let open =
+        move |data_dir: &Path| Member::open(data_dir, &options, api, transport(others, None)?);
+    Ok((on_member(paths, open).await?, tls))
+}
+
+/// Runs work that blocks on the data directory, and adds the node's advice to a refusal.
+async fn on_member<T: Send + 'static>(
+    paths: &Paths,
+    work: impl FnOnce(&Path) -> Result<T, Report> + Send + 'static,
+) -> Result<T, Report> {
+    let data_dir = paths.data_dir.clone();
+    let done = tokio::task::spawn_blocking(move || work(&data_dir)).await;
+    let done = done.map_err(|why| {
         Kind::STORE.report("the store cannot be opened", "look at the log").because(why)
     });
-    opened?.map_err(|report| with_repair(report, &paths.data_dir))
+    done?.map_err(|report| with_repair(report, &paths.data_dir))
 }
 
 /// A node whose member serves clients.
