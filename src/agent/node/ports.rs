@@ -221,7 +221,9 @@ mod tests {
     async fn a_port_in_use_is_reported_with_its_process() {
         let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = first.local_addr().unwrap();
-        let config = load(&Inputs { purpose: Purpose::Look, ..Inputs::default() }).unwrap();
+        let environment = [("CONFIGURATION_DIRECTORY".to_owned(), "/dev/null".to_owned())].into();
+        let inputs = Inputs { purpose: Purpose::Look, environment, ..Inputs::default() };
+        let config = load(&inputs).unwrap();
         let report = bind_all(&[(address, false)], &config).await.err().unwrap();
         assert_eq!(report.exit, 7);
         let me = format!("process {}", std::process::id());

@@ -74,7 +74,11 @@ fn an_agent_keeps_its_store_once_authentication_is_on() {
     }
     // The drop-in refuses the agent's store, and changes nothing.
     let data_dir = host.data_dir();
-    let (exit, said) = host.refused(&["etcd", "--data-dir", data_dir.to_str().unwrap()]);
+    let [client, peer] =
+        crate::process::free_ports().map(|port| format!("http://127.0.0.1:{port}"));
+    let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client];
+    let others = ["--listen-peer-urls", &peer, "--data-dir", data_dir.to_str().unwrap()];
+    let (exit, said) = host.refused(&[&["etcd"][..], &listen, &others].concat());
     assert!(exit == 8 && said.contains("kat-agent run"), "{exit}: {said}");
     let mut agent = host.start("last.log", &["run"]);
     agent.wait_for("Became leader: node-a");

@@ -32,7 +32,7 @@ use crate::store::{Caller, PrefixSize, Reader, Request, Sizes};
 
 /// How writes resume in a store that has reached its quota.
 pub(in super::super) const FULL_STORE_HINT: &str = concat!(
-    "free space as kat-agent status says; or raise storeQuotaMiB in the file, then: ",
+    "free space (see: kat-agent status), or raise storeQuotaMiB in the file, then: ",
     "kat-agent config apply"
 );
 

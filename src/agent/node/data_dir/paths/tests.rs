@@ -138,8 +138,7 @@ fn a_configured_path_stays_when_the_defaults_change() {
     let mut machine = Machine::new();
     machine.set("STATE_DIRECTORY", "sys/kat-agent:HERE/file/kat");
     let chosen = machine.chosen(Purpose::Init, &["dataDir=HERE/mine", "backupPath=HERE/b/ackups"]);
-    assert_eq!(chosen[..3], ["mine", "b/ackups", "mine/pki"]);
-    assert_eq!(chosen[3..], OWN[3..]);
+    assert_eq!(chosen, ["mine", "b/ackups", "mine/pki", OWN[3], OWN[4], "mine/agent.sock"]);
 }
 
 #[test]
