@@ -149,8 +149,8 @@ fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
 /// A member that answers this node, and says that a part of it stands still.
 fn stuck(node: &NodeStatus) -> Option<Problem> {
     let text = format!("{} is stuck: {}", node.name, stall(node)?);
-    let fix = "check its disk and its kernel log; it resumes when the disk does. Otherwise restart \
-               it there: systemctl restart kat-agent";
+    let fix = "check its disk and its kernel log; it resumes when the disk does. If it does not, \
+               run there: systemctl restart kat-agent";
     Some(Problem::new(Health::Degraded, text, fix))
 }
 
