@@ -131,7 +131,8 @@ fn compare_log(node: &mut NodeStatus, leader: Option<&NodeFacts>) {
     let is_up = node.state == MemberState::Up;
     let matched = leader.and_then(|leader| leader.matched.get(&node.member).copied());
     let said = node.facts.as_ref().map(|facts| facts.log_index);
-    node.log_index = matched.or(said);
+    // A member that was stuck before the election has acknowledged nothing to this leader.
+    node.log_index = matched.filter(|index| *index > 0 || !is_up).or(said);
     let behind = |leader: &NodeFacts| Some(leader.log_index.saturating_sub(node.log_index?));
     node.lag = leader.filter(|_| is_up).and_then(behind);
 }
