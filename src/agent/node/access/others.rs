@@ -13,7 +13,8 @@ use crate::proto::etcdserverpb::Member;
 /// The route of the peer port that returns the hash of the revocations in force.
 pub(super) const DIGEST: &str = "/kat/access";
 
-/// The route of the peer port that a node has if it replaces its key in a rotation.
+/// The route of the peer port that a node has if it replaces its key in a rotation. It
+/// returns `false` while the member is stuck.
 pub(super) const REPLACES_KEY: &str = "/kat/access/replaces-key";
 
 /// How long a member may take to answer, and to enforce a new revocation.
@@ -31,10 +32,16 @@ pub(super) async fn ask(local: &NodeContext, member: u64) -> Result<String, Caus
 
 /// Checks that a member can take part in a rotation. Release 0.2.0 would keep its key.
 pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), Cause> {
-    if member == local.replica.identity().member.0 {
-        return Ok(());
-    }
-    read(local, member, REPLACES_KEY).await.map(drop)
+    let answer = match member == local.replica.identity().member.0 {
+        true => can_rotate(local),
+        false => read(local, member, REPLACES_KEY).await?,
+    };
+    if answer == "true" { Ok(()) } else { Err(Cause::Stuck) }
+}
+
+/// The answer of this node on [`REPLACES_KEY`].
+pub(super) fn can_rotate(local: &NodeContext) -> String {
+    local.replica.stall().is_none().to_string()
 }
 
 async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, Cause> {

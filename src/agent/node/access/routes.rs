@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Json;
 use axum::routing::{get, post};
 
-use super::others::{DIGEST, REPLACES_KEY};
+use super::others::{DIGEST, REPLACES_KEY, can_rotate};
 use super::replicate::{NEW_KEY, refresh};
 use super::wire::{Goal, Revoked, RotationState};
 use super::{revoke, rotate};
@@ -31,7 +31,7 @@ pub(in crate::agent::node) fn for_admin() -> Router<NodeContext> {
 pub(in crate::agent::node) fn for_members() -> Router<NodeContext> {
     Router::new()
         .route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
-        .route(REPLACES_KEY, get(async || "true"))
+        .route(REPLACES_KEY, get(async |State(local): State<NodeContext>| can_rotate(&local)))
 }
 
 /// The routes of the join port. The caller needs no certificate: only the expected key is taken,

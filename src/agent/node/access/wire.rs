@@ -23,6 +23,8 @@ pub(crate) enum Cause {
     Slow,
     /// It waits for the key of the new CA.
     LacksKey,
+    /// It answers, but makes no progress.
+    Stuck,
 }
 
 impl std::fmt::Display for Laggard {
@@ -32,6 +34,7 @@ impl std::fmt::Display for Laggard {
             Cause::OldVersion => "runs an older version of kat",
             Cause::Slow => "has not confirmed it; check its log",
             Cause::LacksKey => "has not received the new key on its join port (apiPort)",
+            Cause::Stuck => "is stuck",
         };
         write!(f, "{} {cause}", self.name.escape_debug())
     }

@@ -53,7 +53,8 @@ pub(crate) async fn rotate_ca(inputs: Inputs, goal: Goal) -> Result<RotationStat
         if is_reached {
             return Ok(state);
         }
-        let is_absent = |it: &Laggard| matches!(it.cause, Cause::Silent | Cause::OldVersion);
+        let is_absent =
+            |it: &Laggard| matches!(it.cause, Cause::Silent | Cause::OldVersion | Cause::Stuck);
         let is_held_up = !state.waiting.is_empty() && state.waiting.iter().all(is_absent);
         if begin.elapsed() >= if is_held_up { SILENCE_MAX } else { STEPS_WITHIN } {
             let what = "the rotation of the CA is not complete: the old CA is still trusted";
