@@ -55,6 +55,14 @@ impl Global {
         self.data_dir.as_deref()
     }
 
+    /// Returns the flags with an absolute data directory: that of `kat-agent etcd` may be relative.
+    pub(super) fn with_absolute_data_dir(&self) -> Global {
+        let relative = self.data_dir.as_ref().filter(|path| !path.starts_with('/'));
+        let absolute = relative.and_then(|path| std::fs::canonicalize(path).ok());
+        let absolute = absolute.and_then(|path| path.into_os_string().into_string().ok());
+        Global { data_dir: absolute.or_else(|| self.data_dir.clone()), ..self.clone() }
+    }
+
     /// What the global flags and the environment say about the configuration.
     pub(super) fn inputs(&self) -> Inputs {
         let named = |flag: &str, field: &str, value: &Option<String>| {

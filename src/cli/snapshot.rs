@@ -119,7 +119,8 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Some(file) => Target::File(file.to_owned()),
     };
     let progress = Progress::default();
-    let work = save_with_warning(global.inputs(), target, progress.clone());
+    let inputs = global.with_absolute_data_dir().inputs();
+    let work = save_with_warning(inputs, target, progress.clone());
     let (saved, warning) = progress::run(&progress, work).await?;
     warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
     let Some(Saved { file, bytes, revision }) = saved else { return Ok(()) };

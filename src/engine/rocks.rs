@@ -95,10 +95,19 @@ impl Rocks {
 
     /// Opens an existing engine for reading, as [`Rocks::open`] would find it, and changes no file.
     pub(super) fn inspect(path: &Path, options: Options) -> Result<Rocks, Damage> {
+        Rocks::inspect_without(path, options, &wal::check(path, options.wal)?)
+    }
+
+    /// Does the same as if these ends of its files were cut off.
+    pub(super) fn inspect_without(
+        path: &Path,
+        options: Options,
+        torn: &[Torn],
+    ) -> Result<Rocks, Damage> {
         let lost = |file: PathBuf| Damage::Corrupt(format!("{} is {LOST}", file.display()));
         rocks_files::first_lost(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
-        let (torn, name) = (wal::check(path, options.wal)?, path.display().to_string());
-        let preview = (!torn.is_empty()).then(|| wal::preview(path, &torn)).transpose();
+        let name = path.display().to_string();
+        let preview = (!torn.is_empty()).then(|| wal::preview(path, torn)).transpose();
         let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
         let files = preview.as_ref().map_or(path, TempDir::path);
         let db = db_options(options.wal)

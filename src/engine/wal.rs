@@ -165,6 +165,17 @@ pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<Torn>, Damage> {
     Ok(torn)
 }
 
+/// Finds the first bad record of the write-ahead log, synced or not.
+pub(super) fn first_flaw(folder: &Path) -> Option<Torn> {
+    let (logs, mut known) = (wal_files(folder).ok()?, Known::default());
+    logs.iter().enumerate().find_map(|(number, path)| {
+        let bytes = fs::read(path).ok()?;
+        let Flaw { end, .. } = find_flaw(&bytes, &mut known, true)?;
+        let later = logs[number + 1..].to_vec();
+        Some(Torn { path: path.clone(), end, size: bytes.len(), later })
+    })
+}
+
 /// Makes a temporary directory that shows an engine without its torn writes: shortened copies of
 /// the files that have one, and links to the others.
 pub(super) fn preview(folder: &Path, torn: &[Torn]) -> io::Result<TempDir> {

@@ -12,7 +12,7 @@ use super::stub::{self, META};
 use crate::engine::durable::{self, Durable};
 use crate::engine::failure::Failure;
 use crate::engine::segments::{self, Found};
-use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks, rocks_files};
+use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks, rocks_files, wal};
 
 impl RaftLog {
     /// Tells whether a directory has a log, or a part of one.
@@ -73,14 +73,20 @@ impl RaftLog {
         Ok(RaftLog::new((path, lock), options, store_row, backend))
     }
 
-    /// Visits each run of valid records in damaged segments, as an engine without the entries
-    /// before `from`. Returns the last entry that the log is known to have had. Changes no file.
+    /// Visits each run of valid records in a damaged log as an engine, which may lack the entries
+    /// before `from`. Of a log on RocksDB, only the first run is read. Returns the last entry that
+    /// the log is known to have had. Changes no file.
     pub(crate) fn visit_remains(
         path: &Path,
         options: Options,
         from: u64,
         visit: &mut dyn FnMut(&dyn Engine),
     ) -> Option<u64> {
+        if !segments::exist(path) || path.join(COPYING).exists() {
+            let flaw = wal::first_flaw(path);
+            let rocks = Rocks::inspect_without(path, options, flaw.as_slice());
+            rocks.iter().filter(|rocks| rocks.verify().is_ok()).for_each(|rocks| visit(rocks));
+        }
         let position = Durable::read(path).and_then(|durable| durable.position);
         segments::visit_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
         position.map(|position| position.last_key)

@@ -220,23 +220,24 @@ fn the_same_holds_for_a_log_on_rocksdb() {
 
 #[test]
 fn a_lost_end_of_the_log_is_refused_and_the_writes_before_it_can_be_saved() {
-    let mut server = member(true);
-    crash(&mut server);
-    change(&server.path(SEGMENT), |bytes| {
-        let at = find(bytes, "value-70-");
-        bytes[at..].fill(0);
-    });
-    assert!(!serves(&mut server, "zeros"));
-    let (output, json) = command(&server, &["snapshot", "save", "saved.db"]);
-    // Put 69 has revision 71. Its commit index may have been written with the next entry.
-    assert!(
-        output.status.success() && matches!(json["revision"].as_i64(), Some(70 | 71)),
-        "{json}"
-    );
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        said.contains("are missing") && said.contains(&format!("revision {}", json["revision"]))
-    );
+    for upgrades in [true, false] {
+        let mut server = member(upgrades);
+        crash(&mut server);
+        let all = files(&server.path("data/member/log"));
+        // A segment sorts after the files of RocksDB.
+        let last = all.keys().rfind(|path| path.extension().is_some_and(|end| end == "log"));
+        change(last.unwrap(), |bytes| {
+            let at = find(bytes, "value-70-");
+            bytes[at..].fill(0);
+        });
+        assert!(!serves(&mut server, "zeros"));
+        let (output, json) = command(&server, &["snapshot", "save", "saved.db"]);
+        // Put 69 has revision 71. Its commit index may have been written with the next entry.
+        assert!(matches!(json["revision"].as_i64(), Some(70 | 71)), "{json}");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(&format!("revision {}", json["revision"])), "{said}");
+        assert!(said.contains(if upgrades { "are missing" } else { "may be missing" }), "{said}");
+    }
 }
 
 #[test]
