@@ -10,7 +10,7 @@ use super::authority::{Subject, Terms};
 use super::bundle::{Bundle, Ca};
 use super::identity::issued;
 use super::ledger::{Client, Ledger, Phase};
-use super::reports::{AUTHORITY_KEY, NEXT_KEY, unusable};
+use super::reports::{AUTHORITY_KEY, NEXT_KEY, retired_authority, unusable};
 use super::saved::{read_ledger, spool};
 use super::signer::{hash_of_key, signer_with, validity};
 use crate::agent::errors::{Kind, Report};
@@ -37,6 +37,9 @@ impl NewClient {
     ) -> Result<NewClient, Report> {
         let (ledger, bundle) = (read_ledger(dir)?, Bundle::read(dir)?);
         let (authority, ca) = signer_with(dir, key_file(dir, &ledger))?;
+        if ledger.has_retired(&ca.key) {
+            return Err(retired_authority(dir));
+        }
         let mut terms = Terms::of(subject, Timestamp::now());
         terms.issued = ledger.issue_time(&subject.name, terms.now);
         if !(ca.facts.not_before..ca.facts.not_after).contains(&terms.now) {

@@ -271,6 +271,11 @@ impl NewNode {
         Ok(NewNode { key })
     }
 
+    /// Makes a key that no earlier node has had.
+    pub(crate) fn fresh() -> Option<NewNode> {
+        KeyPair::generate().ok().map(|key| NewNode { key })
+    }
+
     /// The hash of its public key, by which the cluster recognises the node.
     pub(crate) fn id(&self) -> String {
         key_hash(&self.key)

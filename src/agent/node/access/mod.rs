@@ -26,7 +26,7 @@ mod routes;
 pub(super) mod wire;
 
 pub(super) use others::{is_current, laggards};
-pub(super) use replicate::{merge_applied, run, sync};
+pub(super) use replicate::{prepare, run, sync};
 pub(super) use restored::SnapshotAccess;
 pub(super) use routes::{SUCCESSORS, for_admin, for_join_port, for_members};
 pub(crate) use wire::{Goal, RotationState};

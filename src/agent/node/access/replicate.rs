@@ -45,6 +45,17 @@ pub(super) struct Stored {
     pub(super) ledger: Ledger,
 }
 
+/// Puts the ledger of the store in force, before the node serves. A restored node with an outdated
+/// copy of its files gets its new CA here, so that no command sees the retired one.
+pub(in crate::agent::node) fn prepare(local: &NodeContext) {
+    merge_applied(local);
+    let own = format!("{:x}", local.replica.identity().member.0);
+    if member_ids(local) == [own.as_str()] {
+        // `sync` repeats what fails, and reports it.
+        take_steps(local, &own).ok();
+    }
+}
+
 /// Follows the store and the members. It never returns.
 pub(in crate::agent::node) async fn run(local: NodeContext) {
     tokio::join!(watch(&local), act(&local));
@@ -112,15 +123,22 @@ pub(in crate::agent::node) async fn sync(local: &NodeContext) -> Result<(), Repo
 }
 
 async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
+    let step = take_steps(local, own)?;
+    // Before the report, at which the other nodes close the old connections.
+    local.access.if_keys_changed(local.peers.reconnect()).await;
+    let url = local.location.config().api_url().to_string();
+    step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
+}
+
+/// Brings the files to the state that the rotations in the ledger ask for.
+fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
     let config = local.location.config();
-    let (node, url) = (subject(&config), config.api_url().to_string());
+    let node = subject(&config);
     let step = local.access.follow_rotation(&node, own)?;
     if step.is_none() && member_ids(local).len() == 1 {
         local.access.replace_retired_ca(&config.name, &node)?;
     }
-    // Before the report, at which the other nodes close the old connections.
-    local.access.if_keys_changed(local.peers.reconnect()).await;
-    step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
+    Ok(step)
 }
 
 async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
@@ -164,7 +182,7 @@ fn member_ids(local: &NodeContext) -> Vec<String> {
 }
 
 /// Merges the value that the store of this node has, which needs no quorum.
-pub(in crate::agent::node) fn merge_applied(local: &NodeContext) -> Ledger {
+pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
     let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
     let found = found.and_then(|found| found.kvs.into_iter().next());

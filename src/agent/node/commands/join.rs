@@ -123,13 +123,16 @@ impl Attempt {
         news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
-        let node = NewNode::begin(&paths.pki_dir, &greeting.authority)?;
+        let mut node = NewNode::begin(&paths.pki_dir, &greeting.authority)?;
         let credentials = Credentials { token: token.id, secret: token.secret, key: node.id() };
         let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
-        let question = Question { credentials, node: node_name, allow_degraded };
+        let mut question = Question { credentials, node: node_name, allow_degraded };
         let offer: Offer = client.post("/join/check", &question).await?;
         if let Some(record) = &previous {
             check_previous(record, &offer, &paths.data_dir)?;
+            if record.state != State::JoinInProgress {
+                change_key(&client, &mut node, &mut question).await;
+            }
         }
         let stored = Stored { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
         let inputs = Inputs { stored: Some(stored), ..inputs };
@@ -256,6 +259,17 @@ impl Attempt {
         fs::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
         news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
         Ok(Some(Earlier { record, store: Some(store) }))
+    }
+}
+
+/// Gives a node that joins again a new key, so that the revocation of the member that it replaces
+/// covers the old one. The key stays only if an earlier attempt has bound the token to it.
+async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Question) {
+    let Some(fresh) = NewNode::fresh() else { return };
+    question.credentials.key = fresh.id();
+    match client.post::<Offer>("/join/check", &*question).await {
+        Ok(_) => *node = fresh,
+        Err(_) => question.credentials.key = node.id(),
     }
 }
 

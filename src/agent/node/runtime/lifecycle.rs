@@ -127,7 +127,7 @@ impl Node {
             memory: Arc::default(),
             samples: Arc::default(),
         };
-        access::merge_applied(&local);
+        access::prepare(&local);
         let Listeners { clients, peers, metrics } = listeners;
         let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
         member.connect();

@@ -238,6 +238,21 @@ fn a_removed_node_is_revoked_and_deletes_its_keys() {
 }
 
 #[test]
+fn a_node_that_is_replaced_in_its_own_directory_gets_a_new_key() {
+    let host = secured();
+    let (b, c) = (node(&host, B), node(&host, C));
+    let (first, _second, mut third) = (host.init(), b.join(), c.join());
+    copy_files(&c.data_dir().join("pki"), &host.path("c"));
+    let losses = || first.log().matches("peer became inactive").count();
+    let before = losses();
+    third.kill();
+    until("node-c is down", || (losses() > before).then_some(()));
+    let _third = c.join();
+    until("the old key is refused", || (!is_served(&host, 0, "c/node")).then_some(()));
+    assert!(is_served(&host, 0, "node-c/pki/node"));
+}
+
+#[test]
 fn the_ca_is_rotated_without_a_failed_write() {
     let host = Host::for_nodes("home");
     let mut text = fs::read_to_string(host.path("cluster.kat")).unwrap();
@@ -344,12 +359,8 @@ fn a_copy_of_the_keys_is_worthless_after_a_rotation_and_after_a_restore() {
     assert!(said.contains("from before a CA rotation"), "{said}");
     let first = restart(&host, "run.log");
     assert!(!is_served(&host, 0, "old/node"));
-    until("the node has a new CA and a new key", || {
-        let log = first.log();
-        log.split_once("created a new CA")?.1.contains("issued a new certificate").then_some(())
-    });
+    assert!(first.log().contains("created a new CA") && !first.log().contains("no_certificate"));
     assert!(is_served(&host, 0, "kat-agent/etcd/pki/node"));
-    assert!(!is_served(&host, 0, "old/node"));
     let id = deleted["token"].as_str().unwrap().split('.').nth(1).unwrap();
     assert!(!run(&host, "token list").contains(id), "a restore brings back no token");
 }
