@@ -15,6 +15,8 @@ use std::path::Path;
 use crc32c::crc32c;
 use prost::Message;
 
+use super::synced::sync_directory;
+
 /// The name of the file. It sorts before the segments, so a copy of a directory that is in use
 /// usually takes it first.
 pub(super) const NAME: &str = "durable";
@@ -91,7 +93,7 @@ impl Durable {
         let file = File::options().write(true).create(true).truncate(false).open(path)?;
         file.write_all_at(&bytes, 0)?;
         file.sync_data()?;
-        if before.is_none() { File::open(directory)?.sync_all() } else { Ok(()) }
+        if before.is_none() { sync_directory(directory) } else { Ok(()) }
     }
 
     fn framed(&self) -> Vec<u8> {

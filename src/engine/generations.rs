@@ -14,6 +14,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::rocks_files::{CURRENT, restore_current};
+use super::synced::sync_directory;
 use super::{Damage, Engine, Memory, Options, Rocks, saved};
 
 /// Opens and removes the generations of an engine.
@@ -141,7 +142,7 @@ impl Generations for RocksGenerations {
         cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
         let engine = Arc::new(Rocks::open(&directory, self.options)?);
         // The raft log will name the generation, so a power cut may not take its directory.
-        let synced = File::open(&self.parent).and_then(|parent| parent.sync_all());
+        let synced = sync_directory(&self.parent);
         synced.map_err(|why| Damage::Io(format!("{}: {why}", self.parent.display())))?;
         opened.insert(generation, Arc::downgrade(&engine));
         Ok(engine)

@@ -30,6 +30,7 @@ mod rocks;
 mod rocks_files;
 mod saved;
 pub(crate) mod segments;
+pub(crate) mod synced;
 #[cfg(test)]
 mod tests;
 mod wal;

@@ -3,12 +3,12 @@
 //! The rows go into `NAME.saving`, which is renamed to `NAME.saved` when it is durable. The old
 //! engine may write to `NAME` until its process ends, so only the next start puts the copy there.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use super::{Batch, Engine, Family, Options, Rocks};
+use super::{Batch, Engine, Family, Options, Rocks, synced};
 
 /// The end of the name of a complete copy.
 pub(super) const SAVED: &str = ".saved";
@@ -40,9 +40,7 @@ pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> i
     copy.write(batch);
     copy.flush();
     drop(copy);
-    fs::rename(saving, &saved)?;
-    saved.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
-    Ok(saved)
+    synced::rename(&saving, &saved).map(|()| saved)
 }
 
 /// Replaces an engine by its copy.

@@ -4,11 +4,13 @@
 //! to be a directory, and refuses to start if that is a regular file. Earlier releases of kat
 //! ignore the file.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use crate::engine::synced::{self, DEFAULT_MODE, sync_directory};
 
 /// The name of the marker, and of etcd's directory of snapshots.
 pub(crate) const SNAP: &str = "snap";
@@ -32,7 +34,7 @@ pub(crate) fn ensure(member_dir: &Path) {
     for name in [SNAP, WAL] {
         fs::remove_dir(member_dir.join(name)).ok();
     }
-    if let Err(error) = write(&path).and_then(|()| File::open(member_dir)?.sync_all()) {
+    if let Err(error) = write(&path).and_then(|()| sync_directory(member_dir)) {
         let path = path.display().to_string();
         let text = "cannot write the file that keeps stock etcd from serving an empty store here";
         tracing::warn!(event = "marker_missing", path, %error, "{text}");
@@ -50,7 +52,7 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
     if !aside.exists() {
         write(&aside)?;
         if renameat_with(CWD, &aside, CWD, &snap, RenameFlags::EXCHANGE).is_ok() {
-            return File::open(member_dir)?.sync_all();
+            return sync_directory(member_dir);
         }
         fs::remove_file(&aside)?;
     }
@@ -65,7 +67,7 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
         }
         fs::remove_dir(&snap)?;
     }
-    File::open(member_dir)?.sync_all()
+    sync_directory(member_dir)
 }
 
 /// Puts a directory in the place of the marker, which gets its name or is removed.
@@ -75,11 +77,9 @@ pub(crate) fn exchange_for(member_dir: &Path, name: &str) -> io::Result<()> {
         fs::remove_file(&snap).ok();
         fs::rename(&directory, &snap)?;
     }
-    File::open(member_dir)?.sync_all()
+    sync_directory(member_dir)
 }
 
 fn write(path: &Path) -> io::Result<()> {
-    let mut file = File::create_new(path)?;
-    file.write_all(TEXT.as_bytes())?;
-    file.sync_all()
+    synced::create(path, TEXT.as_bytes(), DEFAULT_MODE)
 }

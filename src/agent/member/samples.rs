@@ -9,8 +9,6 @@
 //! machine whose clock begins in 1970 loses that time and no more.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::data_dir::MEMBER;
+use crate::engine::synced::{self, DEFAULT_MODE};
 use crate::replica::Replica;
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
@@ -69,8 +68,9 @@ impl SampleFile {
         let old = self.samples.older_than(now, millis(period));
         if is_new {
             let text = self.samples.encode(now, self.cluster, Timestamp::now().as_millisecond());
-            let path = self.path.clone();
-            if let Ok(Err(why)) = spawn_blocking(move || replace(&path, &text)).await
+            let (path, new) = (self.path.clone(), self.path.with_extension("new"));
+            let write = move || synced::replace(&path, &new, text.as_bytes(), DEFAULT_MODE);
+            if let Ok(Err(why)) = spawn_blocking(write).await
                 && !std::mem::replace(&mut self.has_failed, true)
             {
                 let (event, path) = ("auto_compaction", self.path.display().to_string());
@@ -80,14 +80,6 @@ impl SampleFile {
         }
         old
     }
-}
-
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)
 }
 
 fn millis(duration: Duration) -> i64 {

@@ -5,7 +5,7 @@
 //! it, and its store and then its log move up. As long as the log is still in the staging
 //! directory, the member has served no client, and the next attempt starts over.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -13,6 +13,7 @@ use std::path::Path;
 use super::data_dir::{LOG, MEMBER, NEW_MEMBER, STAGING, STATE, is_staged};
 use super::marker;
 use crate::agent::errors::{Report, disk};
+use crate::engine::synced::{self, sync_directory};
 
 /// Writes a new member into a data directory. `write` gets an empty directory for its engines.
 pub(super) fn create<T>(
@@ -30,7 +31,7 @@ pub(super) fn create<T>(
     }
     let written = write_into(&beside, write)?;
     marker::ensure(&beside);
-    let renamed = fs::rename(&beside, &member_dir).and_then(|()| sync(data_dir));
+    let renamed = synced::rename(&beside, &member_dir);
     renamed.map_err(|why| disk("move into place", &beside, &why))?;
     Ok(written)
 }
@@ -44,14 +45,13 @@ pub(crate) fn write_in_place<T>(
 ) -> Result<T, Report> {
     if is_staged(member_dir, staging) {
         remove(&member_dir.join(STATE))?;
-        sync(member_dir).map_err(|why| disk("write", member_dir, &why))?;
+        sync_directory(member_dir).map_err(|why| disk("write", member_dir, &why))?;
     }
     remove(staging)?;
     // The next attempt also removes what is left after an error.
     let written = write_into(staging, write).inspect_err(|_report| drop(remove(staging)))?;
     for part in [STATE, LOG] {
-        let moved = fs::rename(staging.join(part), member_dir.join(part));
-        let moved = moved.and_then(|()| sync(member_dir));
+        let moved = synced::rename(&staging.join(part), &member_dir.join(part));
         moved.map_err(|why| disk("move into place", &staging.join(part), &why))?;
     }
     Ok(written)
@@ -65,7 +65,7 @@ fn write_into<T>(
     let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
     created.map_err(|why| disk("create", directory, &why))?;
     let written = write(directory)?;
-    sync(directory).map_err(|why| disk("write", directory, &why))?;
+    sync_directory(directory).map_err(|why| disk("write", directory, &why))?;
     Ok(written)
 }
 
@@ -75,8 +75,4 @@ fn remove(directory: &Path) -> Result<(), Report> {
         Err(why) if why.kind() != io::ErrorKind::NotFound => Err(disk("remove", directory, &why)),
         _ => Ok(()),
     }
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }

@@ -1,8 +1,8 @@
 //! [`Files`]: the paths that a migration uses in a data directory.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use rustix::fs::statvfs;
 use crate::agent::errors::{Kind, Report, disk};
 use crate::agent::member::{DATABASE, IMPORT, LOG, MEMBER, WAL};
 use crate::agent::units::size;
+use crate::engine::synced::{self, DEFAULT_MODE};
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// etcd's directories after the takeover, and the extension of WAL files that stay in theirs.
@@ -69,10 +70,7 @@ impl Files {
     /// Writes a small file durably.
     pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), Report> {
         let path = self.path(name);
-        let written = File::create(&path).and_then(|mut file| {
-            file.write_all(content)?;
-            file.sync_all()
-        });
+        let written = synced::write(&path, content, DEFAULT_MODE);
         written.map_err(|why| disk("write", &path, &why))?;
         sync(&self.member_dir)
     }
@@ -117,8 +115,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Report> {
 
 /// Makes the entries of a directory durable.
 pub(super) fn sync(directory: &Path) -> Result<(), Report> {
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(|why| disk("write", directory, &why))
+    synced::sync_directory(directory).map_err(|why| disk("write", directory, &why))
 }
 
 /// Returns the free space of the file system of a path; some report no size, and have no limit.

@@ -1,10 +1,11 @@
 //! Writes certificates and keys, so that a crash leaves the old file or the new one.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::engine::synced;
 use crate::small_file;
 
 /// The size limit of a file of the directory.
@@ -32,12 +33,10 @@ pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
             Ok(()) | Err(_) => {}
         }
-        let mut file = File::options().write(true).create_new(true).mode(*mode).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
+        synced::create(&new, text.as_bytes(), *mode)?;
     }
     files.iter().try_for_each(|(path, ..)| fs::rename(staged(path), path))?;
-    File::open(directory)?.sync_all()
+    synced::sync_directory(directory)
 }
 
 /// The name of a file while it is written.

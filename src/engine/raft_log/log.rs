@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use super::stub::{self, ENTRIES, META};
 use crate::engine::failure::{Failure, free_bytes};
 use crate::engine::segments::{self, Found, Segments};
+use crate::engine::synced::sync_directory;
 use crate::engine::{
     Batch, Change, Damage, Engine, Family, Frozen, Gap, Options, Rocks, Visit, memory,
 };
@@ -289,7 +290,7 @@ pub(super) fn remove_copy(path: &Path) -> io::Result<()> {
     segments::remove_all(path)?;
     if had_segments {
         // Segments without the file that marks a copy would count as the log.
-        File::open(path)?.sync_all()?;
+        sync_directory(path)?;
     }
     fs::remove_file(path.join(COPYING)).ok();
     Ok(())

@@ -1,6 +1,5 @@
 //! [`Found`]: the segments of a directory as a start finds them, before any file is changed.
 
-use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -16,6 +15,7 @@ use super::rows::Rows;
 use super::salvage::{Salvaged, skip_damage};
 use super::scan::scan;
 use crate::engine::durable::Position;
+use crate::engine::synced::sync_directory;
 use crate::engine::{Batch, Damage, Family, Gap, Visit};
 
 /// Bytes of rows that are copied in one batch.
@@ -100,7 +100,7 @@ impl Found {
             State::Whole { last, bytes, unsealed } => {
                 let last = Last::resume(directory, last, bytes)?;
                 // A killed process may have left the name of the last segment unsynced.
-                File::open(directory)?.sync_all()?;
+                sync_directory(directory)?;
                 unsealed.iter().try_for_each(|number| names::seal(directory, *number))?;
                 names::remove_before(directory, last.marks.oldest)?;
                 let segments =

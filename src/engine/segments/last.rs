@@ -10,7 +10,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use super::names::{self, NEW, OPEN};
 use super::record::{self, END, Marks, PREAMBLE_BYTES, Preamble};
 use super::recovery::Read;
-use crate::engine::Batch;
+use crate::engine::{Batch, synced};
 
 /// The least space that is allocated ahead.
 const ALLOCATED_BYTES_MIN: usize = 256 << 10;
@@ -71,8 +71,7 @@ impl Last {
     /// Makes a new segment durable under its name.
     pub(super) fn publish(&mut self, directory: &Path) -> io::Result<()> {
         self.sync()?;
-        fs::rename(directory.join(NEW), names::path(directory, self.preamble.number, OPEN))?;
-        File::open(directory)?.sync_all()
+        synced::rename(&directory.join(NEW), &names::path(directory, self.preamble.number, OPEN))
     }
 
     /// Continues a segment after its last valid record.

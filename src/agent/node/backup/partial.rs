@@ -16,6 +16,7 @@ use rustix::io::Errno;
 
 use super::names::Owner;
 use crate::agent::errors::{Kind, Report};
+use crate::engine::synced::sync_directory;
 
 /// Without locks, a file that was not written for this long counts as left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
@@ -123,7 +124,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 /// Makes a new name durable, if the file system can sync a directory and this user can open it.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    match File::open(parent.unwrap_or(Path::new("."))).and_then(|parent| parent.sync_all()) {
+    match sync_directory(parent.unwrap_or(Path::new("."))) {
         Err(why) if why.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(why) if Errno::from_io_error(&why).is_some_and(is_unsupported) => Ok(()),
         synced => synced,

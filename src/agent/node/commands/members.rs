@@ -1,8 +1,7 @@
 //! What the commands `token`, `member` and `cert` do on a machine with a node.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use crate::agent::node::join::removal::Removal;
 use crate::agent::node::join::wire::{NewToken, TokenRow, TokenWish};
 use crate::agent::pki::{NewClient, Subject};
 use crate::endpoint::Endpoint;
+use crate::engine::synced;
 
 fn node(inputs: Inputs) -> Result<Admin, Failure> {
     Ok(Admin::of(&place::of(inputs)?.paths.data_dir))
@@ -168,13 +168,7 @@ fn refuse_to_replace(files: &ClientFiles, is_ours: impl Fn(&str) -> bool) -> Res
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
-    let written = || -> io::Result<()> {
-        let mut options = File::options();
-        let mut file = options.write(true).create(true).truncate(true).mode(mode).open(path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    };
-    written().map_err(|why| disk("write", path, &why))
+    synced::write(path, text.as_bytes(), mode).map_err(|why| disk("write", path, &why))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use super::refusals::replaced;
 use crate::agent::errors::{Report, disk};
 use crate::agent::member::MEMBER;
 use crate::engine::bolt::{self, Item};
+use crate::engine::synced::sync_directory;
 
 const PREDECESSORS: &str = "predecessors";
 const REPLACED: &str = "replaced";
@@ -80,7 +81,7 @@ pub(crate) fn forget_replacement(data_dir: &Path) -> Result<(), Report> {
     let path = directory.join(REPLACED);
     let removed = match fs::remove_file(&path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| File::open(&directory)?.sync_all()),
+        removed => removed.and_then(|()| sync_directory(&directory)),
     };
     removed.map_err(|why| disk("remove", &path, &why))
 }
@@ -96,7 +97,7 @@ fn write(data_dir: &Path, name: &str, text: &str) -> Result<(), Report> {
     let path = directory.join(name);
     let write = || {
         let mut file = File::create(&path)?;
-        File::open(&directory)?.sync_all()?;
+        sync_directory(&directory)?;
         writeln!(file, "{text}")?;
         file.sync_all()
     };

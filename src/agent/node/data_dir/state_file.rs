@@ -6,10 +6,9 @@
 //! because a node takes its identity from here: one flipped bit can leave valid JSON.
 //! Deliberately not here: what `init` and `run` do in each state.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use crc32c::crc32c;
@@ -24,6 +23,7 @@ use crate::agent::member::{
     LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
 };
 use crate::api::Exclusion;
+use crate::engine::synced;
 use crate::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The next version of the file, until it is renamed.
@@ -226,18 +226,10 @@ impl Record {
     pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
         let new = data_dir.join(NEW_RECORD);
         let text = self.encode();
-        let replace = |path: &Path| {
-            let mut options = File::options();
-            options.write(true).create(true).truncate(true).mode(0o600);
-            let mut file = options.open(&new)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, path)?;
-            File::open(data_dir)?.sync_all()
-        };
         [NODE_RECORD, RECORD_COPY].iter().try_for_each(|name| {
             let path = data_dir.join(name);
-            replace(&path).map_err(|why| disk("write", &path, &why))
+            synced::replace(&path, &new, text.as_bytes(), 0o600)
+                .map_err(|why| disk("write", &path, &why))
         })
     }
 }
