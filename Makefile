@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help deps rocksdb env run dist dist-etcd quick test suites kubernetes bench fuzz lint
-.PHONY: peers clients
+.PHONY: deny peers clients
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -30,6 +30,7 @@ help:
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
+	@echo 'make deny    check the dependencies: advisories, bans, licences (needs the network)'
 	@echo 'make deps    install the Debian packages that the build needs'
 	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
 	@echo 'make clients install the third-party etcd clients that the tests run'
@@ -58,8 +59,8 @@ dist: rocksdb
 dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
 	@sh deploy/etcd-tools.sh dist '$(PEERS)'
 
-# Optional programs of some tests, and their Debian packages.
-TOOLS := systemd-analyze:systemd promtool:prometheus dpkg-deb:dpkg chromium:chromium
+# Tests that cannot run here append their names to this file (tests/wire/skip.rs).
+SKIPPED := $(TARGET)/skipped-tests
 
 # Tests mostly wait for processes, so more of them run at a time than there are cores.
 TEST_THREADS := 6
@@ -74,12 +75,11 @@ quick: rocksdb
 # `peers` comes first, so that a missing Go is reported before RocksDB is compiled.
 test: deps peers clients lint $(if $(KAT_SLOW),$(PREVIOUS))
 	@echo '==> tests: house rules, scripts, simulation, real processes'
-	$(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
+	@: >'$(SKIPPED)'
+	KAT_SKIPPED='$(SKIPPED)' $(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
 	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) cargo test --release
-	@sed 's/^/SKIPPED: /' '$(CLIENTS)/skipped' >&2
-	@for tool in $(TOOLS); do command -v $${tool%:*} >/dev/null || \
-		echo "SKIPPED: tests with $${tool%:*}: install the Debian package $${tool#*:}" >&2; done
-	@echo '==> all tests passed'
+	@sort -u '$(SKIPPED)' | awk '{ print; count += !seen[$$2]++ } \
+		END { print "==> all tests passed; " count + 0 " skipped, in whole or in part" }'
 
 # Built from the history of this repository. A profile of its own keeps it apart from the current
 # sources in the build directory, and reuses the dependencies.
@@ -154,6 +154,12 @@ lint: rocksdb
 	cargo check --release --lib --no-default-features
 	RUSTDOCFLAGS='-D warnings --cfg internal_docs' cargo doc --release --no-deps --document-private-items \
 		--lib --bins --examples
+
+# Apart from `test`, because it fetches the advisories. Its rules are in .cargo/deny.toml.
+deny:
+	@cargo deny --version >/dev/null 2>&1 || { echo 'error: cargo-deny is not installed' >&2; \
+		echo '  fix: cargo install --locked cargo-deny' >&2; exit 1; }
+	cargo deny check advisories bans licenses
 
 # RocksDB needs g++ and libclang; etcd-client needs protoc and its .proto files.
 APT := apt-get install --yes --no-install-recommends

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::server::Server;
 use super::wait::within;
+use crate::skip::skip;
 
 /// How long a program may take for its start and all its checks, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -75,12 +76,10 @@ fn java_client_jetcd_is_served() {
 }
 
 /// Runs a program with stock etcd, where it must pass, and then with kat.
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn drive(program: &Program) {
     let installed = installed();
     if let Some(reason) = skipped(&installed, program.name) {
-        // The test harness hides this when the test passes; `make` prints it again.
-        eprintln!("SKIPPED: {}: {reason}", program.name);
+        skip(format!("{}: {reason}", program.name));
         return;
     }
     for (server, server_name) in [(Server::etcd(), "stock etcd"), (Server::kat(), "ours")] {

@@ -18,8 +18,9 @@
 macro_rules! comparison {
     ($subject:ident $(, $flag:literal)* $(,)?) => {
         mod $subject {
-            use crate::comparison::{compare, is_slow};
+            use crate::comparison::compare;
             use crate::server::Program;
+            use crate::slow::runs_slow_test;
 
             #[test]
             fn kat_answers_as_etcd() {
@@ -28,7 +29,7 @@ macro_rules! comparison {
 
             #[test]
             fn etcd_answers_as_etcd() {
-                if is_slow() {
+                if runs_slow_test() {
                     compare(Program::Etcd, &[$($flag),*], &super::$subject);
                 }
             }
@@ -83,11 +84,6 @@ const STOCK_RERUNS: usize = 2;
 const PRINTED_MAX: usize = 5;
 /// Requests that are printed before the first difference.
 const CONTEXT: usize = 6;
-
-/// Whether tests run that take long or rarely fail.
-fn is_slow() -> bool {
-    std::env::var_os("KAT_SLOW").is_some()
-}
 
 /// Sends requests to stock etcd and kat, in a script that knows both.
 fn with_both(flags: &[&str], script: impl AsyncFnOnce(&mut Wire, &mut Wire)) {

@@ -9,6 +9,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::network::PROGRAMS;
 use crate::process::Folder;
+use crate::skip::skip;
 use crate::wait::until;
 
 /// The file that takes the space of a full disk.
@@ -35,6 +36,9 @@ impl SmallDisk {
         let options = ["-t", "tmpfs", "-o", &size, "kat-test"];
         let mut mount = Command::new("mount");
         let output = mount.env("PATH", PROGRAMS).args(options).arg(&path).output().unwrap();
+        if !output.status.success() {
+            skip("this user cannot mount a file system");
+        }
         output.status.success().then_some(SmallDisk(path))
     }
 

@@ -45,6 +45,8 @@ mod released;
 mod rows;
 mod server;
 mod simulator;
+mod skip;
+mod slow;
 mod state;
 mod tls;
 mod wait;

@@ -40,6 +40,7 @@ mod wal;
 mod way_back;
 
 use crate::server::Program;
+use crate::slow::runs_slow_test;
 pub(crate) use api::{Api, retry};
 pub(crate) use commands::go_back;
 pub(crate) use members::{await_cluster_version, lead, start, swap};
@@ -49,17 +50,13 @@ pub(crate) use versions;
 /// The older version that is tested without `KAT_SLOW`.
 const OLDER: Program = Program::Older("3.5");
 
-fn is_slow() -> bool {
-    std::env::var_os("KAT_SLOW").is_some()
-}
-
 /// The program that a test is named after; `None` if this run leaves it out.
 pub(crate) fn stock(test: &str) -> Option<Program> {
     match test {
         "etcd_3_7" => Some(Program::Etcd),
-        "etcd_3_6" => is_slow().then_some(Program::Older("3.6")),
+        "etcd_3_6" => runs_slow_test().then_some(Program::Older("3.6")),
         "etcd_3_5" => Some(OLDER),
-        "etcd_3_4" => is_slow().then_some(Program::Older("3.4")),
+        "etcd_3_4" => runs_slow_test().then_some(Program::Older("3.4")),
         _ => panic!("{test} names no version of etcd"),
     }
 }

@@ -13,6 +13,7 @@ use futures::future::{join, join_all};
 use crate::network::PROGRAMS;
 use crate::process::Folder;
 use crate::server::{Program, Server, connect, value};
+use crate::skip::skip;
 use crate::wait::{block_on, until, until_async};
 
 const WRITERS: usize = 4;
@@ -80,7 +81,7 @@ async fn write(endpoint: &str, prefix: String, count: &AtomicUsize) -> Vec<Strin
 
 #[test]
 fn what_was_acknowledged_survives_power_cuts() {
-    let Some(image) = Image::mount() else { return };
+    let Some(image) = Image::mount() else { return skip("this user cannot mount an image") };
     let data_dir = format!("--data-dir={}/data", image.path().display());
     let mut server = Server::builder(Program::Kat).flags(&[&data_dir]).start();
     until("the log is in segments", || server.whole_log().contains("log_upgraded").then_some(()));

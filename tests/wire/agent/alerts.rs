@@ -11,6 +11,7 @@ use etcd_client::{AlarmAction, AlarmType};
 
 use super::{Host, block_on};
 use crate::process::Folder;
+use crate::skip::skip;
 
 /// How the names of exported metrics begin.
 const PREFIXES: [&str; 4] = ["etcd_", "grpc_", "kat_", "process_"];
@@ -58,7 +59,6 @@ fn alerts_are_about_metrics_that_an_agent_exports() {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn each_alert_fires_when_it_should() {
     let folder = Folder::new();
     let rules_file = folder.path("alerts.yml");
@@ -72,8 +72,7 @@ fn each_alert_fires_when_it_should() {
         let mut command = Command::new("promtool");
         let output = command.args([subject, "rules"]).arg(folder.path(file)).output();
         let Ok(output) = output else {
-            // The test harness hides this when the test passes; `make` prints it again.
-            eprintln!("SKIPPED: promtool, of Debian's package prometheus, is not installed");
+            skip("promtool, of Debian's package prometheus, is not installed");
             return;
         };
         let said = [output.stdout, output.stderr].concat();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::machine::Machine;
 use crate::network::Network;
 use crate::process::Process;
+use crate::skip::skip;
 
 /// What an example needs, and when it is done.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -68,11 +69,10 @@ pub(super) fn commands_below(help: &str) -> Vec<&str> {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn every_example_in_the_help_works() {
     let network = match Network::new(1) {
         Ok(network) => network,
-        Err(reason) => return eprintln!("SKIPPED: {reason}"),
+        Err(reason) => return skip(reason),
     };
     let mut machine = Machine::new(&network.hosts()[0], "node-a");
     let examples = examples(&machine, "kat-agent");

@@ -13,6 +13,7 @@ use super::machine::Machine;
 use super::packages::run;
 use crate::network::Network;
 use crate::process::{Folder, Process, peer};
+use crate::skip::skip;
 use crate::wait::until;
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
@@ -86,9 +87,8 @@ struct Site {
 
 impl Site {
     /// Starts stock etcd as the section expects it. `None` if this machine has no namespaces.
-    #[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
     fn new(section: &str) -> Option<Site> {
-        let network = Network::new(3).map_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
+        let network = Network::new(3).map_err(skip).ok()?;
         let (tool, scheme) =
             if section == SYSTEMD { ("systemd", "http") } else { ("kubeadm", "https") };
         let addresses: Vec<_> = network.hosts().iter().map(|it| it.address.to_string()).collect();

@@ -3,7 +3,6 @@
 //! The machines are network namespaces. Without root those tests are skipped, with a message.
 
 use std::fs;
-use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -17,6 +16,7 @@ use super::{DIRECTORIES, Host, Process, block_on, until};
 use crate::disk::SmallDisk;
 use crate::network::{Network, PROGRAMS};
 use crate::process::peer;
+use crate::skip::skip;
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
 
@@ -27,11 +27,8 @@ struct Site {
 }
 
 impl Site {
-    #[allow(clippy::explicit_write, reason = "the message of a passed test would be hidden")]
     fn new(machines: u32) -> Option<Site> {
-        let network = Network::new(machines)
-            .inspect_err(|why| writeln!(std::io::stderr(), "SKIPPED: addresses: {why}").unwrap())
-            .ok()?;
+        let network = Network::new(machines).map_err(skip).ok()?;
         let host = Host::new("home");
         let text = fs::read_to_string(host.path("cluster.kat")).unwrap();
         let text = text.replace("  advertiseAddress: 127.0.0.1\n", "");
@@ -246,7 +243,7 @@ fn a_node_that_has_moved_while_the_log_was_cut_gets_a_snapshot() {
 fn auto_chooses_a_stable_ipv6_address() {
     let Some(site) = Site::new(1) else { return };
     if !Path::new("/proc/net/if_inet6").exists() {
-        return;
+        return skip("this kernel has no IPv6");
     }
     let assert_chosen = |ip: &str| {
         let plan = site.said(0, "init --dry-run");

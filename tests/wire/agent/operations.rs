@@ -13,6 +13,7 @@ use super::machine::Machine;
 use super::packages::{pack, run};
 use crate::network::Network;
 use crate::process::Folder;
+use crate::skip::skip;
 
 /// Answers for the operator. The machines have no connection to Debian's packages.
 const APT: &str = "#!/bin/sh\nexec apt-get --yes --no-install-recommends \"$@\"\n";
@@ -146,11 +147,10 @@ impl Site {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn every_line_of_the_operations_page_works() {
     let network = match Network::new(3) {
         Ok(network) => network,
-        Err(reason) => return eprintln!("SKIPPED: {reason}"),
+        Err(reason) => return skip(reason),
     };
     let folder = Folder::new();
     let [package, newer] = make_packages(&folder);

@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 
 use super::Host;
 use crate::process::Folder;
+use crate::skip::skip;
 
 pub(super) fn run(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().expect("the program can be started");
@@ -31,12 +32,10 @@ fn deployed(name: &str) -> String {
 }
 
 /// Returns the program under test without its symbols, or nothing on a system other than Debian.
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn program_to_pack(folder: &Folder) -> Option<PathBuf> {
     let dpkg = ["dpkg-query", "--show", "libc6"];
     if !Command::new(dpkg[0]).args(&dpkg[1..]).output().is_ok_and(|found| found.status.success()) {
-        // The test harness hides this when the test passes; `make` prints it again.
-        eprintln!("SKIPPED: packages are made on Debian");
+        skip("packages are made on Debian");
         return None;
     }
     let program = folder.path("kat-agent");

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::Host;
 use super::access::{GUIDE, etcdctl, must};
 use crate::process::{Process, free_ports};
+use crate::skip::skip;
 use crate::wait::{block_on, until};
 
 const FILES: [&str; 6] = [
@@ -242,7 +243,7 @@ fn with_authentication_the_page_shows_no_keys() {
 fn a_browser_shows_cluster_and_keys() {
     let installed = Command::new("chromium").arg("--version").stdin(Stdio::null()).output();
     if installed.is_err() {
-        return;
+        return skip("chromium is not installed");
     }
     let mut node = Node::start();
     let profile = node.host.path("browser");

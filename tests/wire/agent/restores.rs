@@ -14,6 +14,7 @@ use super::access::{etcdctl, must};
 use super::{Host, Process, block_on, value};
 use crate::disk::{LimitedDisk, SmallDisk};
 use crate::network::PROGRAMS;
+use crate::skip::skip;
 use crate::wait::in_time;
 
 const RAISED_BY: i64 = 1_000_000_000;
@@ -254,7 +255,7 @@ fn a_data_directory_that_is_a_mount_point_is_restored_in_place() {
 #[test]
 fn root_uses_the_backups_of_a_users_node_and_leaves_files_of_that_user() {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return skip("needs root");
     }
     let host = Host::new("home");
     // The user may be unable to enter the directory of the build, where the host's folder is.

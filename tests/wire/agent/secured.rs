@@ -5,7 +5,6 @@
 mod revocation;
 
 use std::fs;
-use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -13,17 +12,11 @@ use super::access::must;
 use super::{DIRECTORIES, Host, Process, until};
 use crate::network::{self, Network, PROGRAMS};
 use crate::process::peer;
+use crate::skip::skip;
 
 /// Hosts on a network, or `None` and a message.
-#[allow(clippy::explicit_write, reason = "the message of a passed test would be hidden")]
 fn network(count: u32) -> Option<Network> {
-    match Network::new(count) {
-        Ok(network) => Some(network),
-        Err(why) => {
-            writeln!(std::io::stderr(), "SKIPPED: nodes on a network: {why}").unwrap();
-            None
-        }
-    }
+    Network::new(count).map_err(skip).ok()
 }
 
 /// A folder whose `cluster.kat` leaves the address to each node.

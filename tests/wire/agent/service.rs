@@ -10,6 +10,7 @@ use super::Host;
 use super::machine::Machine;
 use crate::network::Network;
 use crate::process::Folder;
+use crate::skip::skip;
 
 /// Where the package installs the program.
 const INSTALLED: &str = "/usr/bin/kat-agent";
@@ -108,11 +109,10 @@ chmod 0700 /var/lib/kat-agent/etcd
 chown -R 65534 /srv/kim"#;
 
 #[test]
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn a_user_beside_the_service_makes_no_second_node() {
     let network = match Network::new(1) {
         Ok(network) => network,
-        Err(reason) => return eprintln!("SKIPPED: {reason}"),
+        Err(reason) => return skip(reason),
     };
     let machine = Machine::new(&network.hosts()[0], "node-a");
     machine.run(SERVICE);
@@ -156,7 +156,6 @@ fn a_user_beside_the_service_makes_no_second_node() {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 fn systemd_accepts_the_units() {
     let folder = Folder::new();
     for name in ["kat-agent.service", "etcd.service"] {
@@ -165,8 +164,7 @@ fn systemd_accepts_the_units() {
         let mut command = Command::new("systemd-analyze");
         let output = command.args(["verify", "--man=no"]).arg(folder.path(name)).output();
         let Ok(output) = output else {
-            // The test harness hides this when the test passes; `make` prints it again.
-            eprintln!("SKIPPED: systemd-analyze is not installed");
+            skip("systemd-analyze is not installed");
             return;
         };
         let said = String::from_utf8_lossy(&output.stderr);

@@ -209,13 +209,8 @@ impl<'a> Node<'a> {
 }
 
 /// Mounts a small disk, if this user may.
-#[allow(clippy::print_stderr, reason = "a test that is skipped says so")]
 fn small_disk(host: &Host) -> Option<SmallDisk> {
-    let disk = SmallDisk::mount(host.path("disk"));
-    if disk.is_none() {
-        eprintln!("skipped: only root can mount a small disk");
-    }
-    disk
+    SmallDisk::mount(host.path("disk"))
 }
 
 fn await_reserve(disk: &SmallDisk) {

@@ -2,7 +2,6 @@
 //! a node's port open.
 //!
 //! The tests with a network or a small disk need root; without it they are skipped, with a message.
-#![allow(clippy::print_stderr, reason = "a skipped test is no secret")]
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -21,6 +20,7 @@ use super::{DIRECTORIES, Host, Process, until};
 use crate::disk::{SlowDisk, SmallDisk};
 use crate::network::{Network, PROGRAMS};
 use crate::process::peer;
+use crate::skip::skip;
 
 const HEALTHY: &str = "OK: 3 of 3 voters up, tolerates 1 more failure";
 
@@ -131,9 +131,7 @@ fn another_cluster_or_member_at_the_address_of_a_voter_does_not_count() {
 #[test]
 fn a_voter_with_a_full_disk_is_not_relied_on() {
     let host = Host::for_nodes("home");
-    let Some(disk) = SmallDisk::mount(host.path("node-c")) else {
-        return eprintln!("SKIPPED: this user may not mount a small disk");
-    };
+    let Some(disk) = SmallDisk::mount(host.path("node-c")) else { return };
     let (a, b, c) = (host.init(), node(&host, B).join(), node(&host, C).join());
     let nodes = running(&host, &[&a, &b, &c]);
     nodes[0].await_status("tolerates 1 more failure");
@@ -150,7 +148,7 @@ fn a_voter_with_a_full_disk_is_not_relied_on() {
 fn voters_that_cannot_reach_each_other_count_as_one() {
     let network = match Network::new(3) {
         Ok(network) => network,
-        Err(why) => return eprintln!("SKIPPED: nodes on a network: {why}"),
+        Err(why) => return skip(why),
     };
     let host = Host::new("home");
     let names = ["node-a", "node-b", "node-c"];

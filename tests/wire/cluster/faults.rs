@@ -17,7 +17,6 @@ mod history;
 mod load;
 
 use std::fs;
-use std::io::Write as _;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -30,6 +29,8 @@ use crate::migration::{self, go_back};
 use crate::network::{Link, Network, Relay};
 use crate::server::{Builder, PEER, Program, Server, connect};
 use crate::simulator::Rng;
+use crate::skip::skip;
+use crate::slow::is_slow;
 use crate::wait::{block_on, until};
 use load::Load;
 
@@ -163,7 +164,7 @@ impl Trial {
 
     /// In the slow tests, lets random faults of these kinds happen to random members.
     fn suffer_at_random(&mut self, kinds: &[Fault]) {
-        if std::env::var_os("KAT_SLOW").is_none() {
+        if !is_slow() {
             return;
         }
         let seconds = variable("KAT_FAULT_SECONDS").unwrap_or(SLOW_SECONDS);
@@ -338,9 +339,8 @@ impl Drop for Trial {
 }
 
 /// What this machine has made; if it could not, a message says what is skipped.
-#[allow(clippy::explicit_write, reason = "the message of a passed test would be hidden")]
 fn or_skip<T>(what: &str, made: Result<T, String>) -> Option<T> {
-    made.inspect_err(|why| writeln!(std::io::stderr(), "SKIPPED: {what}: {why}").unwrap()).ok()
+    made.map_err(|why| skip(format!("{what}: {why}"))).ok()
 }
 
 /// A variable of the environment that is a number.

@@ -27,9 +27,9 @@ use std::time::Instant;
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::is_slow;
 use super::wire::{Exchange, TIMED_OUT};
 use crate::server::{Program, Server};
+use crate::slow::{is_slow, runs_slow_test};
 use session::{Sequence, Session};
 use tested::Tested;
 
@@ -269,7 +269,7 @@ fn random_requests_to_a_learner_make_no_difference() {
 
 #[test]
 fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
-    if is_slow() {
+    if runs_slow_test() {
         run(|| (Tested::follower(Program::Etcd), Tested::follower_of_stock()), SEQUENCES);
     }
 }
@@ -277,7 +277,7 @@ fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
 /// Answers of stock etcd that differ from run to run would prove nothing.
 #[test]
 fn random_requests_make_no_difference_between_stock_etcds() {
-    if is_slow() {
+    if runs_slow_test() {
         run(|| (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into()), SEQUENCES);
     }
 }

@@ -16,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::network::PROGRAMS;
 use crate::process::{Folder, Process, free_ports};
 use crate::server::{Program, Server, connect, value};
+use crate::skip::skip;
 use crate::wait::{block_on, in_time, until, until_async};
 
 const PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
@@ -170,6 +171,7 @@ fn first_process(folder: &Folder, arguments: &[&str], input: Stdio) -> Option<(P
         command
     };
     if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
+        skip("no PID namespace");
         return None;
     }
     let mut command = unshare();

@@ -3,8 +3,6 @@
 //! No packet leaves it, and every port is free. Packets to `198.18.0.9` and `2001:db8::9` are
 //! dropped. The default route has the source address `198.18.0.1`. Root is needed.
 
-#![allow(clippy::print_stderr, reason = "a skipped test says so")]
-
 use std::cell::Cell;
 use std::fs;
 use std::path::Path;
@@ -13,6 +11,7 @@ use std::process::Command;
 use crate::network::PROGRAMS;
 use crate::process::{Folder, Process, peer};
 use crate::server::{Program, Server};
+use crate::skip::skip;
 use crate::wait::until;
 
 const SETUP: &str = "set -e
@@ -51,7 +50,7 @@ impl Sandbox {
             (holder.log().contains("prepared") || holder.has_ended()).then_some(())
         });
         if holder.has_ended() {
-            eprintln!("SKIPPED: no network namespace: {}", holder.log());
+            skip(format!("no network namespace: {}", holder.log()));
             return None;
         }
         Some(Sandbox { holder, folder, started: Cell::new(0) })

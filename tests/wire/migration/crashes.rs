@@ -9,15 +9,16 @@ use std::os::unix::process::ExitStatusExt as _;
 
 use rustix::process::Signal;
 
+use super::OLDER;
 use super::api::{Api, ask};
 use super::commands::{Migrate, assert_stock_refuses, finish};
 use super::files::{copy, imported, restore};
 use super::members::{await_metric, lead, quick, serve, start};
 use super::state::{State, fill};
-use super::{OLDER, is_slow};
 use crate::cluster::READY;
 use crate::disk::CrashingDisk;
 use crate::server::{Builder, Program, Server};
+use crate::slow::is_slow;
 use crate::wait::until;
 
 /// The steps that are tried, counted from 1: the first, the last, and others at equal distances.

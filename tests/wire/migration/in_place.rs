@@ -7,16 +7,17 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::OLDER;
 use super::api::{Api, PASSWORD, ask, revision_of};
 use super::commands::{Migrate, assert_stock_refuses, go_back};
 use super::files::{self, copy, imported, unchanged_by};
 use super::members::{await_metric, quick, serve, start, start_alone, update};
 use super::state::{State, add_user, assert_permissions, compact, enable_auth, fill};
 use super::traffic::{Traffic, assert_kept};
-use super::{OLDER, is_slow};
 use crate::cluster::READY;
 use crate::process::peer;
 use crate::server::{Builder, PEER, Program, Server};
+use crate::slow::runs_slow_test;
 
 /// Starts all members with a program. The third starts when the others serve: of two members, the
 /// one with the longer log leads, so the same uncommitted entries survive in each run.
@@ -140,7 +141,7 @@ fn a_wal_dir_is_taken_over_and_given_back() {
 
 #[test]
 fn a_snapshot_that_etcdctl_3_4_has_restored_is_taken_over() {
-    if !is_slow() {
+    if !runs_slow_test() {
         return;
     }
     let stock = Program::Older("3.4");

@@ -9,6 +9,7 @@ use std::thread;
 use super::openssl::{OpenSsl, showing};
 use crate::process::Process;
 use crate::server::{PEER, Program};
+use crate::skip::skip;
 use crate::wait::POLL_INTERVAL;
 
 const HOSTS: &str = "127.0.0.1 localhost\n127.0.0.2 short a.peers.test\n127.0.0.3 a.other.test\n";
@@ -57,7 +58,6 @@ fn serve_names(socket: &Arc<UdpSocket>) {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "the reason for a skipped test")]
 fn a_peers_address_is_checked_as_by_etcd() {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let name_server = Ipv4Addr::new(127, 128 | high, middle, low);
@@ -65,7 +65,7 @@ fn a_peers_address_is_checked_as_by_etcd() {
     let (Ok(socket), true) =
         (UdpSocket::bind((name_server, 53)), has_namespace.is_ok_and(|status| status.success()))
     else {
-        return eprintln!("SKIPPED: no mount namespace, or port 53 of {name_server} is not free");
+        return skip(format!("no mount namespace, or port 53 of {name_server} is not free"));
     };
     let socket = Arc::new(socket);
     let shared = Arc::clone(&socket);

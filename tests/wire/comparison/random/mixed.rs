@@ -5,12 +5,12 @@
 
 use tokio::runtime::Builder;
 
-use super::super::is_slow;
 use super::super::wire::{Exchange, TIMED_OUT};
 use super::session::{Sequence, Session};
 use super::{QUICK, SEQUENCES, STEPS, number};
 use crate::migration::{Api, State, lead, retry, start, swap, versions};
 use crate::server::{Program, Server};
+use crate::slow::is_slow;
 
 /// The number of sequences without `KAT_SLOW`.
 const SEQUENCES_QUICK: u64 = 24;

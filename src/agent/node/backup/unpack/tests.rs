@@ -1,5 +1,8 @@
 //! Layers around a snapshot: whole, damaged, and built to exhaust a limit.
 
+#[path = "../../../../../tests/wire/skip.rs"]
+mod skip;
+
 use std::os::unix::fs::FileExt as _;
 
 use flate2::Compression;
@@ -143,7 +146,7 @@ fn archives_are_read_as_their_programs_write_them() {
     ] {
         let output = shell(line);
         if output.status.code() == Some(127) {
-            eprintln!("SKIPPED: no program for {line}");
+            skip::skip(format!("no program for {line}"));
             continue;
         }
         let (bytes, found) =
