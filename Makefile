@@ -67,7 +67,8 @@ TEST_THREADS := 6
 
 # Only kat itself is unoptimised: its dependencies are those of every other target.
 OWN := --config profile.release.package.kat
-QUICK := --release $(OWN).opt-level=0 $(OWN).incremental=true $(OWN).debug=false
+QUICK := --release $(OWN).opt-level=0 $(OWN).incremental=true $(OWN).debug=false \
+	$(OWN).debug-assertions=true $(OWN).overflow-checks=true
 
 quick: rocksdb
 	RUST_TEST_THREADS=$(TEST_THREADS) cargo test $(QUICK) --lib --test tidy
