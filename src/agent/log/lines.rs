@@ -19,8 +19,9 @@ use serde_json::Value;
 use signal_hook::consts::SIGPIPE;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layered, SubscriberExt as _};
-use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
+use tracing_subscriber::{Layer, Registry, reload};
 
 use super::printable::{Printable, printable};
 use super::rotation::Rotating;
@@ -41,10 +42,10 @@ const FIELDS_AT: usize = 40;
 const REPEATS_SECONDS: i64 = 60;
 
 /// A subscriber behind the filter.
-type Filtered = Layered<reload::Layer<EnvFilter, Registry>, Registry>;
+type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
 
 /// The filter of the process, so that SIGHUP can change it.
-static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// The format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +85,7 @@ pub(crate) fn start(format: LogFormat, level: &str) {
 
 /// Starts logging to journald; returns false if it does not run.
 #[cfg(feature = "program")]
-pub(crate) fn write_to_journal(filter: EnvFilter) -> bool {
+pub(crate) fn write_to_journal(filter: Targets) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
     install(filter, Printable::new(Registry::default().with(journal.with_field_prefix(None))));
     true
@@ -92,16 +93,16 @@ pub(crate) fn write_to_journal(filter: EnvFilter) -> bool {
 
 /// A build without journald behaves like a machine without it.
 #[cfg(not(feature = "program"))]
-pub(crate) fn write_to_journal(_: EnvFilter) -> bool {
+pub(crate) fn write_to_journal(_: Targets) -> bool {
     false
 }
 
 /// Starts logging in one format to all outputs.
-pub(crate) fn write_to(outputs: Vec<Output>, form: Form, filter: EnvFilter) {
+pub(crate) fn write_to(outputs: Vec<Output>, form: Form, filter: Targets) {
     install(filter, Lines::new(outputs, form));
 }
 
-fn install(filter: EnvFilter, lines: impl Layer<Filtered> + Send + Sync) {
+fn install(filter: Targets, lines: impl Layer<Filtered> + Send + Sync) {
     let (filter, handle) = reload::Layer::new(filter);
     let subscriber = Registry::default().with(filter).with(lines);
     // It fails if a subscriber is set already, which then stays.
@@ -120,17 +121,13 @@ pub(crate) fn change_level(level: &str) -> Result<(), reload::Error> {
 
 /// Parses a level, or a list such as `info,store=debug` with levels for modules of this
 /// crate. Events of other crates are shown from `warn` on.
-pub(crate) fn filter(level: &str) -> EnvFilter {
-    let mut directives = String::from("warn");
-    for part in level.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let directive = match part.split_once('=') {
-            None => format!("kat={part}"),
-            Some((target, _)) if target.starts_with("kat") => part.to_owned(),
-            Some((module, level)) => format!("kat::{module}={level}"),
-        };
-        directives = format!("{directives},{directive}");
-    }
-    EnvFilter::try_new(&directives).unwrap_or_else(|_| EnvFilter::new("warn,kat=info"))
+pub(crate) fn filter(level: &str) -> Targets {
+    level.split(',').fold(Targets::new().with_default(Level::WARN), |targets, part| {
+        let (module, level) = part.split_once('=').unwrap_or(("kat", part));
+        let prefix = if module.starts_with("kat") { "" } else { "kat::" };
+        let level = level.parse::<Level>().unwrap_or(Level::INFO);
+        targets.with_target(format!("{prefix}{module}"), level)
+    })
 }
 
 fn wants_colour() -> bool {
@@ -454,6 +451,26 @@ mod tests {
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.contains("again (repeated 41x in 0s)"), "{text}");
         assert_eq!(lines(Form::Etcd, "info", log).lines().count(), 43);
+    }
+
+    #[test]
+    fn the_most_specific_and_then_the_last_level_counts() {
+        for (list, target, most) in [
+            ("error", "kat::api", Level::ERROR),
+            ("error", "h2", Level::WARN),
+            ("trace", "kat::api", Level::TRACE),
+            ("store=debug", "kat::api", Level::WARN),
+            ("store=debug,info", "kat::store::apply", Level::DEBUG),
+            ("info,kat::store=debug", "kat::store", Level::DEBUG),
+            ("kat=debug", "kat::api", Level::DEBUG),
+            ("debug,store::apply=error,store=trace", "kat::store::apply", Level::ERROR),
+            ("store=debug,store=error", "kat::store", Level::ERROR),
+            ("info,h2=trace", "h2", Level::WARN),
+        ] {
+            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+            let found = levels.into_iter().find(|level| filter(list).would_enable(target, level));
+            assert_eq!(found, Some(most), "{list}: {target}");
+        }
     }
 
     #[test]
