@@ -74,7 +74,6 @@ const WRAPPERS: &[(&str, &[&str])] = &[
     ("p384", &["src/api/tokens/keys.rs", "src/net/tls/"]),
     ("p521", &["src/api/tokens/keys.rs", "src/net/tls/"]),
     ("ed25519_dalek", &["src/api/tokens/keys.rs"]),
-    ("x509_cert", &["src/api/tokens/keys.rs"]),
     ("rustls", &["src/net/tls/"]),
     ("tokio_rustls", &["src/net/tls/"]),
     ("x509_parser", &["src/net/tls/"]),

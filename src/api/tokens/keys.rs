@@ -14,10 +14,8 @@ use rsa::sha2::digest::{Digest, FixedOutputReset, Update};
 use rsa::sha2::{Sha256, Sha384, Sha512};
 use rsa::signature::{RandomizedSigner, SignatureEncoding, Signer, Verifier};
 use rsa::{PrivateKey as RsaPrivateKey, PublicKey as RsaPublicKey, pkcs1v15, pss};
-use x509_cert::Certificate;
-use x509_cert::der::{Decode as _, Encode as _};
 
-use crate::net::tls::pem_blocks;
+use crate::net::tls::{certified_key, pem_blocks};
 
 /// Why keys cannot be used, with etcd's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -114,12 +112,6 @@ fn pair<Private, Public: PartialEq>(
     }
 }
 
-/// The public key in a certificate, if this is one.
-fn certified(der: &[u8]) -> Option<Vec<u8>> {
-    let certificate = Certificate::from_der(der).ok()?;
-    certificate.tbs_certificate().subject_public_key_info().to_der().ok()
-}
-
 /// Signs with a private key, if there is one.
 fn signing<S: Send + Sync + 'static>(
     signer: Option<S>,
@@ -137,7 +129,7 @@ fn rsa(
     keys: fn(RsaPublicKey, Option<RsaPrivateKey>) -> Keys,
 ) -> Result<Keys, BadKeys> {
     let read_public = |der: &[u8]| {
-        let spki = certified(der).unwrap_or_else(|| der.to_owned());
+        let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
         let key = RsaPublicKey::from_public_key_der(&spki);
         key.or_else(|_| RsaPublicKey::from_pkcs1_der(der))
             .map_err(|_other| bad("key is not a valid RSA public key"))
@@ -203,7 +195,7 @@ macro_rules! curve {
                 files: (&[u8], &[u8]),
             ) -> Option<Result<Keys, BadKeys>> {
                 let read_public = |der: &[u8]| {
-                    let spki = certified(der).unwrap_or_else(|| der.to_owned());
+                    let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
                     PublicKey::from_public_key_der(&spki).map_err(|_other| bad(ANOTHER_CURVE))
                 };
                 let read_private = |der: &[u8]| {

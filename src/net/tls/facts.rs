@@ -76,6 +76,12 @@ impl CertificateFacts {
     }
 }
 
+/// Returns the `SubjectPublicKeyInfo` of a certificate, if this is one.
+pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
+    let (rest, certificate) = X509Certificate::from_der(der).ok()?;
+    rest.is_empty().then(|| certificate.public_key().raw.to_vec())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,5 +98,14 @@ mod tests {
         assert!(ours.0.not_before < ours.0.not_after);
         assert!(ours.0.is_signed_by(&ours.1) && !ours.0.is_signed_by(&theirs.1));
         assert!(CertificateFacts::of_pem(b"").is_err());
+    }
+
+    #[test]
+    fn a_certificate_yields_its_key_with_the_algorithm() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let expected = rcgen::PublicKeyData::subject_public_key_info(&key);
+        assert_eq!(certified_key(&expected), None);
+        assert_eq!(certified_key(certificate.der()), Some(expected));
     }
 }

@@ -56,6 +56,7 @@ pub use self::accept::Tls;
 pub(crate) use self::accept::is_handshake;
 pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
+pub(crate) use self::facts::certified_key;
 pub use self::names::common_name;
 pub use self::options::{BadTls, TlsOptions, TlsVersion};
 pub(crate) use self::pem::blocks as pem_blocks;
