@@ -18,9 +18,10 @@ const PORT: u16 = 53;
 const SERVERS_MAX: usize = 3;
 const DATAGRAM_BYTES_MAX: usize = 4096;
 const LABEL_BYTES_MAX: u8 = 63;
+const HEADER_BYTES: usize = 12;
 
-/// The size of a message's header.
-pub(crate) const HEADER_BYTES: usize = 12;
+/// The most labels and pointers in a name; this ends a loop of pointers.
+const STEPS_MAX: usize = 256;
 
 /// Flags in the third byte of the header, and the flag and the code in the fourth.
 const IS_RESPONSE: u8 = 0x80;
@@ -216,6 +217,51 @@ fn check(response: &[u8]) -> io::Result<()> {
     }
 }
 
+/// Decodes the answers of a type whose data is `N` bytes and a name without its final dot; `None`
+/// if the response is malformed.
+pub(crate) fn records<const N: usize>(
+    response: &[u8],
+    kind: u16,
+) -> Option<Vec<([u8; N], String)>> {
+    let mut records = Vec::new();
+    // The name of the question is followed by its type and class.
+    let mut at = name_at(response, HEADER_BYTES)?.1 + 4;
+    for _ in 0..u16::from_be_bytes([response[6], response[7]]) {
+        let (_, after_owner) = name_at(response, at)?;
+        // Type, class, time to live, and the length of the data.
+        let fields = response.get(after_owner..after_owner + 10)?;
+        let data = after_owner + fields.len();
+        if fields[..2] == kind.to_be_bytes() && fields[2..4] == [0, 1] {
+            let numbers = *response.get(data..)?.first_chunk::<N>()?;
+            records.push((numbers, name_at(response, data + N)?.0));
+        }
+        at = data + usize::from(u16::from_be_bytes([fields[8], fields[9]]));
+    }
+    Some(records)
+}
+
+/// Decodes a name, which may be compressed, and returns it with the position after it.
+fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
+    let mut labels = Vec::new();
+    let mut end = None;
+    for _ in 0..STEPS_MAX {
+        match usize::from(*message.get(at)?) {
+            0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
+            length @ 1..64 => {
+                let label = str::from_utf8(message.get(at + 1..at + 1 + length)?).ok();
+                labels.push(label.filter(|label| !label.contains('.'))?);
+                at += 1 + length;
+            }
+            high @ 0xc0.. => {
+                end.get_or_insert(at + 2);
+                at = ((high & 0x3f) << 8) | usize::from(*message.get(at + 1)?);
+            }
+            _ => return None,
+        }
+    }
+    None
+}
+
 fn malformed() -> io::Error {
     io::Error::other("the response is malformed")
 }
@@ -249,6 +295,17 @@ mod tests {
         for name in ["", "a..b", &"a".repeat(64), &"a.".repeat(128)[..255]] {
             assert_eq!(question(name, 33), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_service_record_has_numbers_before_its_target() {
+        let alias: &[u8] = b"\xc0\x0c\0\x05\0\x01\0\0\0\0\0\x02\xc0\x0c";
+        let service = b"\xc0\x0c\0\x21\0\x01\0\0\0\0\0\x0a\0\x01\0\x02\x09\x4c\x01m\xc0\x0c";
+        let header = [0, 0, 0x85, 0, 0, 1, 0, 2, 0, 0, 0, 0];
+        let response = [&header[..], &question("a.test", 33).unwrap(), alias, service].concat();
+        let expected = ([0, 1, 0, 2, 9, 0x4c], "m.a.test".to_owned());
+        assert_eq!(records::<6>(&response, 33), Some(vec![expected]));
+        assert!((0..response.len()).all(|length| records::<6>(&response[..length], 33).is_none()));
     }
 
     /// Starts a server that returns each query with these flags, and `mark` as its last byte.

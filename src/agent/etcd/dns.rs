@@ -1,14 +1,15 @@
-//! Looks up SRV records. This is the only module that names the crate that decodes them.
+//! Looks up SRV records.
 //!
 //! `net/dns.rs` asks the name servers. The addresses of hosts are not looked up here, but by the
 //! system's resolver.
 
 use futures::future::join_all;
-use hickory_resolver::proto::op::Message;
-use hickory_resolver::proto::rr::{RData, RecordType};
 
 use crate::endpoint::{Endpoint, Socket};
-use crate::net::dns::NameServers;
+use crate::net::dns::{self, NameServers};
+
+/// The type of an SRV record.
+const SERVICE: u16 = 33;
 
 /// The services of a cluster in a DNS domain.
 #[derive(Clone, Debug)]
@@ -70,11 +71,8 @@ async fn look_up(
 ) -> Result<Vec<Record>, String> {
     let mut failure = None;
     for name in servers.full_names(query) {
-        let decode = |response: &[u8]| Message::from_vec(response).ok();
-        match servers.ask(&name, RecordType::SRV.into(), decode).await {
-            Ok(found) if found.answers.iter().any(|it| matches!(it.data, RData::SRV(_))) => {
-                return records_in(&found, is_secure);
-            }
+        match servers.ask(&name, SERVICE, |response| dns::records::<6>(response, SERVICE)).await {
+            Ok(found) if !found.is_empty() => return records_in(&found, is_secure),
             Ok(_) => {}
             Err(why) => failure = failure.or(Some(why)),
         }
@@ -82,13 +80,14 @@ async fn look_up(
     Err(failure.map_or_else(|| "no such host".to_owned(), |why| why.to_string()))
 }
 
-fn records_in(response: &Message, is_secure: bool) -> Result<Vec<Record>, String> {
+fn records_in(answers: &[([u8; 6], String)], is_secure: bool) -> Result<Vec<Record>, String> {
     let mut records = Vec::new();
-    for answer in &response.answers {
-        let RData::SRV(srv) = &answer.data else { continue };
-        let Some(host) = host(&srv.target.to_ascii()) else { continue };
-        let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, srv.port) };
-        records.push(Record { endpoint, priority: srv.priority, weight: srv.weight });
+    for (numbers, target) in answers {
+        let Some(host) = host(target) else { continue };
+        let [priority, weight, port] =
+            [0, 2, 4].map(|at| u16::from_be_bytes([numbers[at], numbers[at + 1]]));
+        let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, port) };
+        records.push(Record { endpoint, priority, weight });
     }
     records.sort_by_cached_key(|record| (record.priority, record.endpoint.to_string()));
     if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }

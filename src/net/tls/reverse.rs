@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::net::dns::{HEADER_BYTES, NameServers};
+use crate::net::dns::{NameServers, records};
 use crate::small_file;
 
 /// The size limit of `/etc/hosts`, which may be a long block list. A larger file is ignored.
@@ -16,11 +16,8 @@ const HOSTS_BYTES_MAX: u64 = 16 << 20;
 /// The time for one name server. Three of them fit into the time of a handshake.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most labels and pointers in a name; this ends a loop of pointers.
-const STEPS_MAX: usize = 256;
-
-/// The type PTR and the class IN.
-const POINTER_RECORD: [u8; 4] = [0, 12, 0, 1];
+/// The type of a PTR record.
+const POINTER: u16 = 12;
 
 /// Returns the names of an address, without final dots.
 pub(super) async fn lookup(address: IpAddr) -> io::Result<Vec<String>> {
@@ -30,7 +27,7 @@ pub(super) async fn lookup(address: IpAddr) -> io::Result<Vec<String>> {
         return Ok(names);
     }
     let servers = NameServers::of_system().within(SERVER_TIMEOUT);
-    servers.ask(&reversed(address), POINTER_RECORD[1].into(), names_in_response).await
+    servers.ask(&reversed(address), POINTER, names_in_response).await
 }
 
 fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
@@ -59,42 +56,7 @@ fn reversed(address: IpAddr) -> String {
 
 /// Returns the names in the PTR records of a response; `None` if it is malformed.
 fn names_in_response(response: &[u8]) -> Option<Vec<String>> {
-    let mut names = Vec::new();
-    // The name of the question is followed by its type and class.
-    let mut at = name_at(response, HEADER_BYTES)?.1 + POINTER_RECORD.len();
-    for _ in 0..u16::from_be_bytes([response[6], response[7]]) {
-        let (_, after_owner) = name_at(response, at)?;
-        // Type, class, time to live, and the length of the data.
-        let fields = response.get(after_owner..after_owner + 10)?;
-        let data = after_owner + fields.len();
-        if fields.starts_with(&POINTER_RECORD) {
-            names.push(name_at(response, data)?.0);
-        }
-        at = data + usize::from(u16::from_be_bytes([fields[8], fields[9]]));
-    }
-    Some(names)
-}
-
-/// Decodes a name, which may be compressed, and returns it with the position after it.
-fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let mut labels = Vec::new();
-    let mut end = None;
-    for _ in 0..STEPS_MAX {
-        match usize::from(*message.get(at)?) {
-            0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
-            length @ 1..64 => {
-                let label = str::from_utf8(message.get(at + 1..at + 1 + length)?).ok();
-                labels.push(label.filter(|label| !label.contains('.'))?);
-                at += 1 + length;
-            }
-            high @ 0xc0.. => {
-                end.get_or_insert(at + 2);
-                at = ((high & 0x3f) << 8) | usize::from(*message.get(at + 1)?);
-            }
-            _ => return None,
-        }
-    }
-    None
+    Some(records::<0>(response, POINTER)?.into_iter().map(|(_, name)| name).collect())
 }
 
 #[cfg(test)]
