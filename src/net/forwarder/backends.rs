@@ -162,6 +162,12 @@ impl Backends {
         }
     }
 
+    /// Notes that a member has reported no leader, and returns whether another one serves.
+    pub(crate) fn can_replace(&self, leaderless: &Backend, why: &str) -> bool {
+        self.report(leaderless, State::Failing, why);
+        self.all.lock().iter().any(|(backend, _)| backend.state() == State::Serving)
+    }
+
     /// Returns a receiver that is notified when a member changes its state.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
@@ -363,6 +369,16 @@ mod tests {
         assert!(!report(71, &b, State::Serving), "one slow probe");
         assert!(report(74, &b, State::Serving));
         assert!(!a.left().is_cancelled() && !b.left().is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn a_member_without_a_leader_is_replaced_only_by_one_that_serves() {
+        let (backends, [a, b]) = two();
+        backends.report(&a, State::Serving, "");
+        backends.report(&b, State::Serving, "");
+        assert!(backends.can_replace(&a, ""));
+        assert_eq!(backends.ranked().await[0].url, b.url);
+        assert!(!backends.can_replace(&b, ""));
     }
 
     #[tokio::test]

@@ -26,7 +26,7 @@ use super::backends::{Backend, Backends, State, causes, read, reason};
 use super::replay::Replay;
 use crate::net::channel::with_scheme;
 use crate::net::connector::{Connector, page};
-use crate::net::refusals::NOT_FOR_LEARNER;
+use crate::net::refusals::{NO_LEADER, NOT_FOR_LEARNER};
 use crate::net::tls::ClientTls;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -47,6 +47,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Calls that concern one member. They stay with it: a defragmentation makes etcd fail probes.
 const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The error of the calls on a member that the proxy has left.
 const LEFT: &str = "the member cannot serve";
 
@@ -104,7 +105,12 @@ impl Forwarder {
         }
     }
 
-    async fn send(&self, backend: &Backend, head: &Parts, body: Body) -> Result<Response, Failed> {
+    async fn send(
+        &self,
+        backend: &Arc<Backend>,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Response, Failed> {
         let endpoint = &backend.url;
         let failed = |why: &str, is_refused| Failed {
             status: Status::unavailable(format!("{endpoint}: {why}")),
@@ -130,8 +136,13 @@ impl Forwarder {
             self.backends.report(backend, State::Learner, status.message());
             return Err(Failed { status, is_refused: true });
         }
-        let (left, endpoint) = (Box::pin(left.cancelled_owned()), endpoint.clone());
-        Ok(response.map(|body| Body::new(Relayed { body: Some(body), left, endpoint })))
+        // Opening a watch changes nothing, so it can be repeated.
+        if path == WATCH && is_replaceable(&self.backends, backend, response.headers()) {
+            return Err(failed(LEFT, true));
+        }
+        let left = Box::pin(left.cancelled_owned());
+        let (backends, backend) = (Arc::clone(&self.backends), Arc::clone(backend));
+        Ok(response.map(|body| Body::new(Relayed { body: Some(body), left, backends, backend })))
     }
 
     /// Whether a member answers a linearizable read; the error has the reason.
@@ -185,12 +196,21 @@ fn is_refused(error: &legacy::Error) -> bool {
     })
 }
 
+/// Whether a status says that its member has no leader, while another member serves. Go's client
+/// would end its watches for good with that status.
+fn is_replaceable(backends: &Backends, backend: &Backend, status: &HeaderMap) -> bool {
+    Status::from_header_map(status).is_some_and(|status| {
+        status.message() == NO_LEADER.text() && backends.can_replace(backend, status.message())
+    })
+}
+
 /// The body of a response. It ends with the status `Unavailable` if its member fails or is left:
 /// then clients open their watches and renew their leases again.
 struct Relayed {
     body: Option<Incoming>,
     left: Pin<Box<WaitForCancellationFutureOwned>>,
-    endpoint: String,
+    backends: Arc<Backends>,
+    backend: Arc<Backend>,
 }
 
 impl hyper::body::Body for Relayed {
@@ -204,14 +224,20 @@ impl hyper::body::Body for Relayed {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let why = match Pin::new(body).poll_frame(cx) {
             Poll::Ready(None) => return Poll::Ready(None),
-            Poll::Ready(Some(Ok(frame))) => return Poll::Ready(Some(Ok(frame))),
+            Poll::Ready(Some(Ok(frame))) => {
+                let status = frame.trailers_ref();
+                if !status.is_some_and(|it| is_replaceable(&self.backends, &self.backend, it)) {
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+                LEFT.to_owned()
+            }
             Poll::Ready(Some(Err(why))) => reason(&why),
             Poll::Pending if self.left.as_mut().poll(cx).is_ready() => LEFT.to_owned(),
             Poll::Pending => return Poll::Pending,
         };
         self.body = None;
         let mut trailers = HeaderMap::new();
-        let status = Status::unavailable(format!("{}: {why}", self.endpoint));
+        let status = Status::unavailable(format!("{}: {why}", self.backend.url));
         Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 
