@@ -88,7 +88,8 @@
 //! | a command or its help | `cli/`, `agent/node/commands/` |
 //! | a field of `cluster.kat` | `agent/config/fields.rs` |
 //! | the steps of `init` | `agent/node/commands/init.rs` |
-//! | how a node starts and stops | `agent/node/runtime/lifecycle.rs` |
+//! | how every member starts and stops, or a task of all | `agent/member/lifecycle.rs` |
+//! | what a node adds to that | `agent/node/runtime/` (`lifecycle.rs`, `tasks.rs`) |
 //! | backup and restore | `agent/node/backup/`, `agent/node/commands/snapshot_restore.rs` |
 //! | the dashboard | `agent/node/dashboard/` |
 //! | migration from etcd | `agent/migration/`, `replica/etcd/`, `store/etcd/` |

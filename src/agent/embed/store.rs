@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::agent::errors::{Failure, Kind, Report};
 use crate::agent::member::{
-    History, Lock, Member, Origin, Routes, Services, Upkeep, create, lease_ttl_min, make_private,
+    History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, make_private,
     member_exists, refuse_node, transport,
 };
 use crate::agent::process::crash_report;
@@ -43,10 +43,8 @@ impl Default for Options {
 /// A running store. [`Store::stop`] closes it in order; if it is dropped instead, the next
 /// start reads what is missing from the log.
 pub struct Store {
-    member: Member,
-    services: Services,
+    lifecycle: Lifecycle,
     address: Option<SocketAddr>,
-    _lock: Lock,
 }
 
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
@@ -84,11 +82,11 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
     let history = options.keep_history.map_or(History::All, History::Period);
     let upkeep = Upkeep::new(history, &data_dir);
     member.connect();
-    let mut services = Services::start(&member, vec![], vec![], &Routes::default(), &upkeep);
+    let lifecycle = Lifecycle::start(member, lock, vec![], vec![], &Routes::default(), &upkeep);
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
-    member.publish(&options.name, &urls).await?;
-    services.serve(&member, listener.into_iter().collect());
-    Ok(Store { member, services, address, _lock: lock })
+    lifecycle.member.publish(&options.name, &urls).await?;
+    lifecycle.serve_clients(listener.into_iter().collect());
+    Ok(Store { lifecycle, address })
 }
 
 async fn listen(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
@@ -134,12 +132,12 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
 impl Store {
     /// Keys, watches, transactions and leader election, with deadlines and retries.
     pub fn state(&self) -> EtcdStore {
-        EtcdStore::over(&self.member.api().agent_channel())
+        EtcdStore::over(&self.lifecycle.member.api().agent_channel())
     }
 
     /// An ordinary etcd client, whose calls go through memory.
     pub fn client(&self) -> EtcdClient {
-        client(&self.member.api().agent_channel())
+        client(&self.lifecycle.member.api().agent_channel())
     }
 
     /// Where clients of other processes are served.
@@ -149,12 +147,11 @@ impl Store {
 
     /// Waits until a disk failure has stopped the store, and returns it. All writes fail then.
     pub async fn stopped(&self) -> Failure {
-        crash_report(&self.member.replica().crashed().await).into()
+        crash_report(&self.lifecycle.member.replica().crashed().await).into()
     }
 
     /// Gives open calls a second to finish, and flushes the store.
     pub async fn stop(self) {
-        self.services.stop().await;
-        self.member.stop().await;
+        self.lifecycle.stop().await;
     }
 }

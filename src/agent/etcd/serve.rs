@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -17,8 +16,8 @@ use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
 use crate::agent::errors::{Kind, Report, disk};
 use crate::agent::member::{
-    LOCK, Lock, Member, Routes, Services, check_at_start, create, etcd_limits, member_exists,
-    refuse_node, refuse_orphaned_wal, transport, watch_health,
+    LOCK, Lifecycle, Lock, Member, Routes, check_at_start, create, etcd_limits, member_exists,
+    open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
 use crate::agent::migration::{self, Plan};
 use crate::agent::process::{SecondSignal, Stop, crash_report, notify};
@@ -99,19 +98,19 @@ pub(in crate::agent) async fn run_member(
     if settings.flags.is_gate_on("LeaseCheckpoint") {
         member.replica().enable_lease_checkpoints();
     }
-    let mut background = JoinSet::new();
-    background.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
-    let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
-    background.spawn(async move { transport.await_store(&urls).await });
     let checks_store = settings.checks_at_start && was_initialized;
     if !checks_store {
         member.connect();
     }
-    let mut services =
-        Services::start(&member, peers, metrics, &Routes::default(), &settings.upkeep);
-    on_stage(Stage::Opened(&member));
+    let lifecycle =
+        Lifecycle::start(member, lock, peers, metrics, &Routes::default(), &settings.upkeep);
+    let member = &lifecycle.member;
+    lifecycle.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
+    let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
+    lifecycle.spawn(async move { transport.await_store(&urls).await });
+    on_stage(Stage::Opened(member));
     let serve = async {
-        serve_clients(settings, &member, &mut services, clients, checks_store).await?;
+        serve_clients(settings, &lifecycle, clients, checks_store).await?;
         on_stage(Stage::Serving);
         std::future::pending::<Result<Infallible, Report>>().await
     };
@@ -136,28 +135,26 @@ pub(in crate::agent) async fn run_member(
     };
     on_stage(Stage::Stopping);
     log_end(settings, "closing etcd server");
-    if timeout(HAND_OVER_WITHIN, member.replica().hand_over()).await.is_err() {
+    if !lifecycle.hand_over(HAND_OVER_WITHIN).await {
         tracing::warn!("raft leadership transfer timed out");
     }
-    services.stop().await;
-    background.shutdown().await;
+    lifecycle.stop_serving().await;
     member.save_lost_files().await;
-    if timeout(flush_within, member.stop()).await.is_err() {
+    if timeout(flush_within, lifecycle.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start replays more of the raft log");
     }
     log_end(settings, "closed etcd server");
-    drop(lock);
     outcome
 }
 
 /// Serves clients once the cluster knows the member.
 async fn serve_clients(
     settings: &Settings,
-    member: &Member,
-    services: &mut Services,
+    lifecycle: &Lifecycle,
     listeners: Vec<Listener>,
     checks_store: bool,
 ) -> Result<(), Report> {
+    let member = &lifecycle.member;
     if checks_store {
         check_at_start(member.replica(), member.peers()).await.map_err(|why| {
             let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
@@ -173,7 +170,7 @@ async fn serve_clients(
     maybe_defragment(settings, member).await;
     log_published(settings, member);
     log_ready(&listeners);
-    services.serve(member, listeners);
+    lifecycle.serve_clients(listeners);
     Ok(())
 }
 
@@ -245,7 +242,7 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
     // As in etcd, a member without data ignores the flag: founders with the same flags would
     // otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
-    let member = blocking(move || {
+    let member = open_blocking(move || {
         let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(&settings));
         match origin {
             Some(origin) if !was_initialized => {
@@ -278,21 +275,13 @@ async fn plan_takeover(
     let settings = settings.clone();
     let read =
         move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
-    let Some(plan) = blocking(read).await? else { return Ok(None) };
+    let Some(plan) = open_blocking(read).await? else { return Ok(None) };
     let is_compatible = migration::is_compatible(&plan, transport).await?;
     Ok(Some((plan, is_compatible)))
 }
 
 fn wal_dir(settings: &Settings) -> Option<&Path> {
     Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Report> + Send + 'static,
-) -> Result<T, Report> {
-    tokio::task::spawn_blocking(work).await.map_err(|why| {
-        Kind::STORE.report("the store cannot be opened", "check the log").because(why)
-    })?
 }
 
 fn log_published(settings: &Settings, member: &Member) {

@@ -3,9 +3,9 @@
 //! `node`, `etcd` and `embed` start a member with these modules:
 //!
 //! ```text
-//!   data_dir ─ lock ─ origin ─ member ─ services ┬ compaction
-//!                                                ├ versions
-//!                                                └ corruption
+//!   data_dir ─ lock ─ origin ─ member ─ lifecycle ┬ compaction
+//!                                                 ├ versions
+//!                                                 └ corruption
 //! ```
 //!
 //! - `data_dir.rs`: the names of the files in a data directory.
@@ -16,7 +16,7 @@
 //! - `file_system.rs`: distinguishes file system errors from store corruption.
 //! - `marker.rs`: the file that prevents stock etcd from starting on the directory.
 //! - `stock.rs`: refuses data of stock etcd that is not taken over.
-//! - `services.rs`: serves the listeners, and runs the periodic tasks.
+//! - `lifecycle.rs`: serves the listeners, runs the tasks, hands over and stops.
 //! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
 //!   written.
 //! - `versions.rs`: negotiates the cluster version.
@@ -34,6 +34,7 @@ mod corruption;
 mod data_dir;
 mod file_system;
 mod guard;
+mod lifecycle;
 mod lock;
 pub(super) mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
@@ -42,7 +43,6 @@ mod monitor;
 mod origin;
 mod salvage;
 mod samples;
-mod services;
 mod snapshots;
 mod staging;
 mod stock;
@@ -59,6 +59,7 @@ pub(super) use data_dir::{
     wal_files,
 };
 pub(super) use file_system::engine_failure;
+pub(super) use lifecycle::{Lifecycle, Listeners, Routes, Upkeep, lease_ttl_min, open_blocking};
 pub(super) use lock::Lock;
 pub(super) use marker::{SNAP, WAL};
 pub(super) use member::{
@@ -68,7 +69,6 @@ pub(super) use monitor::{alarm_name, watch_health};
 pub(super) use origin::{NamedMembers, Origin};
 pub(super) use salvage::Salvaged;
 pub(super) use samples::NAME as REVISION_TIMES;
-pub(super) use services::{Listeners, Routes, Services, Upkeep, lease_ttl_min};
 pub(super) use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;

@@ -14,16 +14,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
-use tokio::time::timeout;
 
 use super::web_routes::web_routes;
 use super::{fence, tasks};
 use crate::agent::config::{
     Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences,
 };
-use crate::agent::errors::{Failure, Kind, Report, store};
+use crate::agent::errors::{Failure, Report, store};
 use crate::agent::log;
-use crate::agent::member::{Listeners, Lock, Member, Services, Upkeep, transport};
+use crate::agent::member::{Lifecycle, Listeners, Lock, Member, Upkeep, open_blocking, transport};
 use crate::agent::node::context::location::Location;
 use crate::agent::node::context::node::NodeContext;
 use crate::agent::node::data_dir::lineage;
@@ -43,7 +42,6 @@ use crate::agent::process::{Stop, notify, set_repair};
 use crate::api::Exclusion;
 use crate::endpoint::Endpoint;
 use crate::ids::Revision;
-use crate::replica::Replica;
 use crate::state::{EtcdStore, StateStore};
 
 /// How long another member may take to take over the raft leadership.
@@ -132,26 +130,27 @@ impl Node {
         let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
         member.connect();
         space::yield_to_snapshots(&local);
-        let mut services = Services::start(&member, peers, metrics, &web_routes(&local), &upkeep);
+        let lifecycle =
+            Lifecycle::start(member, lock, peers, metrics, &web_routes(&local), &upkeep);
+        let member = &lifecycle.member;
         if let Some(joining) = joining {
-            if let Err(report) = joining.finish(&member, &config, stop).await {
+            if let Err(report) = joining.finish(member, &config, stop).await {
                 drop(local);
-                services.stop().await;
+                lifecycle.stop_serving().await;
                 // Its files are removed now.
                 member.peers().refuse_snapshots().await;
-                member.stop().await;
+                lifecycle.stop().await;
                 return Err(report);
             }
             record.state = State::Joined;
             record.write(&paths.data_dir)?;
         }
-        services.serve(&member, clients);
+        lifecycle.serve_clients(clients);
         let environment = inputs.environment.clone();
-        let follow = moves::follow(local.clone(), tracker, tls);
-        let mut background = tasks::start(&local, inputs);
-        background.spawn(follow);
+        tasks::start(&lifecycle, &local, inputs);
+        lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
         for listener in for_new_nodes {
-            background.spawn(join::serve(local.clone(), listener));
+            lifecycle.spawn(join::serve(local.clone(), listener));
         }
         let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
         let serving = Serving {
@@ -160,7 +159,7 @@ impl Node {
             location: Arc::clone(&local.location),
             paths,
             record,
-            member: &member,
+            lifecycle: &lifecycle,
             state,
             stop,
             begin,
@@ -168,12 +167,10 @@ impl Node {
         };
         let outcome = fence::unless_replaced(local, serving.run(on_ready)).await;
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
-        services.stop().await;
-        background.shutdown().await;
+        lifecycle.stop_serving().await;
         certificates::delete_if_removed(&directories);
         tracing::info!(event = "shutdown", step = "4/4", "Shutting down: syncing and closing");
-        member.stop().await;
-        drop(lock);
+        lifecycle.stop().await;
         outcome
     }
 }
@@ -204,11 +201,9 @@ async fn on_member<T: Send + 'static>(
     work: impl FnOnce(&Path) -> Result<T, Report> + Send + 'static,
 ) -> Result<T, Report> {
     let data_dir = paths.data_dir.clone();
-    let done = tokio::task::spawn_blocking(move || work(&data_dir)).await;
-    let done = done.map_err(|why| {
-        Kind::STORE.report("the store cannot be opened", "look at the log").because(why)
-    });
-    done?.map_err(|report| with_repair(report, &paths.data_dir))
+    open_blocking(move || work(&data_dir))
+        .await
+        .map_err(|report| with_repair(report, &paths.data_dir))
 }
 
 /// A node whose member serves clients.
@@ -218,7 +213,7 @@ struct Serving<'a> {
     location: Arc<Location>,
     paths: Paths,
     record: Record,
-    member: &'a Member,
+    lifecycle: &'a Lifecycle,
     state: Arc<EtcdStore>,
     stop: &'a Stop,
     begin: Instant,
@@ -231,7 +226,7 @@ impl Serving<'_> {
     async fn run(mut self, on_ready: OnReady) -> Result<(), Report> {
         let token = self.stop.token.clone();
         let state = Arc::clone(&self.state);
-        let member = self.member;
+        let member = &self.lifecycle.member;
         tokio::select! {
             joined = self.join_cluster(&*state) => joined?,
             removed = member.removed() => return self.on_removed(removed),
@@ -251,7 +246,7 @@ impl Serving<'_> {
         if self.record.election_key.take().is_some() && member.replica().stall().is_none() {
             self.record.write(&self.paths.data_dir)?;
         }
-        hand_over(member.replica()).await;
+        hand_over(self.lifecycle).await;
         outcome
     }
 
@@ -274,12 +269,13 @@ impl Serving<'_> {
     async fn join_cluster(&mut self, state: &dyn StateStore) -> Result<(), Report> {
         let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
         let client_urls = urls(self.config.advertised_client_urls());
-        self.member.publish(&self.config.node_name, &client_urls).await?;
-        self.record.member_id = self.member.id().to_string();
+        let member = &self.lifecycle.member;
+        member.publish(&self.config.node_name, &client_urls).await?;
+        self.record.member_id = member.id().to_string();
         self.record.refused = None;
         let peer_urls = self.location.peer_urls();
-        moves::publish_peer_urls(self.member.replica(), &peer_urls).await;
-        self.record.members = self.member.replica().reader().members().len();
+        moves::publish_peer_urls(member.replica(), &peer_urls).await;
+        self.record.members = member.replica().reader().members().len();
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
         if let Some(held) = self.record.election_key.take() {
             election::remove_stale_key(state, &held).await;
@@ -291,7 +287,7 @@ impl Serving<'_> {
             self.record.cluster_name = found.stored.name;
         }
         self.sync_keys(state).await;
-        let is_voter = self.member.replica().reader().voters().contains(&self.member.id());
+        let is_voter = member.replica().reader().voters().contains(&member.id());
         self.record.state = match self.record.state {
             // The same `join` goes on with a learner.
             State::JoinInProgress if !is_voter => State::JoinInProgress,
@@ -349,7 +345,7 @@ impl Serving<'_> {
                 return None;
             }
         };
-        let reader = self.member.replica().reader();
+        let reader = self.lifecycle.member.replica().reader();
         let quota = quota(spec.store_quota_mib, &self.paths.data_dir);
         let is_known = json == self.record.cluster_config;
         if !is_known && quota <= reader.sizes().in_use {
@@ -362,7 +358,7 @@ impl Serving<'_> {
 
     fn log_ready(&self, client_urls: &[String], peer_urls: &[String]) {
         let (member, client, peer) =
-            (self.member.id().to_string(), client_urls.join(","), peer_urls.join(","));
+            (self.lifecycle.member.id().to_string(), client_urls.join(","), peer_urls.join(","));
         let took = format!("{}ms", self.begin.elapsed().as_millis());
         let event = "store_ready";
         tracing::info!(event, member, client, peer, took, "Successfully initialized etcd");
@@ -383,7 +379,7 @@ impl Serving<'_> {
     ) -> Result<(), Report> {
         let mut role = election.role();
         let mut on_ready = Some(on_ready);
-        let replica = self.member.replica();
+        let replica = self.lifecycle.member.replica();
         let mut members = replica.reader().members();
         let mut moves = self.location.subscribe();
         moves.mark_changed();
@@ -444,14 +440,14 @@ impl Serving<'_> {
 }
 
 /// Lets another voter lead the raft group, so that the others need not elect one.
-async fn hand_over(replica: &Replica) {
-    let is_alone = replica.reader().voters().len() <= 1;
+async fn hand_over(lifecycle: &Lifecycle) {
+    let is_alone = lifecycle.member.replica().reader().voters().len() <= 1;
     let text = match is_alone {
         true => "no other voter takes over the raft leader role",
         false => "handing over the raft leader role",
     };
     tracing::info!(event = "shutdown", step = "2/4", "Shutting down: {text}");
-    if !is_alone && timeout(HAND_OVER_WITHIN, replica.hand_over()).await.is_err() {
+    if !is_alone && !lifecycle.hand_over(HAND_OVER_WITHIN).await {
         tracing::warn!("no other member has taken over the raft leadership in time");
     }
 }

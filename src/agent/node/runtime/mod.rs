@@ -1,6 +1,6 @@
 //! Runs a node: starts and stops its member, its background tasks and its HTTP routes.
 //!
-//! - `lifecycle.rs`: the startup and shutdown sequence.
+//! - `lifecycle.rs`: the node's work between the steps of the member's lifecycle.
 //! - `tasks.rs`, `admin_routes.rs`, `web_routes.rs`: collect the tasks and routes of the features.
 //! - `reload.rs`: reloads the configuration on SIGHUP.
 //! - `systemd.rs`: notifies systemd.
