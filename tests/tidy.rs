@@ -80,7 +80,6 @@ const WRAPPERS: &[(&str, &[&str])] = &[
     ("rcgen", &["src/agent/etcd/self_signed.rs", "src/agent/pki/", "src/net/tls/"]),
     ("axum", &["src/api/", "src/transport/", "src/net/", "src/agent/"]),
     ("saphyr_parser", &["src/agent/config/"]),
-    ("hickory_resolver", &["src/agent/etcd/dns.rs"]),
     ("clap", &["src/cli/"]),
     ("etcd_client", &["src/state/"]),
     (
