@@ -162,7 +162,7 @@ impl Candidate {
                 Some(Err(Error::Closed)) => return,
                 Some(Err(_)) if self.leaving.is_cancelled() => return,
                 Some(Err(error)) => {
-                    tracing::warn!(event = "no_campaign", %error, "cannot campaign")
+                    tracing::warn!(event = "no_campaign", %error, "cannot campaign");
                 }
             }
             tokio::select! {
