@@ -94,9 +94,9 @@ pub(crate) struct Rotation {
     pub(crate) finishes: bool,
     /// The progress of each member, by id.
     pub(crate) members: BTreeMap<String, Progress>,
-    /// When a command last waited for its end, and the id of the raft cluster then.
+    /// When a command last waited for its end.
     #[serde(default)]
-    pub(crate) awaited: Option<(i64, String)>,
+    pub(crate) awaited: Option<i64>,
     /// Whether a command has reported its end to the operator.
     #[serde(default)]
     pub(crate) is_reported: bool,
@@ -191,7 +191,7 @@ impl Ledger {
         if ours.new == theirs.new {
             ours.phase = ours.phase.max(theirs.phase);
             ours.finishes |= theirs.finishes;
-            ours.awaited = ours.awaited.take().max(theirs.awaited);
+            ours.awaited = ours.awaited.max(theirs.awaited);
             ours.is_reported |= theirs.is_reported;
             merge_greatest(&mut ours.members, theirs.members);
             return;
@@ -329,14 +329,10 @@ impl Rotation {
     }
 
     /// Whether it has ended after its command was interrupted, so that the next command is a
-    /// repetition. After a recovery or a restore it is not: the lost nodes have this CA's key.
-    pub(crate) fn is_unreported(&self, cluster: &str, now: i64) -> bool {
-        let is_recent = |(at, of): &(i64, String)| {
-            of == cluster && now.saturating_sub(*at) < REPEATED_WITHIN_SECONDS
-        };
-        self.phase == Phase::Done
-            && !self.is_reported
-            && self.awaited.as_ref().is_some_and(is_recent)
+    /// repetition.
+    pub(crate) fn is_unreported(&self, now: i64) -> bool {
+        let is_recent = |at: i64| now.saturating_sub(at) < REPEATED_WITHIN_SECONDS;
+        self.phase == Phase::Done && !self.is_reported && self.awaited.is_some_and(is_recent)
     }
 }
 
@@ -396,18 +392,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recent_interrupted_rotation_of_the_same_cluster_is_repeated() {
+    fn only_a_recent_interrupted_rotation_is_repeated() {
         let done = Rotation { phase: Phase::Done, ..rotation(1, "old", "new") };
-        assert!(!done.is_unreported("1", 100), "release 0.2.0 has completed it");
-        let awaited = Rotation { awaited: Some((100, "1".into())), ..done.clone() };
+        assert!(!done.is_unreported(100), "release 0.2.0 has completed it");
+        let awaited = Rotation { awaited: Some(100), ..done.clone() };
         let mut ledger = Ledger { rotation: Some(awaited.clone()), ..Ledger::default() };
         ledger.merge_rotation(done.clone());
-        assert!(ledger.rotation.as_ref().unwrap().is_unreported("1", 200));
-        assert!(!awaited.is_unreported("2", 200));
-        assert!(!awaited.is_unreported("1", 100 + REPEATED_WITHIN_SECONDS));
+        assert!(ledger.rotation.as_ref().unwrap().is_unreported(200));
+        assert!(!awaited.is_unreported(100 + REPEATED_WITHIN_SECONDS));
         ledger.merge_rotation(Rotation { is_reported: true, ..done });
         ledger.merge_rotation(awaited);
-        assert!(!ledger.rotation.unwrap().is_unreported("1", 200));
+        assert!(!ledger.rotation.unwrap().is_unreported(200));
     }
 
     #[test]

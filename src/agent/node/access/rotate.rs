@@ -56,13 +56,13 @@ async fn finish(local: &NodeContext) -> Result<(), Report> {
         unable.retain(|laggard| laggard.cause == Cause::OldVersion);
         refuse_for(&unable)?;
     }
-    let awaited = (Timestamp::now().as_second(), local.replica.identity().cluster.to_string());
+    let now = Timestamp::now().as_second();
     local.access.update(|saved| {
         if let Some(rotation) =
             saved.ledger.rotation.as_mut().filter(|it| it.phase >= Phase::Trusted)
         {
             rotation.finishes = true;
-            rotation.awaited = rotation.awaited.take().max(Some(awaited));
+            rotation.awaited = rotation.awaited.max(Some(now));
         }
     })
 }
@@ -130,7 +130,6 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
     };
     let clients = &clients_of(&ledger, &old) - &clients_of(&ledger, &new);
     let ended = ledger.rotation.as_ref().filter(|it| open.is_none() && key(&it.new) == old);
-    let (cluster, now) = (local.replica.identity().cluster.to_string(), Timestamp::now());
     let keeping =
         members.iter().filter(|it| ended.is_some() && !ledger.kept_keys(&id(it)).is_empty());
     Ok(RotationState {
@@ -141,7 +140,7 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         waiting: waiting(local, open, &members).await,
         clients: clients.into_iter().collect(),
         exposed_to: exposed_to(&ledger, &members),
-        is_unreported: ended.is_some_and(|it| it.is_unreported(&cluster, now.as_second())),
+        is_unreported: ended.is_some_and(|it| it.is_unreported(Timestamp::now().as_second())),
         replaces_key: true,
         kept_keys: keeping.map(|member| member.name.clone()).collect(),
     })

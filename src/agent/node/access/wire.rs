@@ -103,14 +103,15 @@ impl RotationState {
         Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
     }
 
-    /// Fails a repeated command if a removed node has the key of the present CA: the operator may
+    /// Fails a repeated command if a former member has the key of the present CA: the operator may
     /// have wanted a new rotation for that reason.
     pub(crate) fn check_not_exposed(&self) -> Result<(), Report> {
         if self.exposed_to.is_empty() {
             return Ok(());
         }
-        let what = "no new CA was made, and removed nodes have had the key of the present one";
-        let fix = "run the same command again: it begins a new rotation";
+        let what = "no new CA was made, and former members have had the key of the present one";
+        let fix = "unless they are under your control, the next command begins a new rotation:\n\
+                   kat-agent cert rotate-ca --keep-old   lets clients keep their access meanwhile";
         Err(Kind::INCOMPLETE.report(what, fix))
     }
 }

@@ -329,6 +329,32 @@ fn a_rotation_waits_for_clients_and_for_nodes_that_are_down() {
 }
 
 #[test]
+fn a_rotation_that_is_repeated_after_a_recovery_locks_out_no_client() {
+    let host = secured();
+    let (b, c) = (node(&host, B), node(&host, C));
+    let (mut first, mut second, mut third) = (host.init(), b.join(), c.join());
+    run(&host, "cert rotate-ca --keep-old");
+    run(&host, "cert alice");
+    third.kill();
+    let rotate = ["cert", "rotate-ca", "--confirm", "home"];
+    until("the rotation waits for node-c", || {
+        host.refused(&rotate).1.contains("node-c does not answer").then_some(())
+    });
+    second.kill();
+    first.kill();
+    run(&host, "recover --confirm home");
+    let _first = restart(&host, "run.log");
+    until("the rotation ends", || {
+        run(&host, "cert rotate-ca --dry-run --json").contains("\"none\"").then_some(())
+    });
+    let (exit, said) = host.refused(&rotate);
+    assert!(exit == 10 && said.contains("no new CA was made"), "{said}");
+    assert!(is_served(&host, 0, "alice"));
+    run(&host, "cert rotate-ca --confirm home");
+    assert!(!is_served(&host, 0, "alice"), "the next command rotates");
+}
+
+#[test]
 fn a_copy_of_the_keys_is_worthless_after_a_rotation_and_after_a_restore() {
     let host = secured();
     let mut first = host.init();
