@@ -189,7 +189,7 @@ impl State {
 }
 
 impl<'a> Gate<'a> {
-    /// Whether a command may be applied: first alarms, then rights.
+    /// Whether a command may be applied: first alarms, then permissions.
     pub(super) fn admit(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
         if let Request::Txn(txn) = request {
             return self.admit_txn(caller, txn);

@@ -64,7 +64,7 @@ impl Rights {
         Rights { read: cover(Access::Read), write: cover(Access::Write), with_empty_keys: None }
     }
 
-    /// The rights as release 0.2.0 has them, if they differ: it takes an empty key for the first.
+    /// The permissions in release 0.2.0, if they differ: it takes an empty key for the first.
     pub(super) fn with_empty_keys(&self) -> Option<&Rights> {
         self.with_empty_keys.as_deref()
     }

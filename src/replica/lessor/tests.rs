@@ -102,7 +102,7 @@ fn only_a_leader_keeps_time() {
     lessor.demote();
     assert_eq!(expired(&lessor, s(2000)), [0_i64; 0]);
 
-    // When it leads again, even leases that were handed out begin anew.
+    // When it leads again, even leases that were handed out begin again.
     lessor.promote(s(2000), EXTEND);
     assert_eq!(lessor.renew(LeaseId(-2), s(2005)), Some(5));
     assert_eq!(expired(&lessor, s(2009)), [0_i64; 0]);
