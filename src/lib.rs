@@ -66,6 +66,7 @@
 //!    store is exactly at some index, and the member replays the log from there.
 //! 7. Every queue is bounded, and the comment of its limit says what happens when it is full.
 //! 8. A disk failure stops the member (`replica/crash.rs`); `kat-agent` then exits.
+//! 9. A start changes no file of the member until all its checks have passed.
 //!
 //! # Where to change something
 //!
@@ -85,6 +86,8 @@
 //! | the content of a log entry | `proto/kat/log.proto`, `store/command.rs` |
 //! | the peer protocol | `transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `replica/` |
+//! | when a member counts as stuck | `replica/watchdog.rs`, `consensus/stalls.rs` |
+//! | damaged and lost files | `engine/segments/`, `agent/member/` (`guard.rs`, `salvage.rs`) |
 //! | a command or its help | `cli/`, `agent/node/commands/` |
 //! | a field of `cluster.kat` | `agent/config/fields.rs` |
 //! | the steps of `init` | `agent/node/commands/init.rs` |
@@ -93,6 +96,8 @@
 //! | backup and restore | `agent/node/backup/`, `agent/node/commands/snapshot_restore.rs` |
 //! | the dashboard | `agent/node/dashboard/` |
 //! | migration from etcd | `agent/migration/`, `replica/etcd/`, `store/etcd/` |
+//! | a rule that differs between releases of etcd | `store/etcd/releases.rs` |
+//! | the proxies | `agent/etcd/proxies/`, `net/forwarder/` |
 //! | a flag of etcd | `agent/etcd/flags.rs` |
 //! | a rule about the code | `tests/tidy.rs` |
 //!
