@@ -416,15 +416,16 @@ mod tests {
         let mut main = 2;
         for _ in 0..100 {
             put(&mut keyspace, main, "lock");
+            let size = keyspace.bytes() - ROW_BYTES;
             keyspace.delete(version(main + 1, true), &"lock".into());
             let (value, tombstone) = (version(main, false), version(main + 1, true));
             let row = body::encode(&mut KeyValue::default(), b"lock").len();
-            assert_eq!(keyspace.purge(value, b"lock", 20, (main + 2, &[])), Fate::Goes);
+            assert_eq!(keyspace.purge(value, b"lock", size, (main + 2, &[])), Fate::Goes);
             assert_eq!(keyspace.purge(tombstone, b"lock", row, (main + 2, &[])), Fate::Goes);
             main += 2;
         }
         drop(keyspace.settle());
-        assert_eq!((keyspace.len(), keyspace.tree.len()), (0, 0));
+        assert_eq!((keyspace.len(), keyspace.tree.len(), keyspace.bytes()), (0, 0, 0));
         assert!(keyspace.flips.is_empty());
     }
 }

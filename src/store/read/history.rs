@@ -206,6 +206,6 @@ fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: usize)
 
 /// What a key held before a revision.
 pub(crate) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
-    let view = shared.view(Some(revision.0 - 1).filter(|at| *at > 0)?).ok()?;
+    let view = shared.view(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
     view.source().get(key)
 }
