@@ -204,7 +204,7 @@ impl Session {
         match rng.below(100) {
             0..40 => self.wire.range_stream(rng.streamed_range(self.now)).await,
             40..75 => {
-                let revision = rng.revision(self.now) - rng.pick(&[0, 3, 6, 9]);
+                let revision = rng.revision(self.now).wrapping_sub(rng.pick(&[0, 3, 6, 9]));
                 self.compact(CompactionRequest { revision, physical: rng.chance(80) }).await;
             }
             _ => {
