@@ -129,7 +129,7 @@ fuzz: rocksdb
 		cargo build --release --package kat-fuzz --examples
 	@mkdir -p '$(FUZZ)'
 	@{ sed -n 's/^ *[^/]* \([A-Za-z_]*\) = [0-9]*[^0-9]*$$/"\\"\1\\":"/p' proto/etcd/*.proto; \
-		sed -n 's/^    ("\([a-z/-]*\)", "\/[a-z0-9]*pb\..*/"\/v3\/\1"/p' src/api/gateway/routes.rs; \
+		sed -n 's/^    ("\([a-z/-]*\)", "\/[a-z0-9]*pb\..*/"\/v3\/\1"/p' src/wire/api/gateway/routes.rs; \
 	} | LC_ALL=C sort -u >'$(FUZZ)/json.dict'
 	@for target in $(FUZZ_TARGETS); do \
 		echo "==> fuzzing $$target for $(FUZZ_SECONDS) seconds"; \

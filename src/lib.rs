@@ -25,8 +25,8 @@
 //! ```
 //!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
-//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `engine/rocks.rs`,
-//! rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy.rs` lists the allowed
+//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `core/engine/rocks.rs`,
+//! rustls in `wire/net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy.rs` lists the allowed
 //! imports and checks them.
 //!
 //! # The path of a put
@@ -45,9 +45,9 @@
 //! ```
 //!
 //! The thread that has work for the driver runs it, usually the writer. The writer also applies
-//! a small batch itself, so a single put changes threads twice (`replica/runtime.rs`). The thread
-//! of the peer connections (`transport/`) runs the driver for incoming raft messages. A client
-//! connection and all its requests stay on one thread (`api/net/workers.rs`).
+//! a small batch itself, so a single put changes threads twice (`core/replica/runtime.rs`). The thread
+//! of the peer connections (`wire/transport/`) runs the driver for incoming raft messages. A client
+//! connection and all its requests stay on one thread (`wire/api/listen/workers.rs`).
 //!
 //! A read never enters the log. A linearizable read waits until every write acknowledged before
 //! it is applied (the only member of a cluster need not wait), and reads at that revision.
@@ -65,82 +65,64 @@
 //! 6. One log entry is one engine batch, which includes the applied index. After a crash the
 //!    store is exactly at some index, and the member replays the log from there.
 //! 7. Every queue is bounded, and the comment of its limit says what happens when it is full.
-//! 8. A disk failure stops the member (`replica/crash.rs`); `kat-agent` then exits.
+//! 8. A disk failure stops the member (`core/replica/crash.rs`); `kat-agent` then exits.
 //! 9. A start changes no file of the member until all its checks have passed.
 //!
 //! # Where to change something
 //!
 //! | to change | go to |
 //! |---|---|
-//! | what a request does | `store/` (`txn.rs`, `write.rs`, `read/`); tests: `store/testscripts/` |
-//! | which requests are rejected | `api/services/validate.rs` |
-//! | the code and text of an error | `net/refusals.rs`, `api/status.rs` |
-//! | a field of the API | `proto/etcd/`, then `api/services/` |
-//! | a new RPC | `proto/etcd/rpc.proto`, `api/services/`; steps in `docs/contributing.md` |
-//! | an HTTP route | `api/http/router.rs`; for the JSON gateway, `api/gateway/routes.rs` |
-//! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
-//! | a row on disk | `store/schema.rs`, `consensus/rows.rs` |
-//! | the files of the raft log | `engine/segments/`; the move from RocksDB: `engine/raft_log.rs` |
-//! | snapshot files, to and from etcd | `store/snapshot/` (`export.rs`, `import.rs`) |
-//! | snapshots between members | `store/snapshot/stream.rs`, `transport/snapshot/` |
-//! | the content of a log entry | `proto/kat/log.proto`, `store/command.rs` |
-//! | the peer protocol | `transport/`, `proto/kat/peer.proto` |
-//! | threads, batching, timeouts | `replica/` |
-//! | when a member counts as stuck | `replica/watchdog.rs`, `consensus/stalls.rs` |
-//! | damaged and lost files | `engine/segments/`, `agent/member/` (`guard.rs`, `salvage.rs`) |
-//! | a command or its help | `cli/`, `agent/node/commands/` |
-//! | a field of `cluster.kat` | `agent/config/fields.rs` |
-//! | the steps of `init` | `agent/node/commands/init.rs` |
-//! | how every member starts and stops, or a task of all | `agent/member/lifecycle.rs` |
-//! | what a node adds to that | `agent/node/runtime/` (`lifecycle.rs`, `tasks.rs`) |
-//! | backup and restore | `agent/node/backup/`, `agent/node/commands/snapshot_restore.rs` |
-//! | the dashboard | `agent/node/dashboard/` |
-//! | migration from etcd | `agent/migration/`, `replica/etcd/`, `store/etcd/` |
-//! | a rule that differs between releases of etcd | `store/etcd/releases.rs` |
-//! | the proxies | `agent/etcd/proxies/`, `net/forwarder/` |
-//! | a flag of etcd | `agent/etcd/flags.rs` |
+//! | what a request does | `core/store/` (`txn.rs`, `write.rs`, `read/`); tests: `core/store/testscripts/` |
+//! | which requests are rejected | `wire/api/services/validate.rs` |
+//! | the code and text of an error | `core/refusals.rs`, `wire/api/status.rs` |
+//! | a field of the API | `proto/etcd/`, then `wire/api/services/` |
+//! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
+//! | an HTTP route | `wire/api/http/router.rs`; for the JSON gateway, `wire/api/gateway/routes.rs` |
+//! | how certificates are verified | `wire/net/tls/` (`verifier.rs`, `chain.rs`) |
+//! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
+//! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `engine/raft_log.rs` |
+//! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
+//! | snapshots between members | `core/store/snapshot/stream.rs`, `wire/transport/snapshot/` |
+//! | the content of a log entry | `proto/kat/log.proto`, `core/store/command.rs` |
+//! | the peer protocol | `wire/transport/`, `proto/kat/peer.proto` |
+//! | threads, batching, timeouts | `core/replica/` |
+//! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
+//! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard.rs`, `salvage.rs`) |
+//! | a command or its help | `node/cli/`, `node/commands/` |
+//! | a field of `cluster.kat` | `server/config/fields.rs` |
+//! | the steps of `init` | `node/commands/init.rs` |
+//! | how every member starts and stops, or a task of all | `server/member/lifecycle.rs` |
+//! | what a node adds to that | `node/runtime/` (`lifecycle.rs`, `tasks.rs`) |
+//! | backup and restore | `node/backup/`, `node/commands/snapshot_restore.rs` |
+//! | the dashboard | `node/dashboard/` |
+//! | migration from etcd | `server/migration/`, `core/replica/stock/`, `core/store/stock/` |
+//! | a rule that differs between releases of etcd | `core/store/stock/releases.rs` |
+//! | the proxies | `server/dropin/proxies/`, `wire/net/forwarder/` |
+//! | a flag of etcd | `server/dropin/flags.rs` |
 //! | a rule about the code | `tests/tidy.rs` |
 //!
 //! # Tests
 //!
-//! The store has test scripts in `store/testscripts/`. `tests/sim` runs a cluster in one thread
+//! The store has test scripts in `core/store/testscripts/`. `tests/sim` runs a cluster in one thread
 //! from one seed. `tests/wire` starts kat and stock etcd, sends both the same requests and
 //! compares the responses; its `main.rs` says where a new test goes, and `rows.md` which test
 //! covers what. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and
 //! stock etcd in the same run.
 
-#![cfg_attr(not(feature = "program"), allow(unused, reason = "only commands use some items"))]
-
 #[doc(inline)]
-pub use agent::embed;
-pub mod state;
+pub use kat_server::embed;
+#[doc(inline)]
+pub use kat_wire::state;
 
-// These are public for the program and for `tests/`, and are no part of the library's manual.
+mod released;
+
 #[cfg(feature = "program")]
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod cli;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
+#[doc(hidden)]
+pub use released::cli;
+#[doc(hidden)]
+pub use released::{agent, api, consensus, endpoint, engine, ids, proto, replica, store};
 
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod agent;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod api;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod consensus;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod endpoint;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod engine;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod ids;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod proto;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod replica;
-#[cfg_attr(not(internal_docs), doc(hidden))]
-pub mod store;
-
-mod net;
-mod small_file;
-mod transport;
+/// Compiles the example of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/embedding.md")]
+struct Manual;

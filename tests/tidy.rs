@@ -19,94 +19,98 @@ use std::path::Path;
 
 use scanner::{File, Finding, read_house, words};
 
-/// Which layers a layer may import besides itself, from the top down.
+/// Which layers of `core` and `wire` a layer may import besides itself, from the top down. The
+/// compiler keeps the order of the crates.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("main", &["cli", "agent"]),
-    ("cli", &["agent", "ids", "proto", "small_file"]),
-    ("fuzz", &["api", "transport", "net", "replica", "store", "engine", "ids", "proto"]),
-    (
-        "agent",
-        &[
-            "state",
-            "api",
-            "transport",
-            "net",
-            "replica",
-            "store",
-            "engine",
-            "endpoint",
-            "ids",
-            "proto",
-            "small_file",
-        ],
-    ),
-    ("transport", &["net", "replica", "store", "endpoint", "ids", "proto"]),
-    ("net", &["endpoint", "small_file", "proto"]),
-    ("api", &["transport", "net", "replica", "store", "endpoint", "ids", "proto", "small_file"]),
-    ("state", &["endpoint", "ids", "proto"]),
-    ("replica", &["consensus", "store", "engine", "endpoint", "ids", "proto"]),
-    ("consensus", &["engine", "ids", "proto::kat"]),
-    ("store", &["engine", "ids", "proto"]),
+    ("node", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
+    ("server", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
+    ("fuzz", &["api", "transport", "net", "replica", "store", "engine"]),
+    ("api", &["transport", "net", "refusals", "replica", "store"]),
+    ("state", &[]),
+    ("transport", &["net", "refusals", "replica", "store"]),
+    ("net", &["refusals"]),
+    ("refusals", &["replica", "store"]),
+    ("replica", &["consensus", "store", "engine"]),
+    ("consensus", &["engine"]),
+    ("store", &["engine"]),
     ("engine", &[]),
     ("proto", &[]),
-    ("endpoint", &[]),
-    ("ids", &[]),
-    ("small_file", &[]),
 ];
 
-/// The root, and a test that serves the transport on listeners of the API.
-const UNLAYERED: &[&str] = &["src/lib.rs", "src/transport/tests/nodes.rs"];
+/// The facade, the roots of two crates, and a test that serves the transport on listeners of the
+/// API.
+const UNLAYERED: &[&str] = &[
+    "src/lib.rs",
+    "src/released.rs",
+    "src/main.rs",
+    "src/build.rs",
+    "src/core/lib.rs",
+    "src/wire/lib.rs",
+    "src/wire/transport/tests/nodes.rs",
+];
 
 /// Each large dependency, and the only places in `src/` that may name it.
 const WRAPPERS: &[(&str, &[&str])] = &[
-    ("raft", &["src/consensus/"]),
-    ("protobuf", &["src/consensus/"]),
-    ("slog", &["src/consensus/"]),
-    ("rocksdb", &["src/engine/rocks.rs"]),
+    ("raft", &["src/core/consensus/"]),
+    ("protobuf", &["src/core/consensus/"]),
+    ("slog", &["src/core/consensus/"]),
+    ("rocksdb", &["src/core/engine/rocks.rs"]),
     (
         "prometheus",
-        &["src/api/", "src/transport/", "src/replica/counters.rs", "src/replica/families.rs"],
+        &[
+            "src/wire/api/",
+            "src/wire/transport/",
+            "src/core/replica/counters.rs",
+            "src/core/replica/families.rs",
+        ],
     ),
-    ("hyper", &["src/api/", "src/transport/", "src/net/", "src/agent/admin/client.rs"]),
-    ("bcrypt", &["src/api/services/", "src/store/etcd/"]),
-    ("rsa", &["src/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p256", &["src/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p384", &["src/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p521", &["src/api/tokens/keys.rs", "src/net/tls/"]),
-    ("ed25519_dalek", &["src/api/tokens/keys.rs"]),
-    ("rustls", &["src/net/tls/"]),
-    ("tokio_rustls", &["src/net/tls/"]),
-    ("x509_parser", &["src/net/tls/"]),
-    ("rcgen", &["src/agent/etcd/self_signed.rs", "src/agent/pki/", "src/net/tls/"]),
-    ("axum", &["src/api/", "src/transport/", "src/net/", "src/agent/"]),
-    ("saphyr_parser", &["src/agent/config/"]),
-    ("clap", &["src/cli/"]),
-    ("etcd_client", &["src/state/"]),
+    (
+        "hyper",
+        &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/node/admin/client.rs"],
+    ),
+    ("bcrypt", &["src/wire/api/services/", "src/core/store/stock/"]),
+    ("rsa", &["src/wire/api/tokens/keys.rs", "src/wire/net/tls/"]),
+    ("p256", &["src/wire/api/tokens/keys.rs", "src/wire/net/tls/"]),
+    ("p384", &["src/wire/api/tokens/keys.rs", "src/wire/net/tls/"]),
+    ("p521", &["src/wire/api/tokens/keys.rs", "src/wire/net/tls/"]),
+    ("ed25519_dalek", &["src/wire/api/tokens/keys.rs"]),
+    ("rustls", &["src/wire/net/tls/"]),
+    ("tokio_rustls", &["src/wire/net/tls/"]),
+    ("x509_parser", &["src/wire/net/tls/"]),
+    ("rcgen", &["src/server/dropin/self_signed.rs", "src/node/pki/", "src/wire/net/tls/"]),
+    (
+        "axum",
+        &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/server/", "src/node/"],
+    ),
+    ("saphyr_parser", &["src/server/config/"]),
+    ("clap", &["src/node/cli/"]),
+    ("etcd_client", &["src/wire/state/"]),
     (
         "tonic",
         &[
-            "src/api/",
-            "src/transport/",
-            "src/net/",
-            "src/replica/peers.rs",
-            "src/agent/",
-            "src/cli/",
-            "src/state/",
-            "src/fuzz/",
-            "src/proto.rs",
+            "src/wire/api/",
+            "src/wire/transport/",
+            "src/wire/net/",
+            "src/core/replica/peers.rs",
+            "src/core/refusals.rs",
+            "src/server/",
+            "src/node/",
+            "src/wire/state/",
+            "src/wire/fuzz/",
+            "src/proto/generated.rs",
         ],
     ),
     (
         "tokio",
         &[
             "src/main.rs",
-            "src/cli/",
-            "src/agent/",
-            "src/state/",
-            "src/api/",
-            "src/transport/",
-            "src/net/",
-            "src/replica/",
+            "src/server/",
+            "src/node/",
+            "src/wire/state/",
+            "src/wire/api/",
+            "src/wire/transport/",
+            "src/wire/net/",
+            "src/core/replica/",
         ],
     ),
 ];
@@ -119,9 +123,10 @@ struct Ban {
     instead: &'static str,
 }
 
-const PURE: &[&str] = &["src/store/", "src/consensus/"];
-const BELOW: &[&str] = &["src/store/", "src/consensus/", "src/engine/"];
-const TIMED: &[&str] = &["src/store/", "src/consensus/", "src/engine/", "src/replica/"];
+const PURE: &[&str] = &["src/core/store/", "src/core/consensus/"];
+const BELOW: &[&str] = &["src/core/store/", "src/core/consensus/", "src/core/engine/"];
+const TIMED: &[&str] =
+    &["src/core/store/", "src/core/consensus/", "src/core/engine/", "src/core/replica/"];
 const ALL: &[&str] = &["src/", "tests/", "proto/"];
 
 const BANS: &[Ban] = &[
@@ -134,13 +139,13 @@ const BANS: &[Ban] = &[
     Ban {
         words: &["Instant::now", "SystemTime::now", "Timestamp::now", "Zoned::now"],
         inside: TIMED,
-        except: &["src/replica/clock.rs"],
+        except: &["src/core/replica/clock.rs"],
         instead: "time enters through replica/clock.rs: take it as an argument",
     },
     Ban {
         words: &["thread::spawn", "thread::Builder", "thread::sleep", "thread::scope"],
         inside: BELOW,
-        except: &["src/engine/tests.rs"],
+        except: &["src/core/engine/tests.rs"],
         instead: "threads belong to replica/runtime.rs",
     },
     Ban {
@@ -203,8 +208,9 @@ const TEST_WORDS_MIN: usize = 3;
 /// Functions that were longer before the rule came: `path name`. None joins.
 const LONG_FUNCTIONS: &[&str] = &[];
 
-/// Folders whose `mod.rs` holds code: the engine's trait is the folder's idea.
-const MODS_WITH_CODE: &[&str] = &["src/engine/mod.rs"];
+/// Folders whose `mod.rs` holds code: the engine's trait is the folder's idea, and the facade
+/// compiles the example of the manual.
+const MODS_WITH_CODE: &[&str] = &["src/core/engine/mod.rs", "src/lib.rs"];
 
 /// Re-exports with a limited visibility.
 const IN_PART: [&str; 2] = ["(crate)", "(super)"];
@@ -261,8 +267,9 @@ fn floors(files: &[File]) -> Vec<Finding> {
             found.push(file.at(0, format!("`{floor}` is in no layer: add a row to LAYERS")));
             continue;
         };
-        let root = if floor == "main" { "kat" } else { "crate" };
-        for (at, path) in file.imports(root) {
+        let own = (file.package() != floor).then_some("crate");
+        let roots = own.into_iter().chain(["kat_core", "kat_wire"]);
+        for (at, path) in roots.flat_map(|root| file.imports(root)) {
             let covers = |open: &str| path == open || path.starts_with(&format!("{open}::"));
             if !covers(floor) && !open.iter().any(|open| covers(open)) {
                 let open = if open.is_empty() { "nothing".into() } else { open.join(", ") };
@@ -346,7 +353,7 @@ fn folders(files: &[File]) -> Vec<Finding> {
     for file in files.iter().filter(|file| file.is_source()) {
         let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
         let contents = match (folder, file.path.ends_with("/tests.rs")) {
-            ("src", _) => "src/lib.rs".into(),
+            _ if exists(&format!("{folder}/lib.rs")) => format!("{folder}/lib.rs"),
             (_, true) if exists(&format!("{folder}.rs")) => format!("{folder}.rs"),
             _ => format!("{folder}/mod.rs"),
         };
@@ -490,8 +497,8 @@ fn machines(files: &[File]) -> Vec<Finding> {
 /// What the tables name must exist, or a typo would disable the check of a wrapper.
 fn manifest(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
-    for file in files.iter().filter(|file| file.path == "Cargo.toml") {
-        for (dependency, _) in WRAPPERS {
+    for file in files.iter().filter(|file| file.path.ends_with("Cargo.toml")) {
+        for (dependency, _) in WRAPPERS.iter().filter(|_| file.path == "Cargo.toml") {
             let line = format!("\n{} = ", dependency.replace('_', "-"));
             if !file.text.contains(&line) {
                 found.push(file.at(0, format!("`{dependency}` is gone: remove it from WRAPPERS")));

@@ -1,4 +1,4 @@
-//! The fuzzer: runs a target of `src/fuzz/` with libFuzzer, guided by code coverage.
+//! The fuzzer: runs a target of `src/wire/fuzz/` with libFuzzer, guided by code coverage.
 //!
 //! `KAT_FUZZ` names the target, `KAT_SEEDS` a folder with the first inputs; the arguments
 //! are libFuzzer's. Only kat is instrumented (`rustc.sh`); its dependencies, such as RocksDB,
@@ -10,7 +10,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use kat::fuzz::{TARGETS, Target, find};
+use kat_wire::fuzz::{TARGETS, Target, find};
 use libfuzzer_sys::fuzz_target;
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {

@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::etcdserverpb::{
+use kat_core::replica::{WatchOptions, WatchStream};
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use kat::replica::{WatchOptions, WatchStream};
 
 use crate::member::Member;
 use crate::record::Record;

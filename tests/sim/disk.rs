@@ -2,16 +2,16 @@
 //!
 //! A sync takes its time, and what it writes is there when it ends. When the
 //! power goes, a sync under way may have reached the disk or not, or in part: a
-//! torn write is removed when the log is opened (`engine/segments/recovery.rs`),
+//! torn write is removed when the log is opened (`core/engine/segments/recovery.rs`),
 //! with all that follows it. The caller of that sync gets no answer.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kat::consensus::{self, Fetch, Fetched, LogWrite, Persisted, persist};
-use kat::engine::{Memory, MemoryGenerations, Options};
-use kat::replica::Engines;
-use kat::store;
+use kat_core::consensus::{self, Fetch, Fetched, LogWrite, Persisted, persist};
+use kat_core::engine::{Memory, MemoryGenerations, Options};
+use kat_core::replica::Engines;
+use kat_core::store;
 
 use crate::rng::Rng;
 

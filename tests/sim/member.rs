@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kat::consensus::{Committed, Fetch, Identity};
-use kat::ids::{ClusterId, LogIndex, MemberId, Term};
-use kat::proto::etcdserverpb;
-use kat::proto::kat::peer;
-use kat::replica::etcd::in_memory::{self, EtcdFiles};
-use kat::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings};
-use kat::store::{Genesis, Reader};
+use kat_core::consensus::{Committed, Fetch, Identity};
+use kat_core::replica::stock::in_memory::{self, EtcdFiles};
+use kat_core::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings};
+use kat_core::store::{Genesis, Reader};
+use kat_proto::etcdserverpb;
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -144,7 +144,7 @@ impl Member {
         let options = replica::Options {
             timings: TIMINGS,
             request_bytes_max: 1 << 20,
-            store: kat::store::Options::default(),
+            store: kat_core::store::Options::default(),
             slow_apply: Duration::from_secs(1),
             compaction_pause: None,
             election_ticks_exact: Some(TIMINGS.election_ticks + own),

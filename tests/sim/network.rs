@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kat::proto::kat::peer::{Message, MessageType};
+use kat_proto::kat::peer::{Message, MessageType};
 use prost::Message as _;
 
 use crate::plan::Plan;

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kat::ids::MemberId;
-use kat::proto::etcdserverpb;
-use kat::proto::kat::log::command::Request;
-use kat::proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
-use kat::replica::{Failure, Outcome};
-use kat::store::{Caller, Membership};
+use kat_core::replica::{Failure, Outcome};
+use kat_core::store::{Caller, Membership};
+use kat_proto::etcdserverpb;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::command::Request;
+use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kat::replica::Retention;
+use kat_core::replica::Retention;
 
 use crate::rng::Rng;
 

@@ -1,14 +1,14 @@
 //! The requests of simulated clients, and the values in their answers.
 
-use kat::ids::LeaseId;
-use kat::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kat::proto::etcdserverpb::{
+use kat_core::store::{Reader, Reply};
+use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kat_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op, response_op,
 };
-use kat::proto::kat::log::command::Request;
-use kat::proto::mvccpb::KeyValue;
-use kat::store::{Reader, Reply};
+use kat_proto::ids::LeaseId;
+use kat_proto::kat::log::command::Request;
+use kat_proto::mvccpb::KeyValue;
 
 use crate::checkers::{Leases, Value};
 

@@ -9,10 +9,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use kat::ids::LeaseId;
-use kat::proto::kat::log::command::Request;
-use kat::replica::{Failure, Outcome};
-use kat::store::{Caller, Reader, Rejection, Reply};
+use kat_core::replica::{Failure, Outcome};
+use kat_core::store::{Caller, Reader, Rejection, Reply};
+use kat_proto::ids::LeaseId;
+use kat_proto::kat::log::command::Request;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 

@@ -9,11 +9,11 @@ mod stalls;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kat::ids::{LogIndex, MemberId};
-use kat::proto::kat::peer::{Message, MessageType};
-use kat::replica::Status;
-use kat::replica::etcd::in_memory;
-use kat::store::{Membership, Reader};
+use kat_core::replica::Status;
+use kat_core::replica::stock::in_memory;
+use kat_core::store::{Membership, Reader};
+use kat_proto::ids::{LogIndex, MemberId};
+use kat_proto::kat::peer::{Message, MessageType};
 
 use crate::audience::Audience;
 use crate::member::Member;
@@ -29,7 +29,7 @@ use crate::workload::Workload;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Answers that every client must get in that time.
 const ANSWERS: u64 = 3;
-/// How long a member runs after it was removed, as `src/agent/member/member.rs` has it.
+/// How long a member runs after it was removed, as `src/server/member/member.rs` has it.
 const LEAVE_AFTER: Duration = Duration::from_secs(1);
 
 /// What happened in a run, in numbers.

@@ -8,23 +8,13 @@ use super::scanner::{File, Finding};
 /// entry do not import each other.
 const ORDER: &[(&str, &[&str])] = &[
     (
-        "agent",
-        &[
-            "node embed",
-            "etcd",
-            "migration",
-            "admin",
-            "member",
-            "pki",
-            "process",
-            "log",
-            "errors units",
-            "config",
-        ],
+        "server",
+        &["embed", "dropin", "migration", "member", "process", "log", "errors units", "config"],
     ),
     (
-        "agent::node",
+        "node",
         &[
+            "cli",
             "commands",
             "runtime",
             "apply dashboard moves",
@@ -39,14 +29,16 @@ const ORDER: &[(&str, &[&str])] = &[
             "election keys ports",
             "context",
             "data_dir",
+            "admin",
+            "pki",
         ],
     ),
     (
-        "api",
+        "wire::api",
         &[
             "fuzz",
             "server proxy",
-            "net",
+            "listen",
             "http",
             "gateway",
             "grpc",
@@ -63,13 +55,13 @@ const ORDER: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "net",
+        "wire::net",
         &[
             "agent_client forwarder",
             "channel client",
             "connector",
             "dial",
-            "blocking io refusals resolver respond tls version",
+            "blocking io resolver respond tls version",
             "dns",
         ],
     ),
@@ -77,10 +69,10 @@ const ORDER: &[(&str, &[&str])] = &[
 
 /// Files that import a module above their own, and that module. This list only shrinks.
 const UPWARD: &[(&str, &str)] = &[
-    ("src/agent/node/join/cluster_routes.rs", "access"),
-    ("src/agent/node/join/removal.rs", "access"),
-    ("src/agent/node/moves/follow.rs", "runtime"),
-    ("src/agent/node/space/room.rs", "backup"),
+    ("src/node/join/cluster_routes.rs", "access"),
+    ("src/node/join/removal.rs", "access"),
+    ("src/node/moves/follow.rs", "runtime"),
+    ("src/node/space/room.rs", "backup"),
 ];
 
 /// The most files that may import one another in a circle; this number only falls.
@@ -175,7 +167,7 @@ fn sources(files: &[File]) -> Files<'_> {
 /// The path of a file's module.
 fn module(file: &File) -> Vec<&str> {
     let path = file.path.trim_start_matches("src/").trim_end_matches(".rs");
-    path.split('/').filter(|part| *part != "mod").collect()
+    path.split('/').filter(|part| !["mod", "lib"].contains(part)).collect()
 }
 
 /// The files that a file's code names, tests aside. What a `mod.rs` re-exports is not
@@ -184,7 +176,7 @@ fn imports<'a>(file: &File, files: &Files<'a>) -> Vec<(usize, &'a str)> {
     let own = module(file);
     let mut found = Vec::new();
     for (at, path) in file.imports("crate") {
-        found.extend(file_of(&[], &path, files).map(|to| (at, to)));
+        found.extend(file_of(&[file.package()], &path, files).map(|to| (at, to)));
     }
     for (at, path) in file.imports("super") {
         let is_first = !file.code[..at].ends_with("super::");

@@ -4,65 +4,67 @@ use super::*;
 
 /// What is wrong, by rule: the name of a file, its text, the line of a finding.
 const WRONG: &[(&str, &str, &str, usize)] = &[
-    ("floors", "src/store/a.rs", "//! A.\nuse crate::replica::Replica;", 2),
-    ("floors", "src/store/a.rs", "//! A.\nuse crate::{\n    ids::Term,\n    api,\n};", 2),
-    ("floors", "src/store/a.rs", "//! A.\nfn f() -> crate::consensus::Core {}", 2),
-    ("floors", "src/store/a.rs", "//! A.\nuse super::super::api::X;", 2),
-    ("floors", "src/store/a.rs", "//! A.\nuse crate::Thing;", 2),
-    ("floors", "src/consensus/a.rs", "//! A.\nuse crate::proto::{mvccpb::Event};", 2),
-    ("floors", "src/engine/a.rs", "//! A.\nuse crate::ids::Term;", 2),
-    ("floors", "src/state/a.rs", "//! A.\nuse crate::store::Store;", 2),
-    ("floors", "src/main.rs", "//! A.\nuse kat::store::Store;", 2),
-    ("floors", "src/cellar/a.rs", "//! A.", 1),
-    ("doors", "src/replica/a.rs", "//! A.\nuse raft::RawNode;", 2),
-    ("doors", "src/engine/memory.rs", "//! A.\nfn f(db: &rocksdb::DB) {}", 2),
-    ("doors", "src/replica/a.rs", "//! A.\nuse tonic::Status;", 2),
-    ("doors", "src/store/a.rs", "//! A.\n#[tokio::main]\nfn f() {}", 2),
-    ("bans", "src/store/a.rs", "//! A.\nuse std::collections::HashMap;", 2),
-    ("bans", "src/replica/a.rs", "//! A.\nfn f() { let t = Instant::now(); }", 2),
-    ("bans", "src/consensus/a.rs", "//! A.\nfn f() { std::thread::spawn(g); }", 2),
-    ("bans", "src/store/a.rs", "//! A.\nfn f() { rand::random() }", 2),
-    ("bans", "src/api/a.rs", "//! A.\nfn f() { todo!() }", 2),
+    ("floors", "src/core/store/a.rs", "//! A.\nuse crate::replica::Replica;", 2),
+    ("floors", "src/core/store/a.rs", "//! A.\nuse crate::{\n    engine,\n    api,\n};", 2),
+    ("floors", "src/core/store/a.rs", "//! A.\nfn f() -> crate::consensus::Core {}", 2),
+    ("floors", "src/core/store/a.rs", "//! A.\nuse super::super::api::X;", 2),
+    ("floors", "src/core/store/a.rs", "//! A.\nuse crate::Thing;", 2),
+    ("floors", "src/server/a.rs", "//! A.\nuse kat_core::{consensus::Core};", 2),
+    ("floors", "src/core/engine/a.rs", "//! A.\nuse crate::store::Store;", 2),
+    ("floors", "src/wire/state/a.rs", "//! A.\nuse kat_core::store::Store;", 2),
+    ("floors", "src/core/cellar/a.rs", "//! A.", 1),
+    ("doors", "src/core/replica/a.rs", "//! A.\nuse raft::RawNode;", 2),
+    ("doors", "src/core/engine/memory.rs", "//! A.\nfn f(db: &rocksdb::DB) {}", 2),
+    ("doors", "src/core/replica/a.rs", "//! A.\nuse tonic::Status;", 2),
+    ("doors", "src/core/store/a.rs", "//! A.\n#[tokio::main]\nfn f() {}", 2),
+    ("bans", "src/core/store/a.rs", "//! A.\nuse std::collections::HashMap;", 2),
+    ("bans", "src/core/replica/a.rs", "//! A.\nfn f() { let t = Instant::now(); }", 2),
+    ("bans", "src/core/consensus/a.rs", "//! A.\nfn f() { std::thread::spawn(g); }", 2),
+    ("bans", "src/core/store/a.rs", "//! A.\nfn f() { rand::random() }", 2),
+    ("bans", "src/wire/api/a.rs", "//! A.\nfn f() { todo!() }", 2),
     ("bans", "tests/sim/a.rs", "//! A.\n#[ignore = \"slow\"]\nfn f() {}", 2),
-    ("sleeps", "src/api/tests.rs", "//! A.\nfn f() { thread::sleep(D) }", 2),
-    ("sleeps", "src/api/a.rs", "//! A.\nmod tests {\n    fn f() { sleep(D) }\n}", 3),
+    ("sleeps", "src/wire/api/tests.rs", "//! A.\nfn f() { thread::sleep(D) }", 2),
+    ("sleeps", "src/wire/api/a.rs", "//! A.\nmod tests {\n    fn f() { sleep(D) }\n}", 3),
     ("sleeps", "tests/wire/a.rs", "//! A.\nfn f() { sleep(D) }\nfn g() { sleep(D) }", 3),
-    ("opening", "src/api/a.rs", "use std::fs;", 1),
+    ("opening", "src/wire/api/a.rs", "use std::fs;", 1),
     ("opening", "proto/kat/a.proto", "syntax = \"proto3\";", 1),
-    ("folders", "src/api/deep/a.rs", "//! A.", 1),
-    ("folders", "src/store/c/tests.rs", "//! A.", 1),
-    ("folders", "src/store/mod.rs", "//! A.\nmod a;", 1),
-    ("folders", "src/store/mod.rs", "//! A.\n//!\n//! B.\nmod a;\nfn f() {}", 5),
-    ("folders", "src/store/mod.rs", "//! A.\n//!\n//! B.\nuse a::A;", 4),
-    ("names", "src/api/kv_helpers.rs", "//! A.", 1),
-    ("names", "src/api/manager.rs", "//! A.", 1),
-    ("names", "src/api/api_kv.rs", "//! A.", 1),
+    ("folders", "src/wire/api/deep/a.rs", "//! A.", 1),
+    ("folders", "src/core/store/c/tests.rs", "//! A.", 1),
+    ("folders", "src/core/store/mod.rs", "//! A.\nmod a;", 1),
+    ("folders", "src/core/store/mod.rs", "//! A.\n//!\n//! B.\nmod a;\nfn f() {}", 5),
+    ("folders", "src/core/store/mod.rs", "//! A.\n//!\n//! B.\nuse a::A;", 4),
+    ("names", "src/wire/api/kv_helpers.rs", "//! A.", 1),
+    ("names", "src/wire/api/manager.rs", "//! A.", 1),
+    ("names", "src/wire/api/api_kv.rs", "//! A.", 1),
     ("sentences", "tests/sim/a.rs", "//! A.\n#[test]\nfn test_put() {}", 3),
     ("sentences", "tests/sim/a.rs", "//! A.\n#[tokio::test]\nasync fn puts() {}", 3),
-    ("marks", "src/api/a.rs", "//! A.\n// TODO: more.", 2),
+    ("marks", "src/wire/api/a.rs", "//! A.\n// TODO: more.", 2),
     ("marks", "README.md", "FIXME", 1),
-    ("actors", "src/api/a.rs", "//! A.\n// Nobody asks.", 2),
-    ("machines", "src/api/a.rs", "//! A.\nconst P: &str = \"/home/me/kat\";", 2),
+    ("actors", "src/wire/api/a.rs", "//! A.\n// Nobody asks.", 2),
+    ("machines", "src/wire/api/a.rs", "//! A.\nconst P: &str = \"/home/me/kat\";", 2),
     ("manifest", "Cargo.toml", "[dependencies]\n", 1),
 ];
 
 /// What looks wrong and is not.
 const RIGHT: &[(&str, &str)] = &[
-    ("src/store/a.rs", "//! A.\nuse super::b;\nuse crate::{engine::Engine, ids};"),
-    ("src/consensus/a.rs", "//! A.\nuse crate::proto::kat::{log, peer};\nuse raft::RawNode;"),
-    ("src/store/a.rs", "//! A.\nmod tests {\n    use super::super::b;\n}"),
-    ("src/ids.rs", "//! A.\nmod tests {\n    use super::*;\n}"),
+    ("src/core/store/a.rs", "//! A.\nuse super::b;\nuse crate::{engine::Engine, store};"),
+    ("src/core/consensus/a.rs", "//! A.\nuse kat_proto::kat::{log, peer};\nuse raft::RawNode;"),
+    ("src/core/store/a.rs", "//! A.\nmod tests {\n    use super::super::b;\n}"),
+    ("src/proto/ids.rs", "//! A.\nmod tests {\n    use super::*;\n}"),
     ("src/main.rs", "//! A.\nuse kat::cli;"),
     (
-        "src/replica/a.rs",
+        "src/core/replica/a.rs",
         "//! A.\n// raft::RawNode, HashMap, Instant::now\nconst A: &str = \"raft::x\";",
     ),
-    ("src/replica/a.rs", "//! A.\nuse super::raft::x;\nuse crate::consensus::raft::Y;"),
-    ("src/replica/clock.rs", "//! A.\nfn f() { Instant::now(); }"),
-    ("src/replica/a.rs", "//! A.\nfn f() { sleep(D) }"),
-    ("src/store/a.rs", "//! A.\nstruct Operand; fn f() { Operand::new(); MyHashMapLike }"),
-    ("src/store/a.rs", "//! A.\nconst A: char = '\"'; fn f<'a>(x: &'a str) { r#\"todo!()\"# }"),
-    ("src/store/b/tests.rs", "//! A."),
+    ("src/core/replica/a.rs", "//! A.\nuse super::raft::x;\nuse crate::consensus::raft::Y;"),
+    ("src/core/replica/clock.rs", "//! A.\nfn f() { Instant::now(); }"),
+    ("src/core/replica/a.rs", "//! A.\nfn f() { sleep(D) }"),
+    ("src/core/store/a.rs", "//! A.\nstruct Operand; fn f() { Operand::new(); MyHashMapLike }"),
+    (
+        "src/core/store/a.rs",
+        "//! A.\nconst A: char = '\"'; fn f<'a>(x: &'a str) { r#\"todo!()\"# }",
+    ),
+    ("src/core/store/b/tests.rs", "//! A."),
     ("tests/wire/a.rs", "//! A.\nfn f() { sleep(D) }"),
     ("tests/sim/a.rs", "//! A.\n#[test]\nfn what_is_put_stays() {}"),
     ("tests/sim/a.rs", "//! A.\nmacro_rules! m {\n#[test]\nfn $case() {}\n}"),
@@ -91,16 +93,16 @@ fn no_rule_finds_what_is_right() {
 #[test]
 fn sizes_have_a_limit_that_can_be_passed() {
     let exact = |limit: usize| format!("//! A.\n{}", "\n".repeat(limit - 1));
-    assert_eq!(rules("src/api/a.rs", &exact(FILE_LINES_MAX)), [""; 0]);
-    assert_eq!(rules("src/api/a.rs", &exact(FILE_LINES_MAX + 1)), ["sizes"]);
+    assert_eq!(rules("src/wire/api/a.rs", &exact(FILE_LINES_MAX)), [""; 0]);
+    assert_eq!(rules("src/wire/api/a.rs", &exact(FILE_LINES_MAX + 1)), ["sizes"]);
 
     let wide = |columns: usize| format!("//! {}", "ä".repeat(columns - 4));
-    assert_eq!(rules("src/api/a.rs", &wide(COLUMNS_MAX)), [""; 0]);
-    assert_eq!(rules("src/api/a.rs", &wide(COLUMNS_MAX + 1)), ["sizes"]);
+    assert_eq!(rules("src/wire/api/a.rs", &wide(COLUMNS_MAX)), [""; 0]);
+    assert_eq!(rules("src/wire/api/a.rs", &wide(COLUMNS_MAX + 1)), ["sizes"]);
 
     let long = |lines: usize| format!("//! A.\nfn f() {{{}}}", "\n".repeat(lines - 1));
-    assert_eq!(rules("src/api/a.rs", &long(FUNCTION_LINES_MAX)), [""; 0]);
-    assert_eq!(rules("src/api/a.rs", &long(FUNCTION_LINES_MAX + 1)), ["functions"]);
+    assert_eq!(rules("src/wire/api/a.rs", &long(FUNCTION_LINES_MAX)), [""; 0]);
+    assert_eq!(rules("src/wire/api/a.rs", &long(FUNCTION_LINES_MAX + 1)), ["functions"]);
 }
 
 #[test]
@@ -115,13 +117,13 @@ fn a_fourth_test_binary_is_refused() {
 #[test]
 fn a_module_imports_only_those_behind_it() {
     let file = |path: &str, imported: &str| File::new(path, &format!("//! A.\nuse {imported};"));
-    let below = file("src/api/grpc/a.rs", "crate::api::net::b::B");
-    let above = file("src/api/net/b.rs", "crate::api::grpc::a::A");
-    let beside = file("src/agent/etcd/a.rs", "crate::agent::node::b::B");
-    let other = file("src/agent/node/b.rs", "crate::agent::node::b::C");
+    let below = file("src/wire/api/grpc/a.rs", "crate::api::listen::b::B");
+    let above = file("src/wire/api/listen/b.rs", "crate::api::grpc::a::A");
+    let beside = file("src/server/dropin/a.rs", "crate::embed::b::B");
+    let other = file("src/server/embed/b.rs", "crate::embed::b::C");
     let found = modules::order(&[below, above, beside, other]);
     let places: Vec<_> = found.iter().map(|finding| finding.place.as_str()).collect();
-    assert_eq!(places, ["src/agent/etcd/a.rs:2", "src/api/grpc/a.rs:2"]);
+    assert_eq!(places, ["src/server/dropin/a.rs:2", "src/wire/api/grpc/a.rs:2"]);
     let house = read_house(Path::new(env!("CARGO_MANIFEST_DIR")));
     assert_eq!(modules::unordered(&house), [""; 0]);
 }
@@ -129,7 +131,7 @@ fn a_module_imports_only_those_behind_it() {
 #[test]
 fn a_large_circle_of_imports_is_found() {
     let circle = |count: usize| -> Vec<File> {
-        let name = |number: usize| format!("src/store/f{}.rs", number % count);
+        let name = |number: usize| format!("src/core/store/f{}.rs", number % count);
         let text = |number: usize| format!("//! A.\nuse super::f{}::X;", (number + 1) % count);
         (0..count).map(|number| File::new(&name(number), &text(number))).collect()
     };
@@ -151,14 +153,15 @@ fn every_rule_has_its_proof() {
 /// The findings on one file, in a house whose folders are all in order.
 fn look(path: &str, text: &str) -> Vec<String> {
     let mut files = vec![File::new(path, text)];
-    for floor in ["api", "store", "replica", "consensus", "engine", "state", "cellar"] {
-        let contents = format!("src/{floor}/mod.rs");
-        if contents != path && path.starts_with(&format!("src/{floor}/")) {
-            files.push(File::new(&contents, "//! A.\n//!\n//! B."));
-        }
+    let layer = path.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
+    let contents = format!("{layer}/mod.rs");
+    if contents != path && layer != path {
+        files.push(File::new(&contents, "//! A.\n//!\n//! B."));
     }
-    files.push(File::new("src/store/b.rs", "//! B."));
-    files.push(File::new("src/lib.rs", "//! A.\n//!\n//! B."));
+    files.push(File::new("src/core/store/b.rs", "//! B."));
+    for root in ["src/lib.rs", "src/proto/lib.rs", "src/server/lib.rs"] {
+        files.push(File::new(root, "//! A.\n//!\n//! B."));
+    }
     inspect(&files).into_iter().filter(|f| f.contains(&format!(": {path}:"))).collect()
 }
 

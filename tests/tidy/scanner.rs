@@ -59,9 +59,17 @@ impl File {
         self.path.starts_with("src/") && self.path.ends_with(".rs")
     }
 
+    /// The folder of the file's crate.
+    pub(super) fn package(&self) -> &str {
+        self.path.split('/').nth(1).unwrap_or("")
+    }
+
+    /// The file's layer: a module of `core` or `wire`, or another crate as a whole.
     pub(super) fn floor(&self) -> &str {
-        let path = self.path.trim_start_matches("src/").trim_end_matches(".rs");
-        path.split('/').next().unwrap_or(path)
+        match self.package() {
+            "core" | "wire" => self.path.split('/').nth(2).unwrap_or("").trim_end_matches(".rs"),
+            package => package,
+        }
     }
 
     pub(super) fn is_test(&self, at: usize) -> bool {
@@ -82,7 +90,7 @@ impl File {
 
     /// Where `super::super::…` reaches the crate's root.
     pub(super) fn climbs_to_root(&self) -> Vec<usize> {
-        let folders = self.path.matches('/').count();
+        let folders = self.path.matches('/').count() - 1;
         let depth = folders - usize::from(self.path.ends_with("/mod.rs"));
         let inline = self.inline_modules();
         let inner = |at: usize| inline.iter().filter(|span| span.contains(&at)).count();
@@ -271,6 +279,9 @@ pub(super) fn read_house(root: &Path) -> Vec<File> {
     let mut files = Vec::new();
     let mut folders: Vec<_> = READ.iter().map(|name| root.join(name)).collect();
     while let Some(path) = folders.pop() {
+        if path.is_symlink() {
+            continue;
+        }
         if path.is_dir() {
             let entries = fs::read_dir(&path).expect("a folder of the house can be read");
             folders.extend(entries.map(|entry| entry.expect("so can its entries").path()));

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use kat::consensus::Committed;
-use kat::ids::{LogIndex, MemberId, Term};
-use kat::replica::Status;
-use kat::store::Reader;
+use kat_core::consensus::Committed;
+use kat_core::replica::Status;
+use kat_core::store::Reader;
+use kat_proto::ids::{LogIndex, MemberId, Term};
 
 /// The state is compared behind every so many entries.
 const COMPARE_EVERY: u64 = 16;

@@ -1,8 +1,8 @@
 //! Checks that no acknowledged write is lost: each member has it at its revision until a
 //! compaction.
 
-use kat::proto::etcdserverpb::RangeRequest;
-use kat::store::{Reader, Rejection};
+use kat_core::store::{Reader, Rejection};
+use kat_proto::etcdserverpb::RangeRequest;
 
 use super::linear::Value;
 

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kat::ids::{LeaseId, MemberId};
-use kat::proto::etcdserverpb::RangeRequest;
-use kat::store::Reader;
+use kat_core::store::Reader;
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::ids::{LeaseId, MemberId};
 
 use crate::plan::SKEW_MAX;
 

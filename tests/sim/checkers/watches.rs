@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kat::proto::mvccpb::KeyValue;
+use kat_proto::mvccpb::KeyValue;
 
 /// A change as watchers see it: the key and its value, or none if it was deleted.
 type Change = (Vec<u8>, Option<Vec<u8>>);

@@ -8,9 +8,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use kat::ids::LeaseId;
-use kat::replica::Replica;
-use kat::store::Caller;
+use kat_core::replica::Replica;
+use kat_core::store::Caller;
+use kat_proto::ids::LeaseId;
 use tokio::runtime::Builder;
 
 use super::World;

@@ -1,5 +1,5 @@
 //! Members whose place in etcd's list is not their place in raft, and members that differ in more
-//! than keys. The decisions of a takeover are tested in `src/replica/etcd/members.rs`.
+//! than keys. The decisions of a takeover are tested in `src/core/replica/stock/members.rs`.
 
 use std::io::Read as _;
 

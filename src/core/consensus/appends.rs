@@ -1,0 +1,88 @@
+//! [`join`]: appends that follow one another become one message.
+//!
+//! raft answers each proposal with an append to every member, and so each acknowledgement
+//! that commits something. Every append costs a write and an acknowledgement elsewhere. What
+//! one turn leaves for a member needs one, since a later acknowledgement holds for all before.
+//! raft can do this itself, but 0.7 does not look whether an append begins where the last one
+//! ended.
+
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// Joins the appends to each member as far as they follow one another and are small, and
+/// keeps the order of all messages otherwise.
+pub(super) fn join(messages: Vec<Message>, bytes_max: u64) -> Vec<Message> {
+    let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
+    for message in messages {
+        let last = joined.iter_mut().rfind(|last| last.to == message.to && is_append(last));
+        match last.filter(|last| follows(last, &message)) {
+            Some(last) if bytes(last) + bytes(&message) <= bytes_max => {
+                last.entries.extend(message.entries);
+                last.commit = message.commit;
+            }
+            _ => joined.push(message),
+        }
+    }
+    joined
+}
+
+fn is_append(message: &Message) -> bool {
+    message.r#type() == MessageType::MsgAppend
+}
+
+/// Whether a message is an append that begins where an earlier one ends.
+fn follows(last: &Message, message: &Message) -> bool {
+    let end = last.entries.last().map_or((last.log_term, last.index), |end| (end.term, end.index));
+    is_append(message)
+        && message.term == last.term
+        && (message.log_term, message.index) == end
+        && message.commit >= last.commit
+}
+
+fn bytes(message: &Message) -> u64 {
+    message.entries.iter().map(|entry| entry.data.len() as u64).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::kat::peer::Entry;
+
+    /// An append of entries of one byte behind an index, all of term 2.
+    fn append(to: u64, index: u64, entries: u64, commit: u64) -> Message {
+        let entry = |index| Entry { term: 2, index, data: vec![0].into(), ..Entry::default() };
+        Message {
+            r#type: MessageType::MsgAppend.into(),
+            to,
+            term: 2,
+            log_term: 2,
+            index,
+            entries: (index + 1..=index + entries).map(entry).collect(),
+            commit,
+            ..Message::default()
+        }
+    }
+
+    #[test]
+    fn appends_that_follow_one_another_are_joined() {
+        let other = Message { to: 7, ..Message::default() };
+        let messages = vec![
+            append(7, 10, 2, 9),
+            append(8, 10, 2, 9),
+            other.clone(),
+            append(7, 12, 0, 10),
+            append(7, 12, 1, 10),
+            append(8, 12, 1, 11),
+        ];
+        let joined = vec![append(7, 10, 3, 10), append(8, 10, 3, 11), other];
+        assert_eq!(join(messages, 3), joined);
+    }
+
+    #[test]
+    fn others_stay_apart() {
+        let later_term = Message { term: 3, ..append(7, 12, 1, 9) };
+        for second in [append(7, 11, 1, 9), append(7, 13, 1, 9), append(7, 12, 2, 9), later_term] {
+            let messages = vec![append(7, 10, 2, 9), second];
+            assert_eq!(join(messages.clone(), 3), messages);
+        }
+    }
+}

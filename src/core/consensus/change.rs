@@ -1,0 +1,154 @@
+//! [`Change`]: one change of the members, as an entry of the log holds it.
+//!
+//! What raft must know of it is in the entry's data, in raft's own form; the
+//! command that the store carries out is beside it, in the entry's context. Bytes
+//! from a disk or a peer are read by prost and written anew, so that raft's
+//! parser sees none but ours.
+//!
+//! A change of stock etcd has the type `ConfChange` on disk and between members. In memory it has
+//! the form above, with `CONF_CHANGE_TAG` and its original bytes as the context.
+
+use prost::Message;
+use raft::eraftpb;
+
+use kat_proto::ids::MemberId;
+use kat_proto::kat::CONF_CHANGE_TAG;
+use kat_proto::kat::etcd_log::ConfChange;
+use kat_proto::kat::etcd_log::conf_change::Kind;
+use kat_proto::kat::peer::{self, EntryType};
+
+/// What becomes of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It gets a vote, whether it was a learner or is new.
+    Vote(MemberId),
+    /// It is a new learner.
+    Listen(MemberId),
+    /// It is removed.
+    Leave(MemberId),
+    /// It gets other peer URLs. Only etcd's entries make this a change of members: no vote
+    /// changes, but other changes wait for it.
+    Update(MemberId),
+}
+
+/// raft's `ConfChangeV2`, without what is never used here.
+#[derive(Message)]
+struct Changes {
+    #[prost(int32, tag = "1")]
+    transition: i32,
+    #[prost(message, repeated, tag = "2")]
+    changes: Vec<Single>,
+}
+
+/// raft's `ConfChangeSingle`.
+#[derive(Message)]
+struct Single {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "2")]
+    member: u64,
+}
+
+impl Change {
+    /// The data of an entry.
+    pub(super) fn encode(self) -> Vec<u8> {
+        let (kind, member) = self.parts();
+        let change = Single { kind: kind as i32, member: member.0 };
+        Changes { transition: 0, changes: vec![change] }.encode_to_vec()
+    }
+
+    /// # Errors
+    /// What no member of this version proposes.
+    pub(super) fn decode(data: &[u8]) -> Result<Change, String> {
+        let Changes { transition, changes } =
+            Changes::decode(data).map_err(|why| format!("a change of members: {why}"))?;
+        match (transition, changes.as_slice()) {
+            (0, [Single { kind: 0, member }]) => Ok(Change::Vote(MemberId(*member))),
+            (0, [Single { kind: 1, member }]) => Ok(Change::Leave(MemberId(*member))),
+            (0, [Single { kind: 2, member }]) => Ok(Change::Listen(MemberId(*member))),
+            _ => Err(format!("{} membership changes in one entry", changes.len())),
+        }
+    }
+
+    /// Reads a change of stock etcd, and returns it with the context of its entry in memory.
+    pub(super) fn from_etcd(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
+        let bad = |why: &dyn std::fmt::Display| format!("a change of members: {why}");
+        let ConfChange { kind, member, .. } = ConfChange::decode(data).map_err(|why| bad(&why))?;
+        let change = match Kind::try_from(kind.unwrap_or_default()).map_err(|why| bad(&why))? {
+            Kind::AddVoter => Change::Vote,
+            Kind::Remove => Change::Leave,
+            Kind::Update => Change::Update,
+            Kind::AddLearner => Change::Listen,
+        };
+        Ok((change(MemberId(member)), [&[CONF_CHANGE_TAG], data].concat()))
+    }
+
+    /// The changes in a proposal that a follower has passed on, each with what the store
+    /// carries out. A malformed one is dropped.
+    pub fn forwarded(message: &peer::Message) -> Vec<(Change, Vec<u8>)> {
+        if message.r#type() != peer::MessageType::MsgPropose {
+            return Vec::new();
+        }
+        let change = |entry: &peer::Entry| match entry.r#type() {
+            EntryType::Normal => None,
+            EntryType::ConfChange => Change::from_etcd(&entry.data).ok(),
+            EntryType::ConfChangeV2 => {
+                Some((Change::decode(&entry.data).ok()?, entry.context.to_vec()))
+            }
+        };
+        message.entries.iter().filter_map(change).collect()
+    }
+
+    fn parts(self) -> (eraftpb::ConfChangeType, MemberId) {
+        use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+        match self {
+            Change::Vote(member) => (AddNode, member),
+            Change::Listen(member) => (AddLearnerNode, member),
+            Change::Leave(member) => (RemoveNode, member),
+            // raft skips a change of member 0.
+            Change::Update(_) => (AddNode, MemberId(0)),
+        }
+    }
+
+    pub(super) fn to_raft(self) -> eraftpb::ConfChangeV2 {
+        let (kind, member) = self.parts();
+        let change = eraftpb::ConfChangeSingle {
+            change_type: kind,
+            node_id: member.0,
+            ..eraftpb::ConfChangeSingle::default()
+        };
+        eraftpb::ConfChangeV2 { changes: vec![change].into(), ..Default::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use protobuf::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn a_change_is_written_as_raft_writes_it() {
+        let member = MemberId(0x8e9e_05c5_2164_694d);
+        for change in [Change::Vote(member), Change::Listen(member), Change::Leave(member)] {
+            let bytes = change.encode();
+            assert_eq!(bytes, change.to_raft().write_to_bytes().unwrap(), "{change:?}");
+            assert_eq!(Change::decode(&bytes), Ok(change));
+        }
+    }
+
+    #[test]
+    fn what_no_member_proposes_is_refused() {
+        let single = |kind| Single { kind, member: 7 };
+        for (transition, changes) in [
+            (0, vec![]),
+            (0, vec![single(0), single(0)]),
+            (0, vec![single(3)]),
+            (1, vec![single(0)]),
+        ] {
+            let bytes = Changes { transition, changes }.encode_to_vec();
+            Change::decode(&bytes).unwrap_err();
+        }
+        Change::decode(b"\xff").unwrap_err();
+    }
+}

@@ -1,0 +1,230 @@
+//! Converts raft's messages and entries to and from the types of
+//! `proto/kat/peer.proto`.
+//!
+//! raft's own protobuf types are built and read as structs and never parsed
+//! from bytes: their parser recurses without a bound (RUSTSEC-2024-0437). What
+//! comes from a disk or a peer is parsed by prost, which has one.
+
+use bytes::Bytes;
+use prost::Message as _;
+use raft::eraftpb;
+
+use super::change::Change;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::{CONF_CHANGE_TAG, peer};
+
+/// Appends the row of an entry to `out`.
+pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
+    entry_from_raft(entry).encode(out).expect("a vector grows");
+}
+
+pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
+    if entry.context.first() == Some(&CONF_CHANGE_TAG) {
+        let (r#type, data) = (peer::EntryType::ConfChange.into(), entry.context.slice(1..));
+        let (term, index) = (entry.term, entry.index);
+        return peer::Entry { r#type, term, index, data, context: Bytes::new() };
+    }
+    let kind = match entry.entry_type {
+        eraftpb::EntryType::EntryNormal => peer::EntryType::Normal,
+        eraftpb::EntryType::EntryConfChange => peer::EntryType::ConfChange,
+        eraftpb::EntryType::EntryConfChangeV2 => peer::EntryType::ConfChangeV2,
+    };
+    peer::Entry {
+        r#type: kind.into(),
+        term: entry.term,
+        index: entry.index,
+        data: entry.data.clone(),
+        context: entry.context.clone(),
+    }
+}
+
+pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String> {
+    use eraftpb::EntryType::{EntryConfChangeV2, EntryNormal};
+    // raft parses the data of a change: it gets nothing but what this version writes.
+    let (kind, data, context) = match peer::EntryType::try_from(entry.r#type) {
+        _ if entry.context.first() == Some(&CONF_CHANGE_TAG) => {
+            return Err("an entry with a bad context".to_owned());
+        }
+        Ok(peer::EntryType::Normal) => (EntryNormal, entry.data, entry.context),
+        Ok(peer::EntryType::ConfChangeV2) => {
+            (EntryConfChangeV2, Change::decode(&entry.data)?.encode().into(), entry.context)
+        }
+        Ok(peer::EntryType::ConfChange) => {
+            let (change, context) = Change::from_etcd(&entry.data)?;
+            (EntryConfChangeV2, change.encode().into(), context.into())
+        }
+        Err(unknown) => return Err(format!("entry type {unknown}")),
+    };
+    Ok(eraftpb::Entry {
+        entry_type: kind,
+        term: entry.term,
+        index: entry.index,
+        data,
+        context,
+        ..eraftpb::Entry::default()
+    })
+}
+
+pub(super) fn hard_state_from_raft(state: &eraftpb::HardState) -> peer::HardState {
+    peer::HardState { term: state.term, vote: state.vote, commit: state.commit }
+}
+
+pub(super) fn hard_state_to_raft(state: &peer::HardState) -> eraftpb::HardState {
+    eraftpb::HardState {
+        term: state.term,
+        vote: state.vote,
+        commit: state.commit,
+        ..eraftpb::HardState::default()
+    }
+}
+
+/// Each kind of message by both of its names.
+const KINDS: &[(eraftpb::MessageType, peer::MessageType)] = {
+    use eraftpb::MessageType as Raft;
+    use peer::MessageType as Ours;
+    &[
+        (Raft::MsgHup, Ours::MsgHup),
+        (Raft::MsgBeat, Ours::MsgBeat),
+        (Raft::MsgPropose, Ours::MsgPropose),
+        (Raft::MsgAppend, Ours::MsgAppend),
+        (Raft::MsgAppendResponse, Ours::MsgAppendResponse),
+        (Raft::MsgRequestVote, Ours::MsgRequestVote),
+        (Raft::MsgRequestVoteResponse, Ours::MsgRequestVoteResponse),
+        (Raft::MsgSnapshot, Ours::MsgSnapshot),
+        (Raft::MsgHeartbeat, Ours::MsgHeartbeat),
+        (Raft::MsgHeartbeatResponse, Ours::MsgHeartbeatResponse),
+        (Raft::MsgUnreachable, Ours::MsgUnreachable),
+        (Raft::MsgSnapStatus, Ours::MsgSnapStatus),
+        (Raft::MsgCheckQuorum, Ours::MsgCheckQuorum),
+        (Raft::MsgTransferLeader, Ours::MsgTransferLeader),
+        (Raft::MsgTimeoutNow, Ours::MsgTimeoutNow),
+        (Raft::MsgReadIndex, Ours::MsgReadIndex),
+        (Raft::MsgReadIndexResp, Ours::MsgReadIndexResp),
+        (Raft::MsgRequestPreVote, Ours::MsgRequestPreVote),
+        (Raft::MsgRequestPreVoteResponse, Ours::MsgRequestPreVoteResponse),
+    ]
+};
+
+pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
+    let kind = KINDS.iter().find(|(theirs, _)| *theirs == message.msg_type);
+    let (_, kind) = kind.expect("the table names every kind of message");
+    peer::Message {
+        r#type: (*kind).into(),
+        to: message.to,
+        from: message.from,
+        term: message.term,
+        log_term: message.log_term,
+        index: message.index,
+        entries: message.entries.iter().map(entry_from_raft).collect(),
+        commit: message.commit,
+        commit_term: message.commit_term,
+        snapshot: message.snapshot.as_ref().map(snapshot_from_raft),
+        request_snapshot: message.request_snapshot,
+        reject: message.reject,
+        reject_hint: message.reject_hint,
+        context: message.context,
+        deprecated_priority: message.deprecated_priority,
+        priority: message.priority,
+    }
+}
+
+/// The message with which a member proposes entries.
+pub(super) fn proposal(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Message {
+    let entry = |data: Vec<u8>| {
+        assert!(!data.is_empty(), "an empty entry is raft's own");
+        eraftpb::Entry { data: data.into(), ..eraftpb::Entry::default() }
+    };
+    let (msg_type, entries) = (eraftpb::MessageType::MsgPropose, entries.into_iter().map(entry));
+    eraftpb::Message { msg_type, from: from.0, entries: entries.collect(), ..Default::default() }
+}
+
+/// The place of a snapshot; the store is sent apart from raft.
+fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
+    let metadata = snapshot.get_metadata();
+    let members = metadata.get_conf_state();
+    let conf_state = peer::ConfState {
+        voters: members.voters.clone(),
+        learners: members.learners.clone(),
+        ..peer::ConfState::default()
+    };
+    let (index, term) = (metadata.index, metadata.term);
+    let metadata = peer::SnapshotMetadata { conf_state: Some(conf_state), index, term };
+    peer::Snapshot { data: Bytes::new(), metadata: Some(metadata) }
+}
+
+/// The place of a snapshot that this member has received.
+pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
+    let metadata = snapshot.metadata.unwrap_or_default();
+    let members = metadata.conf_state.unwrap_or_default();
+    let mut snapshot = eraftpb::Snapshot::default();
+    let place = snapshot.mut_metadata();
+    (place.index, place.term) = (metadata.index, metadata.term);
+    let (voters, learners) = (members.voters, members.learners);
+    place.set_conf_state(eraftpb::ConfState { voters, learners, ..Default::default() });
+    snapshot
+}
+
+/// Without a snapshot, which is received apart from other messages.
+///
+/// # Errors
+/// What a member of this version never sends: an unknown kind, or a message that
+/// only a member may give itself.
+pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message, String> {
+    let ours =
+        peer::MessageType::try_from(message.r#type).map_err(|unknown| unknown.to_string())?;
+    let kind = KINDS.iter().find(|(_, kind)| *kind == ours);
+    let (kind, _) = kind.ok_or_else(|| format!("{ours:?} is not a raft message"))?;
+    if raft::raw_node::is_local_msg(*kind) {
+        return Err(format!("{ours:?} does not come from a peer"));
+    }
+    // raft panics if one of these has no entry, or a term when it is passed on.
+    let is_request =
+        matches!(ours, peer::MessageType::MsgPropose | peer::MessageType::MsgReadIndex);
+    if is_request && message.entries.is_empty() {
+        return Err(format!("{ours:?} without an entry"));
+    }
+    // raft sets the term of what a follower passes on to its leader.
+    let has_term = !is_request && ours != peer::MessageType::MsgTransferLeader;
+    if has_term && message.term == 0 {
+        return Err(format!("{ours:?} without a term"));
+    }
+    if ours == peer::MessageType::MsgAppend {
+        check_append(&message)?;
+    }
+    let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_to_raft).collect();
+    Ok(eraftpb::Message {
+        msg_type: *kind,
+        to: message.to,
+        from: message.from,
+        term: if has_term { message.term } else { 0 },
+        log_term: message.log_term,
+        index: message.index,
+        entries: entries?.into(),
+        commit: message.commit,
+        commit_term: message.commit_term,
+        request_snapshot: message.request_snapshot,
+        reject: message.reject,
+        reject_hint: message.reject_hint,
+        context: message.context,
+        deprecated_priority: message.deprecated_priority,
+        priority: message.priority,
+        ..eraftpb::Message::default()
+    })
+}
+
+/// raft panics on entries that do not follow one another.
+fn check_append(message: &peer::Message) -> Result<(), String> {
+    let (mut index, mut term) = (message.index, message.log_term);
+    // No entry has this term, but raft takes it for that of any index behind its log.
+    if term == 0 && index > 0 {
+        return Err(format!("an append after entry {index} without a term"));
+    }
+    for entry in &message.entries {
+        if index.checked_add(1) != Some(entry.index) || !(term..=message.term).contains(&entry.term)
+        {
+            return Err(format!("entry {} of term {} after {index}", entry.index, entry.term));
+        }
+        (index, term) = (entry.index, entry.term);
+    }
+    Ok(())
+}

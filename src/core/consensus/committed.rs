@@ -1,0 +1,47 @@
+//! [`Committed`]: a committed entry of the raft log, on its way to the store.
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, EntryType};
+
+use super::change::Change;
+use kat_proto::ids::{LogIndex, Term};
+use kat_proto::kat::CONF_CHANGE_TAG;
+
+/// A committed entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// Its place in the log.
+    pub index: LogIndex,
+    /// The term in which it was proposed.
+    pub term: Term,
+    /// What was proposed; empty for the entry with which a leader begins.
+    pub data: Bytes,
+    /// The change of members that it holds, if the store carries it out.
+    pub change: Option<Change>,
+}
+
+impl Committed {
+    /// The entry, as raft hands it out.
+    ///
+    /// # Panics
+    /// On what this version never proposes.
+    pub(super) fn from_raft(entry: Entry) -> Committed {
+        let (index, term) = (LogIndex(entry.index), Term(entry.term));
+        match entry.entry_type {
+            // The store would take it for a change of members, of which raft knows nothing.
+            EntryType::EntryNormal if entry.data.first() == Some(&CONF_CHANGE_TAG) => {
+                Committed { index, term, data: Bytes::from_static(&[0]), change: None }
+            }
+            EntryType::EntryNormal => Committed { index, term, data: entry.data, change: None },
+            EntryType::EntryConfChangeV2 => {
+                let change = match entry.context.split_first() {
+                    Some((&CONF_CHANGE_TAG, etcd)) => Change::from_etcd(etcd).map(|(it, _)| it),
+                    _ => Change::decode(&entry.data),
+                };
+                let change = change.unwrap_or_else(|why| panic!("entry {index}: {why}"));
+                Committed { index, term, data: entry.context, change: Some(change) }
+            }
+            EntryType::EntryConfChange => panic!("entry {index} has an unexpected type"),
+        }
+    }
+}

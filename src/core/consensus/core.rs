@@ -1,0 +1,596 @@
+//! [`Core`]: the raft state machine of one member, driven by its caller.
+//!
+//! It does not wait, send, write or look at a clock. The caller feeds it ticks,
+//! messages, proposals and what the disk has done, and takes one [`Turn`] after
+//! each batch of them: what may leave now, what to write, what is committed.
+//! Persist-before-send is visible in the types: messages that depend on a write
+//! travel inside that [`LogWrite`] and come back with [`Persisted`].
+//!
+//! raft runs in its asynchronous form (raft thesis §10.2.1): entries are
+//! readable through [`Log`] before they are on disk, and a leader sends them
+//! before its own sync.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb::{HardState, MessageType};
+use raft::{RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
+
+use super::appends::join;
+use super::change::Change;
+use super::codec;
+use super::committed::Committed;
+use super::departure::Departure;
+use super::durable_commit::DurableCommit;
+use super::fetch::Fetched;
+use super::follower_reads;
+use super::followers::{Followers, receives_store, stranded};
+use super::log::Log;
+use super::logger::logger;
+use super::options::{MESSAGE_BYTES_MAX, Options};
+use super::retention::Durable;
+use super::rows::Identity;
+use super::stalls::{Condition, Stalls};
+use super::stock_reads::{self, StockReads};
+use super::succession::{advance, hurry, successor};
+use super::turn::{ReadReady, Role, Turn, parse_round};
+use super::write::{LogWrite, Persisted, Restore, waits_for_disk};
+use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
+
+/// One member's raft.
+///
+/// - Two rounds of reads never have the same name, whichever member asked and
+///   however often it was restarted: a raft leader counts the acknowledgements of
+///   a name, and one that comes late must not vouch for another round.
+pub struct Core {
+    node: RawNode<Log>,
+    /// The member and its boot, in the name of each of its rounds.
+    asker: (u64, u64),
+    stock_reads: StockReads,
+    member: MemberId,
+    /// Up to where the store was durable, each time that it said so.
+    durable: Durable,
+    /// Which members still need the log of this leader.
+    followers: Followers,
+    stalls: Stalls,
+    cut: Option<(u64, u64)>,
+    /// The generation of the state engine that holds the snapshot which raft has taken,
+    /// until it is handed to the writer.
+    restoring: Option<u64>,
+    /// Whether a snapshot was taken that is not on the log's disk yet.
+    is_restoring: bool,
+    /// The last entry in the last snapshot that was taken.
+    restored: LogIndex,
+    /// A commit index that is not on disk yet: it is written with the next
+    /// entries.
+    unwritten: Option<HardState>,
+    durable_commit: DurableCommit,
+    /// The last ready that was handed to the writer, and the last it reported.
+    handed: u64,
+    reported: u64,
+    /// The newest term that was handed to the writer, and with which ready.
+    term_written: (u64, u64),
+    /// The ready with which the last committed change of members was handed to the writer.
+    change_written: u64,
+    /// Committed entries, until the disk knows which changes of members are committed: one that
+    /// forgets a removal in a crash waits for the vote of a member that has ended.
+    committed: Vec<Committed>,
+    /// Committed changes of members that the store has not applied yet.
+    changing: VecDeque<(LogIndex, Change)>,
+    /// Whether this member is the only voter.
+    is_sole_voter: bool,
+    /// Whether the cluster has no other member, not even a learner.
+    is_only_member: bool,
+    /// The end of this member's leadership by its removal.
+    departure: Option<Departure>,
+    /// Its messages.
+    messages: Vec<peer::Message>,
+}
+
+impl Core {
+    /// Starts raft on what the log and the store hold.
+    pub fn new(log: Log, options: &Options) -> Core {
+        let Identity { member, .. } = log.identity();
+        let asker = (member.0, log.boot());
+        let config = options.config(member);
+        let node = RawNode::new(&config, log, &logger()).expect("the configuration is legal");
+        let mut core = Core {
+            node,
+            asker,
+            stock_reads: StockReads::default(),
+            member,
+            durable: Durable::new(options.retention),
+            followers: Followers::default(),
+            stalls: Stalls::default(),
+            cut: None,
+            restoring: None,
+            is_restoring: false,
+            restored: LogIndex::default(),
+            unwritten: None,
+            durable_commit: DurableCommit::default(),
+            handed: 0,
+            reported: 0,
+            term_written: (0, 0),
+            change_written: 0,
+            committed: Vec::new(),
+            changing: VecDeque::new(),
+            is_sole_voter: false,
+            is_only_member: false,
+            departure: None,
+            messages: Vec::new(),
+        };
+        core.on_members();
+        core
+    }
+
+    /// The members are others than before.
+    fn on_members(&mut self) {
+        let members = self.node.raft.prs().conf();
+        let voters: Vec<_> = members.voters().ids().iter().map(MemberId).collect();
+        let learners: Vec<_> = members.learners().iter().copied().map(MemberId).collect();
+        self.is_sole_voter = voters == [self.member];
+        self.is_only_member = self.is_sole_voter && learners.is_empty();
+        self.node.mut_store().set_members(&voters, &learners);
+    }
+
+    /// Whether this member is the only voter.
+    pub fn is_sole_voter(&self) -> bool {
+        self.is_sole_voter
+    }
+
+    /// Whether the cluster has no other member, not even a learner.
+    pub fn is_only_member(&self) -> bool {
+        self.is_only_member
+    }
+
+    /// Campaigns now instead of after a timeout: right for a sole voter, which
+    /// needs no other vote.
+    pub fn campaign(&mut self) {
+        self.node.campaign().expect("campaigning is a local message");
+    }
+
+    /// Shortens the first election timeout of a member that has just started.
+    pub fn advance_election(&mut self) {
+        advance(&mut self.node.raft);
+    }
+
+    /// Reports whether the work of this member advances. The next tick acts on it.
+    pub(crate) fn set_condition(&mut self, condition: Condition) {
+        self.stalls.condition = condition;
+    }
+
+    /// One tick of the member's clock.
+    pub fn tick(&mut self) {
+        self.durable_commit.tick();
+        if self.is_restoring {
+            // A campaign would look at the entries that the snapshot replaces.
+            return;
+        }
+        let raft = &self.node.raft;
+        let is_written = raft.raft_log.persisted == raft.raft_log.last_index();
+        if self.is_sole_voter && raft.state != StateRole::Leader && !is_written {
+            // It would lead at once, and raft expects the whole log on disk then.
+            return;
+        }
+        self.followers.before_tick(raft);
+        if self.stalls.before_tick(&mut self.node, &self.followers) {
+            self.node.tick();
+        }
+        if let Some(departure) = &self.departure {
+            self.messages.extend(departure.messages(self.role()));
+        }
+    }
+
+    /// Takes a message from another member; one that raft refuses is dropped, as
+    /// the network might have done. A snapshot comes with [`Core::restore`].
+    ///
+    /// # Panics
+    /// The raft leader says that this member has acknowledged entries that its log lacks.
+    pub fn step(&mut self, mut message: peer::Message) {
+        if message.to != self.member.0 || message.r#type() == peer::MessageType::MsgSnapshot {
+            tracing::debug!(to = message.to, "a message is not for this member");
+            return;
+        }
+        let is_asked_to_lead = message.r#type() == peer::MessageType::MsgTimeoutNow;
+        if is_asked_to_lead && (self.is_restoring || self.stalls.condition == Condition::Stuck) {
+            return;
+        }
+        if self.is_gone(message.from) {
+            tracing::debug!(from = message.from, "the sender is not a member");
+            return;
+        }
+        let last = self.node.raft.raft_log.last_index();
+        if message.r#type() == peer::MessageType::MsgAppendResponse
+            && !message.reject
+            && message.index > last
+        {
+            let from = message.from;
+            tracing::error!(from, "this member has lost entries: its data directory is an old one");
+            return;
+        }
+        let commits = message.r#type() == peer::MessageType::MsgHeartbeat
+            && message.term >= self.node.raft.term;
+        // A leader commits here what this member has acknowledged in the leader's term, and an
+        // acknowledgement leaves after the write. So the disk has lost entries, and perhaps a
+        // vote: a member that went on could break what it has promised.
+        assert!(
+            !commits || message.commit <= last,
+            "tocommit({}) is out of range [lastIndex({last})]. Was the raft log corrupted, \
+             truncated, or lost?",
+            message.commit
+        );
+        self.followers.on_message(&self.node.raft, &message);
+        if let Some(departure) = &mut self.departure {
+            departure.on_message(&message);
+        }
+        if let Some(answer) = follower_reads::answer(&self.node.raft, &message) {
+            return self.messages.push(answer);
+        }
+        if self.node.raft.state == StateRole::Leader {
+            self.stock_reads.wrap(self.asker, &mut message);
+        }
+        match codec::message_to_raft(message) {
+            Ok(message) if self.is_late(&message) => {}
+            Ok(message) => {
+                if let Err(why) = self.node.step(message) {
+                    tracing::debug!(%why, "raft dropped a message");
+                }
+            }
+            Err(why) => tracing::warn!(%why, "a peer sent an unsupported message"),
+        }
+    }
+
+    /// Whether a sole voter has a message of a member that the cluster does not have. After
+    /// `--force-new-cluster`, members of the old cluster may still run.
+    fn is_gone(&self, from: u64) -> bool {
+        self.is_sole_voter && self.node.raft.prs().get(from).is_none()
+    }
+
+    /// Whether a follower refused entries that it has accepted since. raft would go
+    /// back behind them, perhaps to where the log is cut, and send a snapshot.
+    fn is_late(&self, message: &raft::eraftpb::Message) -> bool {
+        let is_refusal = message.msg_type == MessageType::MsgAppendResponse && message.reject;
+        let progress = self.node.raft.prs().get(message.from);
+        is_refusal && progress.is_some_and(|progress| message.index <= progress.matched)
+    }
+
+    /// Takes the snapshot of a raft leader, which a generation of the state engine holds
+    /// durably. `message` says what place in the log it is as of, and who is a member
+    /// then. Returns whether the store must change to it, once the log has
+    /// ([`Persisted::is_restored`]); otherwise it is not needed.
+    #[must_use]
+    pub fn restore(&mut self, mut message: peer::Message, generation: u64) -> bool {
+        let snapshot = codec::snapshot_to_raft(message.snapshot.take().unwrap_or_default());
+        let index = LogIndex(snapshot.get_metadata().index);
+        let Ok(mut message) = codec::message_to_raft(message) else { return false };
+        if message.to != self.member.0 || self.is_restoring || self.is_gone(message.from) {
+            return false;
+        }
+        message.set_snapshot(snapshot);
+        if let Err(why) = self.node.step(message) {
+            tracing::debug!(%why, "raft dropped a snapshot");
+        }
+        if self.node.snap().is_none() {
+            return false;
+        }
+        self.restoring = Some(generation);
+        self.is_restoring = true;
+        // It was for the log that ends now.
+        self.cut = None;
+        self.restored = index;
+        // The store carries out none of them any more.
+        self.changing.retain(|(at, _)| *at > index);
+        self.durable.clear(self.node.store().appended_bytes());
+        self.committed.clear();
+        self.on_members();
+        true
+    }
+
+    /// A snapshot that this member sent has arrived, or has not.
+    pub fn on_snapshot_sent(&mut self, to: MemberId, has_arrived: bool) {
+        let status = if has_arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.node.report_snapshot(to.0, status);
+    }
+
+    /// Entries were read that a turn asked for.
+    pub fn on_fetched(&mut self, fetched: Fetched) {
+        let context = self.node.mut_store().on_fetched(fetched);
+        self.node.on_entries_fetched(context);
+    }
+
+    /// Proposes an entry; false if raft dropped it (no leader, too much
+    /// uncommitted, a transfer under way).
+    #[must_use]
+    pub fn propose(&mut self, data: Vec<u8>) -> bool {
+        self.propose_all(vec![data])
+    }
+
+    /// Proposes entries in one message; raft takes all of them or none.
+    #[must_use]
+    pub(crate) fn propose_all(&mut self, entries: Vec<Vec<u8>>) -> bool {
+        !entries.is_empty() && self.node.raft.step(codec::proposal(self.member, entries)).is_ok()
+    }
+
+    /// Whether a change of members can be proposed: a leader is known, and none
+    /// is on its way that the leader is known to have.
+    pub fn may_change(&self) -> bool {
+        let raft = &self.node.raft;
+        let is_busy = raft.state == StateRole::Leader && raft.has_pending_conf();
+        raft.leader_id != 0 && !is_busy
+    }
+
+    /// Proposes a change of members, with the entry that the store carries out;
+    /// false if raft dropped it.
+    #[must_use]
+    pub fn propose_change(&mut self, change: Change, data: Vec<u8>) -> bool {
+        self.node.propose_conf_change(data, change.to_raft()).is_ok()
+    }
+
+    /// The store has carried out the change of members at `index`, or refused it.
+    pub fn on_changed(&mut self, index: LogIndex, is_done: bool) {
+        if index <= self.restored {
+            // A snapshot has told the members as of a later entry.
+            return;
+        }
+        let (at, change) = self.changing.pop_front().expect("a change was committed");
+        assert_eq!(at, index, "changes of members are carried out in their order");
+        if is_done && !matches!(change, Change::Update(_)) {
+            let taken = self.node.apply_conf_change(&change.to_raft());
+            taken.expect("the store refuses what raft cannot do");
+            self.on_members();
+            self.maybe_step_down();
+        }
+        self.on_applied(index);
+    }
+
+    /// Ends the leadership of a member that was removed: raft would go on with it, and
+    /// panic with the next entry.
+    fn maybe_step_down(&mut self) {
+        let (role, left) = (self.role(), self.matched());
+        if let Some(left) = left.filter(|left| left.iter().all(|(id, _)| *id != self.member)) {
+            self.node.raft.become_follower(role.term.0, 0);
+            self.departure = Some(Departure::new(self.member, role, &left));
+        }
+    }
+
+    /// The voter that can lead next without a delay; `None` where this member does not lead.
+    pub fn successor(&self) -> Option<MemberId> {
+        successor(&self.node.raft, &self.followers)
+    }
+
+    /// Whether leadership is being handed over: raft drops proposals meanwhile.
+    pub fn is_transferring(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    /// What a leader knows the members to have of its log; `None` elsewhere.
+    pub fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
+        let raft = &self.node.raft;
+        let each = || raft.prs().iter().map(|(id, pr)| (MemberId(*id), LogIndex(pr.matched)));
+        (raft.state == StateRole::Leader).then(|| each().collect())
+    }
+
+    /// The last entry of the log, which may not be committed, and its term.
+    pub fn last(&self) -> (LogIndex, Term) {
+        let log = &self.node.raft.raft_log;
+        (LogIndex(log.last_index()), Term(log.last_term()))
+    }
+
+    /// A message to another member was lost, and more would be.
+    pub fn on_unreachable(&mut self, member: MemberId) {
+        self.followers.on_unreachable(&self.node.raft, member.0);
+        self.node.report_unreachable(member.0);
+    }
+
+    /// The process of a member has ended; returns whether it led.
+    pub fn on_gone(&mut self, member: MemberId) -> bool {
+        hurry(&mut self.node.raft, member)
+    }
+
+    /// Asks for a read index under the caller's number. raft may drop it without
+    /// a word (no leader, no commit in this term): the caller has a timer.
+    pub fn read_index(&mut self, round: u64) {
+        let (member, boot) = self.asker;
+        self.node.read_index([member, boot, round].map(u64::to_be_bytes).concat());
+    }
+
+    /// Hands leadership to another voter.
+    pub fn transfer_leader(&mut self, to: MemberId) {
+        self.node.transfer_leader(to.0);
+    }
+
+    /// The store has applied up to `index`. raft hears of a change of members
+    /// with [`Core::on_changed`], and not before of the entries behind it.
+    pub fn on_applied(&mut self, index: LogIndex) {
+        let before = self.changing.front().map(|(at, _)| LogIndex(at.0 - 1));
+        let index = before.map_or(index, |before| before.min(index));
+        if index.0 > self.node.raft.raft_log.applied() {
+            self.node.advance_apply_to(index.0);
+            self.node.mut_store().on_applied(index.0);
+        }
+    }
+
+    /// The log's disk has done what a turn asked for.
+    pub fn on_persisted(&mut self, persisted: &Persisted) {
+        if let Some((index, term)) = persisted.last {
+            self.node.mut_store().on_persisted(index, term);
+        }
+        self.reported = self.reported.max(persisted.number);
+        self.node.on_persist_ready(persisted.number);
+        if persisted.is_restored {
+            // raft looks at unapplied entries before it campaigns, and those that the
+            // snapshot holds are gone. The store takes its place before any later entry.
+            self.is_restoring = false;
+            self.node.advance_apply_to(self.restored.0);
+        }
+    }
+
+    /// The store holds everything up to and including `index` durably: entries that neither it
+    /// nor another member needs are cut off the log, whose disk has `free` bytes left.
+    pub fn on_durable(&mut self, index: LogIndex, free: u64) {
+        if self.is_restoring {
+            // A store that a snapshot replaces. The log begins behind the snapshot, and must
+            // not be cut before it.
+            return;
+        }
+        // Before it campaigns, raft reads the entries that it does not know to be applied. The
+        // report of the applier may come after this one.
+        self.on_applied(index);
+        let index = index.0.min(self.node.raft.raft_log.applied());
+        let (cut, bytes) = (self.node.store().cut(), self.node.store().appended_bytes());
+        if index <= cut {
+            return;
+        }
+        self.durable.seed(index, cut, |earlier| self.node.store().term(earlier).ok());
+        // Asked for now, while the entry is in memory.
+        let term = self.node.store().term(index).expect("what is applied is in the log");
+        self.durable.push((index, term), bytes);
+        let raft = &self.node.raft;
+        let needed = (!self.is_only_member).then(|| self.followers.slowest(raft));
+        let sends_store = receives_store(raft);
+        if let Some(place) = self.durable.take_cut(cut, needed, bytes, sends_store, free) {
+            self.cut = Some(self.node.mut_store().cut_to(place));
+            // raft sends them the store as it is now, which ends the transfer before.
+            let stranded = stranded(&self.node.raft, place.0);
+            stranded.into_iter().for_each(|member| self.on_snapshot_sent(member, false));
+        }
+    }
+
+    /// Up to where this member has written the log durably.
+    pub fn written(&self) -> LogIndex {
+        LogIndex(self.node.raft.raft_log.persisted)
+    }
+
+    /// Whether the raft leader, this member or another, is known to have committed an entry
+    /// of its term. Before that it answers no reads.
+    pub fn is_term_committed(&self) -> bool {
+        self.node.raft.commit_to_current_term()
+    }
+
+    /// The raft state of this member.
+    pub fn role(&self) -> Role {
+        Role::of(&self.node.raft)
+    }
+
+    /// Takes what there is to do.
+    pub fn turn(&mut self) -> Turn {
+        let mut turn = Turn { messages: std::mem::take(&mut self.messages), ..Turn::default() };
+        while self.node.has_ready() {
+            self.take_ready(&mut turn);
+        }
+        // After a restart without a quorum, the member applies entries up to this index.
+        if !self.is_sole_voter()
+            && let Some(hard_state) = self.unwritten.take()
+        {
+            turn.writes.push(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() });
+        }
+        let sync = self.durable_commit.after(&turn.writes, &self.node.raft);
+        turn.writes.extend(sync);
+        if let Some(cut) = self.cut.take() {
+            turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
+        }
+        if self.reported >= self.change_written {
+            turn.committed = std::mem::take(&mut self.committed);
+        }
+        turn.messages = join(turn.messages, MESSAGE_BYTES_MAX);
+        self.stalls.mark(&mut turn.messages);
+        turn.fetches = self.node.mut_store().take_wanted();
+        turn
+    }
+
+    fn take_ready(&mut self, turn: &mut Turn) {
+        let mut ready = self.node.ready();
+        let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
+        let messages = messages.map(stock_reads::unwrap);
+        // An answer to an earlier boot may come late; its caller is gone.
+        turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
+            let (asker, round) = parse_round(&state.request_ctx)?;
+            (asker == self.asker).then_some(ReadReady { round, index: LogIndex(state.index) })
+        }));
+        let mut changes_members = false;
+        for entry in ready.take_committed_entries() {
+            let committed = Committed::from_raft(entry);
+            changes_members |= committed.change.is_some();
+            self.changing.extend(committed.change.map(|change| (committed.index, change)));
+            self.committed.push(committed);
+        }
+        if let Some(last) = self.committed.last() {
+            self.node.mut_store().on_handed(last.index.0);
+        }
+        let mut write = self.write(&mut ready, turn);
+        if changes_members {
+            (write.sync, self.change_written) = (true, write.number);
+        }
+        self.release(messages, &mut write, turn);
+        self.node.advance_append_async(ready);
+        if write.sync || !write.messages.is_empty() {
+            self.handed = write.number;
+            turn.writes.push(write);
+            return;
+        }
+        // A commit index alone is not worth a write: what it says can be learnt
+        // again. It goes with the next one.
+        self.unwritten = write.hard_state;
+        if self.handed == self.reported {
+            // raft remembers each ready until it is reported, and the writer
+            // would not hear of this one.
+            self.node.on_persist_ready(write.number);
+        }
+    }
+
+    /// Lets the messages of a leader leave, unless its term or a committed change of members is
+    /// not on disk yet. Then they leave after the write: a sole voter, which asks for no votes,
+    /// could otherwise lead in the same term again after a crash, with other entries than its
+    /// learners have; and a removed member could end before this one knows that it has to.
+    fn release(
+        &mut self,
+        messages: impl Iterator<Item = peer::Message>,
+        write: &mut LogWrite,
+        turn: &mut Turn,
+    ) {
+        if let Some(HardState { term, .. }) = &write.hard_state
+            && *term > self.term_written.0
+        {
+            self.term_written = (*term, write.number);
+        }
+        let awaited = self.term_written.1.max(self.change_written);
+        let waits = self.node.raft.state == StateRole::Leader && self.reported < awaited;
+        if waits { write.messages.extend(messages) } else { turn.messages.extend(messages) }
+    }
+
+    /// What a ready leaves for the disk. Messages of a follower that do not depend on it
+    /// leave at once.
+    fn write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
+        let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
+            let metadata = ready.snapshot().get_metadata();
+            Restore { place: (metadata.index, metadata.term), generation }
+        });
+        let log = self.node.mut_store();
+        if let Some(Restore { place, .. }) = &restore {
+            log.restore(*place);
+        }
+        let hard_state = ready.hs().cloned();
+        if let Some(hard_state) = &hard_state {
+            log.set_hard_state(hard_state);
+        }
+        let entries = ready.take_entries();
+        let messages = ready.take_persisted_messages().into_iter().map(codec::message_from_raft);
+        let messages = messages.map(stock_reads::unwrap);
+        let (messages, now): (Vec<_>, Vec<_>) = messages.partition(waits_for_disk);
+        turn.messages.extend(now);
+        LogWrite {
+            number: ready.number(),
+            replaces: log.append(&entries),
+            entries,
+            hard_state: hard_state.or(self.unwritten.take()),
+            cut: None,
+            abandoned: None,
+            restore,
+            sync: ready.must_sync(),
+            messages,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! [`History`]: distinguishes clusters that have the same ids.
+//!
+//! Raft takes two logs with the same index and term for equal. That holds only within one run of
+//! one cluster. Ids follow from the flags, so every bootstrap and every `etcdutl snapshot restore`
+//! with the same flags gives the same ids, indexes and terms again. Members therefore compare
+//! where they began before they exchange messages: the initial store, and the first command.
+
+use std::fmt;
+use std::ops::ControlFlow;
+
+use super::rows::{ENTRIES, META, decode_entry, pair, read_pair};
+use crate::engine::{Batch, Engine};
+use kat_proto::ids::LogIndex;
+
+/// How a cluster began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct History {
+    /// The revision of the restored snapshot; 0 for a cluster that began without data.
+    #[doc(hidden)]
+    pub revision: u64,
+    /// A checksum of the snapshot's keys, leases, users and members.
+    #[doc(hidden)]
+    pub checksum: u64,
+    /// A checksum of the first committed command, or 0 while that is unknown. It differs between
+    /// runs, because a command names its proposer's boot, which begins at random.
+    #[doc(hidden)]
+    pub run: u64,
+}
+
+impl History {
+    /// The history of a new cluster without data.
+    pub(crate) const EMPTY: History = History { revision: 0, checksum: 0, run: 0 };
+
+    /// Whether two members are known to have different histories.
+    #[doc(hidden)]
+    pub fn conflicts_with(self, other: History) -> bool {
+        (self.revision, self.checksum) != (other.revision, other.checksum)
+            || self.run != 0 && other.run != 0 && self.run != other.run
+    }
+
+    /// Reads the history of a log. Logs of earlier releases have none, and neither has that of a
+    /// new member before the leader reaches it.
+    pub(crate) fn read(log: &dyn Engine) -> Option<History> {
+        let (revision, checksum) = read_pair(log, b"history").ok()?;
+        let (_, run) = read_pair(log, b"run").ok()?;
+        Some(History { revision, checksum, run })
+    }
+
+    /// Writes the history of a log, and waits for the disk. `start` is the index before the
+    /// cluster's first entry, if this member knows it.
+    pub(crate) fn write(self, log: &dyn Engine, start: Option<LogIndex>) {
+        let mut batch = Batch::default();
+        batch.put(META, b"history", &pair(self.revision, self.checksum));
+        batch.put(META, b"run", &pair(start.map_or(0, |start| start.0), self.run));
+        log.write_synced(batch);
+    }
+
+    /// Computes [`History::run`], if the log still has the first command and that is applied.
+    pub(crate) fn find_run(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
+        let (mut last, _) = read_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
+        let mut run = None;
+        log.scan(ENTRIES, &(last + 1).to_be_bytes(), None, &mut |key, row| {
+            let entry = decode_entry(key, row).ok();
+            let Some(entry) = entry.filter(|it| it.index == last + 1 && it.index <= applied.0)
+            else {
+                return ControlFlow::Break(());
+            };
+            last = entry.index;
+            if entry.data.is_empty() {
+                return ControlFlow::Continue(());
+            }
+            let sum = crc32c::crc32c_append(crc32c::crc32c(&entry.data), &entry.context);
+            run = Some(u64::from(sum.max(1)));
+            ControlFlow::Break(())
+        });
+        run
+    }
+}
+
+/// Sets the number from which a new log counts its boots, and waits for the disk.
+pub fn set_first_boot(log: &dyn Engine, boot: u64) {
+    let mut batch = Batch::default();
+    batch.put(META, b"boot", &boot.to_be_bytes());
+    log.write_synced(batch);
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let History { revision, checksum, run } = *self;
+        match revision {
+            0 => f.write_str("an empty store")?,
+            _ => write!(f, "a snapshot at revision {revision} (checksum {checksum:08x})")?,
+        }
+        if run == 0 { Ok(()) } else { write!(f, " in run {run:08x}") }
+    }
+}

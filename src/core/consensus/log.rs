@@ -1,0 +1,535 @@
+//! The raft log: rows in the log engine, with the recent entries in memory.
+//!
+//! raft reads through [`Log`] and never waits: what it appended in a turn is in
+//! the tail at once. The rows (`rows.rs`) are written by [`super::persist`], which
+//! the writer calls.
+//!
+//! - Every entry above `persisted` is in the tail, and so is every entry that the
+//!   store was not handed yet.
+//! - `cut.0 < tail`'s first index `<= last + 1`.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use prost::Message as _;
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
+use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+
+use super::change::Change;
+use super::codec;
+use super::committed::Committed;
+use super::fetch::{Fetch, Fetched, Fetches};
+use super::rows::{
+    Damaged, ENTRIES, Identity, META, decode_entry, pair, read_boot, read_hard_state, read_pair,
+    size,
+};
+use crate::engine::{Batch, Damage, Engine, Gap};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
+
+/// What the tail keeps in memory beyond the entries not yet on disk: enough
+/// for a follower that is a few seconds behind; an older entry is read from
+/// the engine.
+const TAIL_BYTES_MAX: usize = 4 << 20;
+
+/// The raft log of one member.
+pub struct Log {
+    engine: Arc<dyn Engine>,
+    identity: Identity,
+    boot: u64,
+    hard_state: HardState,
+    voters: Vec<u64>,
+    learners: Vec<u64>,
+    /// Index and term of the entry before the first one kept.
+    cut: (u64, u64),
+    tail: VecDeque<Entry>,
+    tail_bytes: usize,
+    last: (u64, u64),
+    persisted: u64,
+    /// The last entry that the store was handed.
+    handed: u64,
+    /// The bytes of all entries that the log had at the start, and that were appended since.
+    appended_bytes: u64,
+    /// What the store has applied, for snapshots.
+    applied: u64,
+    /// Entries that were read from the disk for followers. raft reads through a shared
+    /// reference.
+    fetches: RefCell<Fetches>,
+}
+
+impl Log {
+    /// Writes the rows of a new log that begins behind `index`, the index of the
+    /// store's genesis.
+    pub fn create(engine: &dyn Engine, identity: Identity, index: LogIndex, term: Term) {
+        let hard_state = peer::HardState { term: term.0, vote: 0, commit: index.0 };
+        let mut batch = Batch::default();
+        batch.put(META, b"identity", &pair(identity.cluster.0, identity.member.0));
+        batch.put(META, b"cut", &pair(index.0, term.0));
+        batch.put(META, b"boot", &0u64.to_be_bytes());
+        batch.put(META, b"hard_state", &hard_state.encode_to_vec());
+        engine.write_synced(batch);
+    }
+
+    /// Whether `engine` holds a log at all.
+    pub fn exists(engine: &dyn Engine) -> bool {
+        engine.get(META, b"identity").is_some()
+    }
+
+    /// Opens the log of a member whose store has applied up to `applied`, and
+    /// counts the boot.
+    ///
+    /// # Errors
+    /// A missing row, a hole, or a store that is ahead of the log: nothing is
+    /// repaired by forgetting.
+    pub fn open(
+        engine: Arc<dyn Engine>,
+        voters: &[MemberId],
+        applied: LogIndex,
+    ) -> Result<Log, Damaged> {
+        let mut log = Log::inspect(engine, applied, None)?;
+        log.set_members(voters, &[]);
+        log.resume().map_err(|why| Damaged(why.to_string()))?;
+        Ok(log)
+    }
+
+    /// Does all checks of [`Log::open`], and writes nothing. With the term of the applied entry, a
+    /// log that has lost only applied entries begins after that one.
+    pub(crate) fn inspect(
+        engine: Arc<dyn Engine>,
+        applied: LogIndex,
+        term: Option<Term>,
+    ) -> Result<Log, Damaged> {
+        let (cluster, member) = read_pair(&*engine, b"identity")?;
+        let cut = read_pair(&*engine, b"cut")?;
+        let hard_state = read_hard_state(&*engine)?;
+        let boot = read_boot(&*engine)? + 1;
+        let mut log = Log {
+            identity: Identity { cluster: ClusterId(cluster), member: MemberId(member) },
+            boot,
+            hard_state: codec::hard_state_to_raft(&hard_state),
+            voters: Vec::new(),
+            learners: Vec::new(),
+            cut,
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            last: cut,
+            persisted: cut.0,
+            handed: u64::MAX,
+            appended_bytes: 0,
+            applied: applied.0,
+            fetches: RefCell::default(),
+            engine,
+        };
+        match log.engine.gap() {
+            Some(gap) => log.load_after(&gap, term)?,
+            None => log.load()?,
+        }
+        log.check(applied)?;
+        // Of the entries that are committed later, the tail has what fits.
+        log.handed = log.last.0;
+        // The commit index is written lazily; what is applied was committed.
+        log.hard_state.commit = log.hard_state.commit.max(applied.0);
+        Ok(log)
+    }
+
+    /// Makes the engine of an inspected log writable, and counts the boot.
+    pub(crate) fn resume(&self) -> Result<(), Damage> {
+        let mut batch = Batch::default();
+        batch.put(META, b"boot", &self.boot.to_be_bytes());
+        if self.engine.gap().is_some() {
+            batch.put(META, b"cut", &pair(self.cut.0, self.cut.1));
+            batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &(self.cut.0 + 1).to_be_bytes());
+        }
+        self.engine.resume(batch)
+    }
+
+    /// Cuts the log at the applied entry, and loads the rest. A member that lacks any later entry
+    /// may have acknowledged it, and must not vote.
+    fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), Damaged> {
+        let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
+        if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
+            (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
+            if self.load().is_ok() && self.last.0 == last {
+                return Ok(());
+            }
+        }
+        let damage = &gap.damage;
+        Err(Damaged(format!("{damage}; it had entries up to {last}, the store up to {applied}")))
+    }
+
+    fn load(&mut self) -> Result<(), Damaged> {
+        let mut failure = None;
+        let engine = self.engine.clone();
+        engine.scan(ENTRIES, &(self.cut.0 + 1).to_be_bytes(), None, &mut |key, value| {
+            let expected = self.last.0 + 1;
+            match decode_entry(key, value) {
+                Ok(entry) if entry.index == expected && entry.term < self.last.1 => {
+                    let (before, term) = (self.last.1, entry.term);
+                    let terms = format!("term {term} follows an entry of term {before}");
+                    failure = Some(format!("entry {expected} of {terms}"));
+                }
+                Ok(entry) if entry.index == expected => self.push(entry),
+                Ok(entry) => {
+                    failure = Some(format!("entry {expected} is missing before {}", entry.index));
+                }
+                Err(why) => failure = Some(format!("entry {expected} cannot be read: {why}")),
+            }
+            self.persisted = self.last.0;
+            self.shrink_tail();
+            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        failure.map_or(Ok(()), |why| Err(Damaged(why)))
+    }
+
+    fn check(&self, applied: LogIndex) -> Result<(), Damaged> {
+        let (commit, last) = (self.hard_state.commit, self.last.0);
+        if applied.0 > last {
+            return Err(Damaged(format!("it ends at {last}, but {applied} was applied")));
+        }
+        if applied.0 < self.cut.0 {
+            let cut = self.cut.0;
+            return Err(Damaged(format!("it starts after {cut}, but only {applied} was applied")));
+        }
+        if commit > last {
+            return Err(Damaged(format!("it ends at {last}, but {commit} was committed")));
+        }
+        Ok(())
+    }
+
+    /// Visits the entries behind `applied` that are known to be committed, as
+    /// they come from the disk: no more than one of them is in memory.
+    ///
+    /// # Errors
+    /// An entry that cannot be read.
+    pub fn replay(
+        &self,
+        applied: LogIndex,
+        visit: &mut dyn FnMut(Committed),
+    ) -> Result<(), Damaged> {
+        let (from, to) = (applied.0 + 1, self.hard_state.commit + 1);
+        let mut failure = None;
+        if from < to {
+            let (from, to) = (from.to_be_bytes(), to.to_be_bytes());
+            self.engine.scan(ENTRIES, &from, Some(&to), &mut |key, value| {
+                match decode_entry(key, value) {
+                    Ok(entry) => visit(Committed::from_raft(entry)),
+                    Err(why) => failure = Some(Damaged(format!("an entry to replay: {why}"))),
+                }
+                if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Marks all entries as committed, which they are while this member is the
+    /// only voter.
+    pub fn commit_all(&mut self) {
+        self.hard_state.commit = self.last.0;
+    }
+
+    /// Marks every entry as committed that a client may have been told is done, for a member that
+    /// will not hear from a leader again.
+    ///
+    /// The commit index on disk is only a lower bound: a power cut loses its last updates, and a
+    /// follower learns of a commit after the client does. The one known upper bound is that of a
+    /// leader which has stepped down (`durable_commit.rs`).
+    pub(crate) fn commit_tail(&mut self) {
+        let last = match read_pair(&*self.engine, b"abandoned") {
+            Ok((commit, term)) if term == self.last.1 => commit.min(self.last.0),
+            _ => self.last.0,
+        };
+        self.hard_state.commit = self.hard_state.commit.max(last);
+    }
+
+    /// The term that the member is in.
+    pub(crate) fn current_term(&self) -> Term {
+        Term(self.hard_state.term)
+    }
+
+    /// Replaces the uncommitted entries with membership changes, and commits those without a
+    /// quorum. Waits for the disk.
+    pub fn force(&mut self, changes: Vec<(Change, Vec<u8>)>) {
+        self.force_as(self.identity.member, changes);
+    }
+
+    /// Does the same as [`Log::force`], and sets the id of this member in the same write.
+    pub(crate) fn force_as(&mut self, member: MemberId, changes: Vec<(Change, Vec<u8>)>) {
+        self.identity.member = member;
+        // A new term keeps these entries apart from those that other members still write.
+        self.hard_state.term += 1;
+        self.hard_state.vote = 0;
+        let (begin, term) = (self.hard_state.commit + 1, self.hard_state.term);
+        let entry = |(index, (change, data)): (u64, (Change, Vec<u8>))| Entry {
+            entry_type: EntryType::EntryConfChangeV2,
+            index,
+            term,
+            data: change.encode().into(),
+            context: data.into(),
+            ..Entry::default()
+        };
+        let entries: Vec<_> = (begin..).zip(changes).map(entry).collect();
+        if begin <= self.last.0 {
+            self.truncate(begin);
+        }
+        self.append(&entries);
+        self.hard_state.commit = self.last.0;
+        let mut batch = Batch::default();
+        batch.delete_range(ENTRIES, &begin.to_be_bytes(), &u64::MAX.to_be_bytes());
+        let mut value = Vec::new();
+        for entry in &entries {
+            value.clear();
+            codec::encode_entry(entry, &mut value);
+            batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
+        }
+        batch.put(META, b"identity", &pair(self.identity.cluster.0, member.0));
+        let row = codec::hard_state_from_raft(&self.hard_state);
+        batch.put(META, b"hard_state", &row.encode_to_vec());
+        self.engine.write_synced(batch);
+        self.persisted = self.last.0;
+    }
+
+    /// Sets the members as of the last replayed entry: raft starts with them.
+    pub fn set_members(&mut self, voters: &[MemberId], learners: &[MemberId]) {
+        self.voters = voters.iter().map(|member| member.0).collect();
+        self.learners = learners.iter().map(|member| member.0).collect();
+    }
+
+    /// The term of an entry that the log holds, or of the one where it is cut.
+    ///
+    /// # Errors
+    /// An index that is not in the log.
+    pub fn term_at(&self, index: LogIndex) -> Result<Term, Damaged> {
+        let term = self.term(index.0);
+        term.map(Term).map_err(|why| Damaged(format!("the term of entry {index}: {why}")))
+    }
+
+    /// The cluster and the member that the log belongs to.
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// A number that rises each time this log is opened.
+    pub fn boot(&self) -> u64 {
+        self.boot
+    }
+
+    /// The engine behind the rows, for the writer.
+    pub fn engine(&self) -> Arc<dyn Engine> {
+        self.engine.clone()
+    }
+
+    /// The last entry before the first one kept.
+    pub(super) fn cut(&self) -> u64 {
+        self.cut.0
+    }
+
+    /// The bytes of all entries that the log had at the start, and that were appended since.
+    pub(super) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
+    }
+
+    /// The store was handed the entries up to `index`.
+    pub(super) fn on_handed(&mut self, index: u64) {
+        self.handed = index;
+        self.shrink_tail();
+    }
+
+    /// The store has applied the entries up to `index`. One that a snapshot replaces may
+    /// still be behind the snapshot.
+    pub(super) fn on_applied(&mut self, index: u64) {
+        self.applied = self.applied.max(index);
+    }
+
+    /// Begins anew behind a snapshot, which holds everything up to a place.
+    pub(super) fn restore(&mut self, place: (u64, u64)) {
+        self.cut = place;
+        self.last = place;
+        self.persisted = place.0;
+        self.handed = place.0;
+        self.applied = self.applied.max(place.0);
+        self.tail.clear();
+        self.tail_bytes = 0;
+        self.fetches.get_mut().clear();
+    }
+
+    /// Entries that raft waits for, to be read from the disk.
+    pub(super) fn take_wanted(&mut self) -> Vec<Fetch> {
+        self.fetches.get_mut().take_wanted()
+    }
+
+    /// Takes entries that were read; returns for whom.
+    pub(super) fn on_fetched(&mut self, fetched: Fetched) -> GetEntriesContext {
+        self.fetches.get_mut().keep(fetched)
+    }
+
+    /// Takes entries into the tail; true if they replace older ones.
+    pub(super) fn append(&mut self, entries: &[Entry]) -> bool {
+        let Some(first) = entries.first() else { return false };
+        assert!(first.index > self.cut.0, "raft appended below the cut");
+        let replaces = first.index <= self.last.0;
+        if replaces {
+            self.truncate(first.index);
+            self.fetches.get_mut().clear();
+        }
+        for entry in entries {
+            assert_eq!(entry.index, self.last.0 + 1, "raft appended with a gap");
+            self.push(entry.clone());
+        }
+        replaces
+    }
+
+    fn truncate(&mut self, from: u64) {
+        let before = self.term(from - 1).expect("the entry before a conflict is in the log");
+        while self.tail.back().is_some_and(|entry| entry.index >= from) {
+            let entry = self.tail.pop_back().expect("the tail has a last entry");
+            self.tail_bytes -= size(&entry);
+        }
+        self.last = (from - 1, before);
+        self.persisted = self.persisted.min(from - 1);
+    }
+
+    fn push(&mut self, entry: Entry) {
+        self.last = (entry.index, entry.term);
+        self.appended_bytes += size(&entry) as u64;
+        self.tail_bytes += size(&entry);
+        self.tail.push_back(entry);
+    }
+
+    pub(super) fn set_hard_state(&mut self, hard_state: &HardState) {
+        self.hard_state = hard_state.clone();
+    }
+
+    /// The rows up to `index` are on disk, unless they were replaced since.
+    pub(super) fn on_persisted(&mut self, index: u64, term: u64) {
+        if self.term(index).is_ok_and(|held| held == term) {
+            self.persisted = self.persisted.max(index);
+            self.shrink_tail();
+        }
+    }
+
+    fn shrink_tail(&mut self) {
+        while self.tail_bytes > TAIL_BYTES_MAX {
+            match self.tail.front() {
+                Some(entry) if entry.index <= self.persisted.min(self.handed) => {
+                    self.tail_bytes -= size(entry);
+                    self.tail.pop_front();
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Forgets everything up to and including an entry, given by its index and
+    /// term; answers what [`super::persist`] has to write.
+    pub(super) fn cut_to(&mut self, (index, term): (u64, u64)) -> (u64, u64) {
+        assert!(index <= self.persisted, "the log is cut only where it is on disk");
+        self.cut = (index, term);
+        // The store holds the entry, perhaps since a replay that was not reported.
+        self.on_applied(index);
+        while self.tail.front().is_some_and(|entry| entry.index <= index) {
+            let entry = self.tail.pop_front().expect("the tail has a first entry");
+            self.tail_bytes -= size(&entry);
+        }
+        self.cut
+    }
+
+    fn read(&self, index: u64) -> Entry {
+        let key = index.to_be_bytes();
+        let value = self.engine.get(ENTRIES, &key);
+        let value = value.unwrap_or_else(|| panic!("raft log: entry {index} is missing on disk"));
+        decode_entry(&key, &value).unwrap_or_else(|why| panic!("raft log: entry {index}: {why}"))
+    }
+
+    fn tail_first(&self) -> u64 {
+        self.tail.front().map_or(self.last.0 + 1, |entry| entry.index)
+    }
+
+    fn entry(&self, index: u64) -> Entry {
+        match index.checked_sub(self.tail_first()) {
+            Some(at) => self.tail[usize::try_from(at).expect("the tail is in memory")].clone(),
+            None => self.read(index),
+        }
+    }
+}
+
+impl Storage for Log {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        let conf_state = ConfState { voters, learners, ..ConfState::default() };
+        Ok(RaftState::new(self.hard_state.clone(), conf_state))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        if low <= self.cut.0 {
+            return Err(raft::Error::Store(StorageError::Compacted));
+        }
+        assert!(high <= self.last.0 + 1, "raft asked for entries that it never wrote");
+        let max = max_size.into().unwrap_or(u64::MAX);
+        let tail_first = self.tail_first();
+        if low < tail_first && context.can_async() {
+            let mut fetches = self.fetches.borrow_mut();
+            return fetches.get(low, high, max).ok_or_else(|| {
+                fetches.want(low, high.min(tail_first), context);
+                raft::Error::Store(StorageError::LogTemporarilyUnavailable)
+            });
+        }
+        let mut bytes = 0u64;
+        let mut entries = Vec::new();
+        for index in low..high {
+            let entry = self.entry(index);
+            bytes = bytes.saturating_add(size(&entry) as u64);
+            if bytes > max && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        if index == self.last.0 {
+            return Ok(self.last.1);
+        }
+        if index == self.cut.0 {
+            return Ok(self.cut.1);
+        }
+        if index < self.cut.0 {
+            return Err(raft::Error::Store(StorageError::Compacted));
+        }
+        if index > self.last.0 {
+            return Err(raft::Error::Store(StorageError::Unavailable));
+        }
+        Ok(self.entry(index).term)
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.cut.0 + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.last.0)
+    }
+
+    /// The store that is sent to the follower is as of this place or a later one: the
+    /// follower takes the place from the store.
+    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
+        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        let mut snapshot = Snapshot::default();
+        let metadata = snapshot.mut_metadata();
+        metadata.index = self.applied;
+        metadata.term = self.term(self.applied)?;
+        metadata.set_conf_state(ConfState { voters, learners, ..ConfState::default() });
+        Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests;

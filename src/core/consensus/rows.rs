@@ -1,0 +1,169 @@
+//! The rows of the log engine, and how they are read.
+//!
+//! | family | key | value |
+//! |---|---|---|
+//! | `entries` | index, 8 bytes big-endian | `kat.peer.Entry` |
+//! | `meta` | `hard_state` | `kat.peer.HardState` |
+//! | `meta` | `cut` | index and term before the first entry, 8 bytes big-endian each |
+//! | `meta` | `boot` | a number that rises with each opening, 8 bytes big-endian |
+//! | `meta` | `identity` | cluster id and member id, 8 bytes big-endian each |
+//! | `meta` | `former` | ids that the cluster had before, 8 bytes big-endian each; none if absent |
+//! | `meta` | `state` | the generation of the state engine, 8 bytes big-endian; 0 if absent |
+//! | `meta` | `history` | revision and checksum of the initial store (`history.rs`); optional |
+//! | `meta` | `run` | index before the first entry, checksum of the first command; optional |
+//! | `meta` | `abandoned` | last commit and term as a leader (`durable_commit.rs`); optional |
+//! | `meta` | `no_way_back` | empty: the member may not go back to etcd (`transfer.rs`); optional |
+//!
+//! Rows of `entries` up to the cut may be left, with holes. They are not part of the log.
+
+use prost::Message as _;
+use raft::eraftpb::Entry;
+
+use super::codec;
+use crate::engine::{Batch, Engine, Family};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
+
+/// The families of a log engine, in the order of their numbers.
+pub const FAMILIES: &[&str] = &["entries", "meta"];
+pub(super) const ENTRIES: Family = Family(0);
+pub(super) const META: Family = Family(1);
+/// The row that names the generation of the state engine.
+pub const GENERATION_ROW: &[u8] = b"state";
+
+/// Why a log cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("raft log: {0}")]
+pub struct Damaged(pub(super) String);
+
+/// The cluster and the member that a log belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster that the log belongs to.
+    pub cluster: ClusterId,
+    /// The member that wrote it.
+    pub member: MemberId,
+}
+
+/// The identity row of a log engine, if it has one.
+pub fn identity(engine: &dyn Engine) -> Option<Identity> {
+    let (cluster, member) = read_pair(engine, b"identity").ok()?;
+    Some(Identity { cluster: ClusterId(cluster), member: MemberId(member) })
+}
+
+/// The last entry of a log that is not open: its index and its term.
+///
+/// # Errors
+/// A row that is missing or cannot be read.
+pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), Damaged> {
+    let (cut, term) = read_pair(engine, b"cut")?;
+    let row = |index: u64| engine.get(ENTRIES, &index.to_be_bytes());
+    // The entries have no holes, so that halving finds the last one.
+    let mut step = 1_u64;
+    while row(cut + step).is_some() {
+        step *= 2;
+    }
+    let mut last = cut;
+    while step > 1 {
+        step /= 2;
+        last += if row(last + step).is_some() { step } else { 0 };
+    }
+    let Some(value) = row(last).filter(|_| last > cut) else {
+        return Ok((LogIndex(cut), Term(term)));
+    };
+    let entry = decode_entry(&last.to_be_bytes(), &value);
+    let entry = entry.map_err(|why| Damaged(format!("entry {last} cannot be read: {why}")))?;
+    Ok((LogIndex(last), Term(entry.term)))
+}
+
+/// The ids that the cluster of a log had before.
+pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
+    let row = engine.get(META, b"former").unwrap_or_default();
+    let (ids, _) = row.as_chunks::<8>();
+    ids.iter().map(|id| ClusterId(u64::from_be_bytes(*id))).collect()
+}
+
+/// Gives the cluster of a log that is not open another id, and waits for the disk.
+///
+/// # Errors
+/// A row that is missing or cannot be read.
+pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), Damaged> {
+    let Identity { cluster: former, member } =
+        identity(engine).ok_or_else(|| missing(b"identity"))?;
+    let mut ids = engine.get(META, b"former").unwrap_or_default().to_vec();
+    ids.extend_from_slice(&former.0.to_be_bytes());
+    let mut batch = Batch::default();
+    batch.put(META, b"former", &ids);
+    batch.put(META, b"identity", &pair(cluster.0, member.0));
+    engine.write_synced(batch);
+    Ok(())
+}
+
+/// The memory that an entry takes.
+pub(super) fn size(entry: &Entry) -> usize {
+    // The payload plus what the struct and its row's key take.
+    entry.data.len() + entry.context.len() + 48
+}
+
+/// The row of two numbers.
+pub(super) fn pair(first: u64, second: u64) -> [u8; 16] {
+    (u128::from(first) << 64 | u128::from(second)).to_be_bytes()
+}
+
+/// Reads a row of two numbers.
+pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), Damaged> {
+    let row = engine.get(META, key).ok_or_else(|| missing(key))?;
+    let Ok(bytes) = <[u8; 16]>::try_from(row.as_ref()) else {
+        return Err(Damaged(format!("row {} has {} bytes, not 16", name(key), row.len())));
+    };
+    let (first, second) = bytes.split_at(8);
+    let number = |half: &[u8]| u64::from_be_bytes(half.try_into().expect("half of 16 bytes is 8"));
+    Ok((number(first), number(second)))
+}
+
+/// Reads how often the log was opened.
+pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, Damaged> {
+    read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
+}
+
+/// The generation of the state engine that belongs to the log.
+///
+/// # Errors
+/// A row that cannot be read.
+pub fn generation(engine: &dyn Engine) -> Result<u64, Damaged> {
+    Ok(read_number(engine, GENERATION_ROW)?.unwrap_or(0))
+}
+
+fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, Damaged> {
+    let Some(row) = engine.get(META, key) else { return Ok(None) };
+    let bytes: Result<[u8; 8], _> = row.as_ref().try_into();
+    let number = bytes.map(u64::from_be_bytes);
+    number.map(Some).map_err(|why| Damaged(format!("row {}: {why}", name(key))))
+}
+
+/// Reads term, vote and commit index.
+pub(super) fn read_hard_state(engine: &dyn Engine) -> Result<peer::HardState, Damaged> {
+    let row = engine.get(META, b"hard_state").ok_or_else(|| missing(b"hard_state"))?;
+    peer::HardState::decode(row).map_err(|why| Damaged(format!("row hard_state: {why}")))
+}
+
+fn missing(key: &[u8]) -> Damaged {
+    Damaged(format!("row {} is missing", name(key)))
+}
+
+fn name(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
+}
+
+/// Reads an entry.
+pub(super) fn decode_entry(key: &[u8], value: &[u8]) -> Result<Entry, String> {
+    let Ok(index) = key.try_into().map(u64::from_be_bytes) else {
+        return Err(format!("its key has {} bytes, not 8", key.len()));
+    };
+    let entry = peer::Entry::decode(bytes::Bytes::copy_from_slice(value));
+    let entry = entry.map_err(|why| why.to_string())?;
+    if entry.index != index {
+        return Err(format!("it has index {}", entry.index));
+    }
+    codec::entry_to_raft(entry)
+}

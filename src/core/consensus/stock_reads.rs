@@ -1,0 +1,71 @@
+//! [`StockReads`]: makes the read requests of stock etcd unique on a leader.
+//!
+//! raft identifies a round of heartbeats by the context of its read request. etcd before 3.6.9
+//! repeats a context when it retries, so a late heartbeat response could confirm newer reads.
+
+use bytes::Bytes;
+
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// The length of kat's own contexts, which are unique.
+const OWN_BYTES: usize = 24;
+/// The length of the prefix: member, boot, count, and a byte that sets it apart from those.
+const PREFIX_BYTES: usize = OWN_BYTES + 1;
+
+/// The count of the requests that this boot has prefixed.
+#[derive(Default)]
+pub(super) struct StockReads(u64);
+
+impl StockReads {
+    /// Prefixes the context of a read request that a leader has received from stock etcd.
+    pub(super) fn wrap(&mut self, (member, boot): (u64, u64), message: &mut Message) {
+        if let Some(context) = context(message, MessageType::MsgReadIndex)
+            && context.len() != OWN_BYTES
+        {
+            self.0 += 1;
+            let prefix = [member, boot, self.0].map(u64::to_be_bytes).concat();
+            *context = [&prefix[..], &[0], &context[..]].concat().into();
+        }
+    }
+}
+
+/// Removes the prefix from the response.
+pub(super) fn unwrap(mut message: Message) -> Message {
+    if let Some(context) = context(&mut message, MessageType::MsgReadIndexResp)
+        && context.len() >= PREFIX_BYTES
+    {
+        *context = context.slice(PREFIX_BYTES..);
+    }
+    message
+}
+
+fn context(message: &mut Message, kind: MessageType) -> Option<&mut Bytes> {
+    let is_kind = message.r#type() == kind;
+    Some(&mut message.entries.first_mut().filter(|_| is_kind)?.data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::kat::peer::Entry;
+
+    fn request(context: &'static [u8]) -> Message {
+        let entries = vec![Entry { data: context.into(), ..Entry::default() }];
+        Message { r#type: MessageType::MsgReadIndex.into(), entries, ..Message::default() }
+    }
+
+    #[test]
+    fn a_repeated_context_becomes_unique_and_is_given_back() {
+        let mut reads = StockReads::default();
+        let [mut first, mut second, mut own] = [&[7; 8][..], &[7; 8], &[7; 24]].map(request);
+        for message in [&mut first, &mut second, &mut own] {
+            reads.wrap((1, 1), message);
+        }
+        assert_ne!(first, second);
+        assert_eq!(own, request(&[7; 24]));
+        for (mut response, length) in [(first, 8), (own, 24)] {
+            response.set_type(MessageType::MsgReadIndexResp);
+            assert_eq!(unwrap(response).entries[0].data, vec![7; length]);
+        }
+    }
+}

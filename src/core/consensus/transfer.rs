@@ -1,0 +1,94 @@
+//! Fills a new log with the entries of stock etcd, and reads a log for the way back.
+
+use std::ops::ControlFlow;
+
+use prost::Message as _;
+
+use super::codec;
+use super::committed::Committed;
+use super::rows::{Damaged, ENTRIES, Identity, META, decode_entry, pair, read_hard_state};
+use crate::engine::{Batch, Engine};
+use kat_proto::ids::{LogIndex, Term};
+use kat_proto::kat::peer;
+
+/// The bytes of entries that go to the engine at once.
+const BATCH_BYTES: usize = 2 << 20;
+
+/// The row that says that this member may not go back to etcd.
+const NO_WAY_BACK: &[u8] = b"no_way_back";
+
+/// Returns the data of an entry as the store gets it.
+///
+/// # Errors
+/// raft cannot take the entry.
+pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
+    Ok(Committed::from_raft(codec::entry_to_raft(entry)?).data)
+}
+
+/// Writes a new log, whose entries follow `cut`, and waits for the disk.
+///
+/// # Errors
+/// The first one of `entries`. The engine holds no log then.
+pub(crate) fn import<E>(
+    engine: &dyn Engine,
+    identity: Identity,
+    cut: (LogIndex, Term),
+    hard_state: peer::HardState,
+    entries: impl Iterator<Item = Result<peer::Entry, E>>,
+) -> Result<(), E> {
+    let mut batch = Batch::default();
+    for entry in entries {
+        let entry = entry?;
+        batch.put(ENTRIES, &entry.index.to_be_bytes(), &entry.encode_to_vec());
+        if batch.bytes() >= BATCH_BYTES {
+            engine.write(std::mem::take(&mut batch));
+        }
+    }
+    batch.put(META, b"identity", &pair(identity.cluster.0, identity.member.0));
+    batch.put(META, b"cut", &pair(cut.0.0, cut.1.0));
+    batch.put(META, b"boot", &0u64.to_be_bytes());
+    batch.put(META, b"hard_state", &hard_state.encode_to_vec());
+    engine.write_synced(batch);
+    Ok(())
+}
+
+/// Visits all entries after an index, committed or not, and returns term, vote and commit index.
+///
+/// # Errors
+/// The first one of `visit`, or a row that is missing or cannot be read.
+pub(crate) fn export<E: From<Damaged>>(
+    engine: &dyn Engine,
+    after: LogIndex,
+    mut visit: impl FnMut(peer::Entry) -> Result<(), E>,
+) -> Result<peer::HardState, E> {
+    let (mut last, mut outcome) = (after.0, Ok(()));
+    engine.scan(ENTRIES, &(last + 1).to_be_bytes(), None, &mut |key, row| {
+        last += 1;
+        outcome = match decode_entry(key, row) {
+            Ok(entry) if entry.index == last => visit(codec::entry_from_raft(&entry)),
+            Ok(_) => Err(Damaged(format!("entry {last} is missing")).into()),
+            Err(why) => Err(Damaged(format!("entry {last} cannot be read: {why}")).into()),
+        };
+        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    outcome?;
+    let mut hard_state = read_hard_state(engine)?;
+    if hard_state.commit > last {
+        return Err(Damaged(format!("entry {} is missing", last + 1)).into());
+    }
+    // The commit index is written lazily.
+    hard_state.commit = hard_state.commit.max(after.0);
+    Ok(hard_state)
+}
+
+/// Records that this member may not go back to etcd, and waits for the disk.
+pub(crate) fn close_way_back(engine: &dyn Engine) {
+    let mut batch = Batch::default();
+    batch.put(META, NO_WAY_BACK, &[]);
+    engine.write_synced(batch);
+}
+
+/// Tells whether [`close_way_back`] was called.
+pub(crate) fn is_way_back_closed(engine: &dyn Engine) -> bool {
+    engine.get(META, NO_WAY_BACK).is_some()
+}

@@ -1,0 +1,297 @@
+//! [`RaftLog`]: reads and writes the raft log on either backend, and moves it to segments.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+use super::stub::{self, ENTRIES, META};
+use crate::engine::failure::{Failure, free_bytes};
+use crate::engine::segments::{self, Found, Segments};
+use crate::engine::synced::sync_directory;
+use crate::engine::{
+    Batch, Change, Damage, Engine, Family, Frozen, Gap, Options, Rocks, Visit, memory,
+};
+
+/// A file that exists only while the segments are an unfinished copy.
+pub(super) const COPYING: &str = "segment.copying";
+
+/// The errors of a read from a segment that is damaged, deleted or truncated.
+const LOST_RECORD: [io::ErrorKind; 3] =
+    [io::ErrorKind::InvalidData, io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof];
+
+/// Bytes of rows that are copied in one batch.
+const COPIED_BYTES: usize = 1 << 20;
+/// The free space that the move needs, beside twice the size of the log.
+const SPARE_BYTES: u64 = 16 << 20;
+
+/// The raft log of a member. It has two families: the entries, and a few small rows.
+pub struct RaftLog {
+    pub(super) path: PathBuf,
+    pub(super) options: Options,
+    /// The small row that names the store.
+    pub(super) store_row: &'static [u8],
+    /// Held during each write. While the log is copied, it collects the batches.
+    pub(super) writing: Mutex<Option<Vec<Batch>>>,
+    /// Locked for writing only to replace it, after `writing`.
+    pub(super) backend: RwLock<Backend>,
+    /// False while the log is only inspected: it takes no write then.
+    pub(super) is_resumed: AtomicBool,
+    pub(super) failure: Failure,
+    /// The directory.
+    pub(super) lock: File,
+}
+
+pub(super) enum Backend {
+    Rocks(Box<Rocks>),
+    Segments(Box<Segments>),
+    /// Segments that are only inspected.
+    Found(Box<Found>),
+}
+
+impl RaftLog {
+    fn survive<T>(&self, outcome: io::Result<T>) -> T {
+        outcome.unwrap_or_else(|why| {
+            self.failure.raise(&self.path, &why, why.kind() == io::ErrorKind::InvalidData)
+        })
+    }
+
+    /// Runs one of two functions. A scan may be under way on the same thread.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&Backend) -> io::Result<T>) -> T {
+        self.survive(work(&self.backend.read_recursive()))
+    }
+
+    /// Does the same for a write. None may follow a failed one, which may have left a part.
+    fn change(&self, work: impl FnOnce(&Backend, &mut Option<Vec<Batch>>) -> io::Result<()>) {
+        let mut writing = self.writing.lock();
+        assert!(self.is_resumed.load(Ordering::Relaxed), "an inspected log takes no write");
+        if let Some(text) = self.failure.get() {
+            panic!("{text}");
+        }
+        self.with(|backend| work(backend, &mut writing));
+    }
+
+    fn take(&self, batch: Batch, sync: bool) {
+        self.change(|backend, collected| match backend {
+            Backend::Rocks(rocks) => {
+                collected.iter_mut().for_each(|collected| collected.push(batch.clone()));
+                if sync {
+                    rocks.write_synced(batch);
+                } else {
+                    rocks.write(batch);
+                }
+                Ok(())
+            }
+            Backend::Segments(segments) => self.append(segments, &batch, sync),
+            Backend::Found(_) => Err(io::ErrorKind::Unsupported.into()),
+        });
+    }
+
+    fn append(&self, segments: &Segments, batch: &Batch, sync: bool) -> io::Result<()> {
+        let stores = batch.changes().filter_map(|change| match change {
+            (META, Change::Put(key, store)) if key == self.store_row => Some(store),
+            _ => None,
+        });
+        let Some(store) = stores.last() else { return segments.write(batch, sync) };
+        let rocks = stub::open(&self.path, self.options).map_err(io::Error::other)?;
+        stub::mark(&rocks, self.store_row, Some(b""));
+        segments.write(batch, true)?;
+        stub::write(&rocks, self.store_row, Some(store));
+        Ok(())
+    }
+
+    /// Copies all rows into new segments, and starts to collect the batches that follow.
+    pub(super) fn copy(&self, rocks: &Rocks) -> io::Result<Segments> {
+        let frozen = {
+            let mut writing = self.writing.lock();
+            *writing = Some(Vec::new());
+            rocks.freeze()
+        };
+        remove_copy(&self.path)?;
+        File::create(self.path.join(COPYING))?;
+        self.lock.sync_all()?;
+        let segments = Segments::create(&self.path)?;
+        let (mut batch, mut written) = (Batch::default(), Ok(()));
+        for family in [META, ENTRIES] {
+            frozen.scan(family, &[], None, &mut |key, value| {
+                batch.put(family, key, value);
+                if written.is_ok() && batch.bytes() >= COPIED_BYTES {
+                    written = segments.write(&std::mem::take(&mut batch), false);
+                }
+                if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+        }
+        written.and_then(|()| segments.write(&batch, true)).map(|()| segments)
+    }
+
+    /// Adds the collected batches to a copy, and makes it the log. Writes wait meanwhile.
+    pub(super) fn switch(&self, copy: io::Result<Segments>) -> io::Result<()> {
+        let mut writing = self.writing.lock();
+        let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
+        collected.iter().try_for_each(|batch| segments.write(batch, false))?;
+        segments.sync()?;
+        fs::remove_file(self.path.join(COPYING))?;
+        // No write may reach RocksDB from here on.
+        self.survive(self.lock.sync_all());
+        let store = self.get(META, self.store_row);
+        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
+            stub::mark(rocks, self.store_row, store.as_deref());
+        }
+        let old = std::mem::replace(&mut *self.backend.write(), Backend::Segments(segments.into()));
+        // It is closed before the next write, which may open it again.
+        if let Backend::Rocks(rocks) = old {
+            stub::write(&rocks, self.store_row, store.as_deref());
+        }
+        Ok(())
+    }
+}
+
+impl Engine for RaftLog {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
+            return rocks.get(family, key);
+        }
+        let mut found = None;
+        self.scan(family, key, Some(&[key, &[0]].concat()), &mut |_, value| {
+            found = Some(Bytes::copy_from_slice(value));
+            ControlFlow::Break(())
+        });
+        found
+    }
+
+    fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
+        keys.iter().map(|key| self.get(family, key)).collect()
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.with(|backend| match backend {
+            Backend::Rocks(rocks) => {
+                rocks.scan(family, from, to, visit);
+                Ok(())
+            }
+            Backend::Segments(segments) => match segments.scan(family, (from, to), visit) {
+                // The next start skips the record if the store holds its entries.
+                Err(why) if LOST_RECORD.contains(&why.kind()) => {
+                    self.failure.raise_as(&format!("record lost in {}: {why}", self.path.display()))
+                }
+                scanned => scanned,
+            },
+            Backend::Found(found) => found.scan(family, (from, to), visit),
+        });
+    }
+
+    fn write(&self, batch: Batch) {
+        self.take(batch, false);
+    }
+
+    fn write_synced(&self, batch: Batch) {
+        self.take(batch, true);
+    }
+
+    fn flush(&self) {
+        self.change(|backend, _| match backend {
+            Backend::Rocks(rocks) => {
+                rocks.flush();
+                Ok(())
+            }
+            Backend::Segments(segments) => segments.sync(),
+            Backend::Found(_) => Ok(()),
+        });
+    }
+
+    fn compact(&self) {
+        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
+            rocks.compact();
+        }
+    }
+
+    fn discard(&self, family: Family, last: &[u8]) {
+        assert_eq!(family, ENTRIES, "only entries are discarded");
+        self.change(|backend, collected| {
+            match backend {
+                // Deleting files would take rows from under the copy.
+                Backend::Rocks(_) if collected.is_some() => {}
+                Backend::Found(_) => return Err(io::ErrorKind::Unsupported.into()),
+                Backend::Rocks(rocks) => rocks.discard(family, last),
+                Backend::Segments(segments) => segments.discard(last)?,
+            }
+            Ok(())
+        });
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen + '_> {
+        let _writing = self.writing.lock();
+        memory::copy_of(self, &[ENTRIES, META])
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        match &*self.backend.read_recursive() {
+            Backend::Rocks(rocks) => rocks.disk_bytes(),
+            Backend::Segments(segments) => segments.disk_bytes(),
+            Backend::Found(_) => 0,
+        }
+    }
+
+    fn free_bytes(&self) -> u64 {
+        free_bytes(&self.path)
+    }
+
+    fn failure(&self) -> Option<String> {
+        match &*self.backend.read_recursive() {
+            Backend::Rocks(rocks) => rocks.failure().or_else(|| self.failure.get()),
+            Backend::Segments(_) | Backend::Found(_) => self.failure.get(),
+        }
+    }
+
+    fn gap(&self) -> Option<Gap> {
+        match &*self.backend.read_recursive() {
+            Backend::Found(found) => found.gap(),
+            Backend::Rocks(_) | Backend::Segments(_) => None,
+        }
+    }
+
+    fn resume(&self, batch: Batch) -> Result<(), Damage> {
+        if self.is_resumed.load(Ordering::Relaxed) {
+            self.write_synced(batch);
+            return Ok(());
+        }
+        self.make_writable(batch)
+    }
+
+    fn can_upgrade(&self) -> bool {
+        let backend = self.backend.read_recursive();
+        let Backend::Rocks(rocks) = &*backend else { return false };
+        self.free_bytes() >= 2 * rocks.disk_bytes() + SPARE_BYTES
+    }
+
+    fn upgrade(&self) {
+        let copy = match &*self.backend.read_recursive() {
+            Backend::Rocks(rocks) => self.copy(rocks),
+            Backend::Segments(_) | Backend::Found(_) => return,
+        };
+        match self.switch(copy) {
+            Ok(()) => tracing::info!(event = "log_upgraded", "moved the raft log to segment files"),
+            Err(error) => {
+                remove_copy(&self.path).ok();
+                let text = "cannot move the raft log to segment files; it will be tried again";
+                tracing::warn!(event = "log_upgrade_failed", %error, "{text}");
+            }
+        }
+    }
+}
+
+/// Deletes segments that have not become the log.
+pub(super) fn remove_copy(path: &Path) -> io::Result<()> {
+    let had_segments = segments::exist(path);
+    segments::remove_all(path)?;
+    if had_segments {
+        // Segments without the file that marks a copy would count as the log.
+        sync_directory(path)?;
+    }
+    fs::remove_file(path.join(COPYING)).ok();
+    Ok(())
+}

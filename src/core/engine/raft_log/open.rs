@@ -1,0 +1,150 @@
+//! Opens a [`RaftLog`] in two steps: an inspection that changes no file, and then the repairs.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::log::{Backend, COPYING, RaftLog, remove_copy};
+use super::stub::{self, META};
+use crate::engine::durable::{self, Durable};
+use crate::engine::failure::Failure;
+use crate::engine::segments::{self, Found};
+use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks, rocks_files, wal};
+
+impl RaftLog {
+    /// Tells whether a directory has a log, or a part of one.
+    pub fn exists(path: &Path) -> bool {
+        let has = |name| path.join(name).exists();
+        has(rocks_files::CURRENT) || has(durable::NAME) || segments::exist(path)
+    }
+
+    /// Opens the log in a directory, and creates it if there is none. One with a gap is only
+    /// inspected.
+    ///
+    /// # Errors
+    /// [`Damage`].
+    pub fn open(
+        path: &Path,
+        options: Options,
+        store_row: &'static [u8],
+    ) -> Result<RaftLog, Damage> {
+        if !RaftLog::exists(path) {
+            let lock = rocks::lock(path)?;
+            let rocks = Rocks::open_locked(path, options, None)?;
+            let log = RaftLog::new((path, lock), options, store_row, Backend::Rocks(rocks.into()));
+            log.is_resumed.store(true, Ordering::Relaxed);
+            return Ok(log);
+        }
+        let log = RaftLog::inspect(path, options, store_row)?;
+        if log.gap().is_none() {
+            log.make_writable(Batch::default())?;
+        }
+        Ok(log)
+    }
+
+    /// Opens an existing log for reading, and changes no file before [`Engine::resume`].
+    ///
+    /// # Errors
+    /// [`Damage`], also if the log ends before the point up to which it was synced.
+    pub fn inspect(
+        path: &Path,
+        options: Options,
+        store_row: &'static [u8],
+    ) -> Result<RaftLog, Damage> {
+        let lock = rocks::lock(path)?;
+        let Durable { sequence, position, stopped, summary } =
+            Durable::read(path).unwrap_or_default();
+        let is_final = stopped.is_some() && stopped == rocks_files::opening(path);
+        let is_copying = path.join(COPYING).exists();
+        let is_moved = (position.is_some() || segments::exist(path)) && !is_copying;
+        let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
+        let backend = match (rocks, summary) {
+            (Ok(Some(rocks)), _) => Backend::Rocks(rocks.into()),
+            (Ok(None), _) => Backend::Found(Found::read(path, position.as_ref(), is_final)?.into()),
+            // It continues in segments: the rename of the first one replaces it atomically.
+            (Err(why), Some(summary)) if is_final && !is_copying && stub::is_about_data(&why) => {
+                Backend::Found(Found::of_summary(path, &summary, &why).into())
+            }
+            (Err(why), _) => return Err(why),
+        };
+        Ok(RaftLog::new((path, lock), options, store_row, backend))
+    }
+
+    /// Visits each run of valid records in a damaged log as an engine, which may lack the entries
+    /// before `from`. Of a log on RocksDB, only the first run is read. Returns the last entry that
+    /// the log is known to have had. Changes no file.
+    pub fn visit_remains(
+        path: &Path,
+        options: Options,
+        from: u64,
+        visit: &mut dyn FnMut(&dyn Engine),
+    ) -> Option<u64> {
+        if !segments::exist(path) || path.join(COPYING).exists() {
+            let flaw = wal::first_flaw(path);
+            let rocks = Rocks::inspect_without(path, options, flaw.as_slice());
+            rocks.iter().filter(|rocks| rocks.verify().is_ok()).for_each(|rocks| visit(rocks));
+        }
+        let position = Durable::read(path).and_then(|durable| durable.position);
+        segments::visit_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
+        position.map(|position| position.last_key)
+    }
+
+    fn new(
+        (path, lock): (&Path, File),
+        options: Options,
+        store_row: &'static [u8],
+        backend: Backend,
+    ) -> RaftLog {
+        RaftLog {
+            path: path.to_owned(),
+            options,
+            store_row,
+            writing: Mutex::default(),
+            backend: RwLock::new(backend),
+            is_resumed: AtomicBool::new(false),
+            failure: Failure::default(),
+            lock,
+        }
+    }
+
+    /// Repairs an inspected log, and writes a batch.
+    pub(super) fn make_writable(&self, batch: Batch) -> Result<(), Damage> {
+        let (path, store) = (&*self.path, self.get(META, self.store_row));
+        let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
+        let mut backend = self.backend.write();
+        *backend = if let Backend::Found(found) = &*backend {
+            // First: opening RocksDB ends the record of a clean stop, which a gap may need.
+            let segments = found.resume(&batch).map_err(failed)?;
+            stub::write(&stub::open(path, self.options)?, self.store_row, store.as_deref());
+            Backend::Segments(segments.into())
+        } else {
+            // First: an abandoned copy may hold the space that RocksDB needs to open.
+            remove_copy(path).map_err(failed)?;
+            let rocks = Rocks::open_locked(path, self.options, None)?;
+            if !batch.is_empty() {
+                rocks.write_synced(batch);
+            }
+            Backend::Rocks(rocks.into())
+        };
+        self.is_resumed.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// Inspects a log on RocksDB, which was synced up to a sequence number. Returns `None` if the
+/// database says that the log has moved.
+fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Rocks>, Damage> {
+    let rocks = Rocks::inspect(path, options)?;
+    rocks.verify()?;
+    if rocks.get(META, stub::MOVED).is_some() {
+        return Ok(None);
+    }
+    if rocks.synced() < synced {
+        let why = format!("it ends at write {}, but {synced} was synced", rocks.synced());
+        return Err(Damage::Corrupt(format!("{}: synced data is damaged: {why}", path.display())));
+    }
+    Ok(Some(rocks))
+}

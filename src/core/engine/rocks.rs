@@ -1,0 +1,491 @@
+//! [`Rocks`]: the engine on RocksDB, and the only file that uses RocksDB.
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::ops::ControlFlow;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rocksdb::{
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
+    CompactOptions, DB, DBCompressionType, DBRawIterator, DBRecoveryMode, Error, ErrorKind,
+    FlushOptions, LiveFile, LogLevel, ReadOptions, Snapshot, WriteBatch, WriteOptions,
+};
+use rustix::process::{Resource, getrlimit};
+use tempfile::TempDir;
+
+use super::failure::{Failure, free_bytes};
+use super::merge::{self, Table};
+use super::wal::{self, Mark, Torn};
+use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit, rocks_files, saved};
+
+/// One memtable of a family in an engine with a write-ahead log. Rows wait here
+/// before they are written out, and of those that were deleted meanwhile nothing
+/// is: most of the raft log of an only member never leaves.
+const LOG_MEMTABLE_BYTES: usize = 4 << 20;
+/// The same without one: larger than what is written between two flushes.
+const STATE_MEMTABLE_BYTES: usize = 16 << 20;
+/// Blocks of rows read back. The store has a cache of its own for live values.
+const BLOCK_CACHE_BYTES: usize = 8 << 20;
+/// What a long scan reads with one system call. Other reads take one block of 4 KiB.
+const READAHEAD_BYTES: usize = 256 << 10;
+/// Files kept open, if the process may have as many; one holds 64 MiB.
+const OPEN_FILES_MAX: u64 = 256;
+/// The write-ahead log, which the next start reads. A file of it can go when all
+/// families are written out, and one that changes little never is by itself:
+/// beyond this size RocksDB writes out those that hold the oldest file.
+const WAL_BYTES_MAX: u64 = 32 << 20;
+/// The list of files, which grows with every flush; beyond this size it begins
+/// anew. RocksDB's own limit is 1 GiB.
+const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// Table files reach the disk 1 MiB at a time, each piece after the one before. A file that is
+/// written out at once fills the disk's queue, and the syncs of the raft log wait behind it.
+const PACED_WRITEBACK: &str = "bytes_per_sync=1048576;strict_bytes_per_sync=true";
+
+/// An engine with more than this in its files discards whole files only. A range tombstone for the
+/// oldest rows is flushed with the newest ones, so that their file overlaps all others, and
+/// RocksDB writes them anew: the whole raft log that is kept for other members, after each cut.
+const REWRITTEN_BYTES_MAX: u64 = 32 << 20;
+
+/// The state of a file that another program has deleted or emptied.
+const LOST: &str = "missing or truncated";
+
+/// An engine on RocksDB.
+pub struct Rocks {
+    db: DB,
+    families: &'static [&'static str],
+    wal: bool,
+    path: PathBuf,
+    buffered: WriteOptions,
+    synced: WriteOptions,
+    /// The mark of the next batch; for a write-ahead log, whose writers take
+    /// turns.
+    mark: Mutex<Mark>,
+    failure: Failure,
+    /// Held while lost files are looked for, and the rows are saved.
+    guarding: Mutex<()>,
+    /// The directory, locked for as long as the engine is open.
+    lock: Option<File>,
+    /// The files that a read-only engine reads in place of its own.
+    preview: Option<TempDir>,
+}
+
+impl Rocks {
+    /// Opens the engine in `path`, making it (with mode 0700) if there is none.
+    ///
+    /// # Errors
+    /// [`Damage`]; only a write that a power cut left unfinished is removed.
+    pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
+        Rocks::open_locked(path, options, Some(lock(path)?))
+    }
+
+    /// Does the same in a directory that is locked, by `lock` or else by the caller.
+    pub(super) fn open_locked(
+        path: &Path,
+        options: Options,
+        lock: Option<File>,
+    ) -> Result<Rocks, Damage> {
+        wal::check(path, options.wal)?.iter().try_for_each(Torn::remove)?;
+        let db = db_options(options.wal)
+            .and_then(|tuning| DB::open_cf_descriptors(&tuning, path, descriptors(options)))
+            .map_err(|why| damage(&path.display().to_string(), &why))?;
+        Ok(Rocks::new(db, path, options, lock))
+    }
+
+    /// Opens an existing engine for reading, as [`Rocks::open`] would find it, and changes no file.
+    pub(super) fn inspect(path: &Path, options: Options) -> Result<Rocks, Damage> {
+        Rocks::inspect_without(path, options, &wal::check(path, options.wal)?)
+    }
+
+    /// Does the same as if these ends of its files were cut off.
+    pub(super) fn inspect_without(
+        path: &Path,
+        options: Options,
+        torn: &[Torn],
+    ) -> Result<Rocks, Damage> {
+        let lost = |file: PathBuf| Damage::Corrupt(format!("{} is {LOST}", file.display()));
+        rocks_files::first_lost(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
+        let name = path.display().to_string();
+        let preview = (!torn.is_empty()).then(|| wal::preview(path, torn)).transpose();
+        let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
+        let files = preview.as_ref().map_or(path, TempDir::path);
+        let db = db_options(options.wal)
+            .and_then(|it| {
+                DB::open_cf_descriptors_read_only(&it, files, descriptors(options), false)
+            })
+            .map_err(|why| damage(&name, &why))?;
+        let mut rocks = Rocks::new(db, path, options, None);
+        rocks.preview = preview;
+        rocks.lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
+    }
+
+    /// Reads all rows, and returns the damage at which any other read would panic.
+    pub(super) fn verify(&self) -> Result<(), Damage> {
+        for family in self.all_families() {
+            let mut rows = self.db.raw_iterator_cf_opt(family, scan_options(None));
+            rows.seek_to_first();
+            while rows.valid() {
+                rows.next();
+            }
+            rows.status().map_err(|why| damage(&self.path.display().to_string(), &why))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the sequence number up to which all batches are durable.
+    pub(super) fn synced(&self) -> u64 {
+        self.mark.lock().synced
+    }
+
+    /// Returns the last key of a family.
+    pub(super) fn last_key(&self, family: Family) -> Option<Vec<u8>> {
+        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(None));
+        rows.seek_to_last();
+        self.survive(rows.status());
+        rows.key().map(<[u8]>::to_vec)
+    }
+
+    /// Writes all rows in memory into tables. No earlier write-ahead log is needed afterwards.
+    pub(super) fn write_tables(&self) {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.survive(self.db.flush_cfs_opt(&self.all_families(), &options));
+    }
+
+    /// Returns a table, or a list of the tables, that is missing or too short.
+    pub(super) fn lost_file(&self) -> Option<PathBuf> {
+        if self.lock.as_ref().is_some_and(|lock| rocks_files::is_moved(&self.path, lock)) {
+            return None;
+        }
+        let find = || {
+            let tables = self.db.live_files().unwrap_or_default().into_iter();
+            rocks_files::first_lost(&self.path, tables.map(|it| (it.name, it.size as u64)))
+        };
+        // RocksDB may have replaced the file since it was listed.
+        find().filter(|file| find().as_ref() == Some(file))
+    }
+
+    /// Tells whether rows in memory have lost their write-ahead log.
+    pub(super) fn has_lost_wal(&self) -> bool {
+        let has_rows = || self.sum("rocksdb.num-entries-active-mem-table") > 0;
+        has_rows() && rocks_files::is_wal_lost(&self.path) && has_rows()
+    }
+
+    /// Looks for lost files of an engine without a write-ahead log. If there is one, this saves all
+    /// rows beside the engine (`saved.rs`) and panics.
+    pub(super) fn guard(&self) {
+        let _guarding = self.guarding.lock();
+        let Some(file) = self.lost_file().filter(|_| self.failure.get().is_none()) else { return };
+        let why = format!("{} is {LOST}", file.display());
+        tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
+        match saved::write(self, &self.path, Options { families: self.families, wal: false }) {
+            Ok(copy) => {
+                self.failure.raise_as(&format!("file lost: {why}; saved {}", copy.display()))
+            }
+            Err(error) => self.failure.raise(&self.path, &format!("{why}; {error}"), true),
+        }
+    }
+
+    /// Deletes all rows of a family with keys of eight bytes, and gives their space back.
+    pub(super) fn clear(&self, family: Family) {
+        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], &[0xff; 8]));
+        self.write_synced(Batch::deleting_up_to(family, &[0xff; 8]));
+        self.compact();
+    }
+
+    fn new(db: DB, path: &Path, options: Options, lock: Option<File>) -> Rocks {
+        let mut buffered = WriteOptions::default();
+        buffered.disable_wal(!options.wal);
+        let mut synced = WriteOptions::default();
+        synced.set_sync(true);
+        // Opening has brought everything into files that are synced.
+        let mark = Mark { key: rocks_files::key(path), synced: db.latest_sequence_number() };
+        let Options { families, wal } = options;
+        let (mark, path) = (Mutex::new(mark), path.to_owned());
+        Rocks {
+            db,
+            families,
+            wal,
+            path,
+            buffered,
+            synced,
+            mark,
+            failure: Failure::default(),
+            guarding: Mutex::default(),
+            lock,
+            preview: None,
+        }
+    }
+
+    fn family(&self, family: Family) -> &ColumnFamily {
+        let name = self.families[usize::from(family.0)];
+        self.db.cf_handle(name).expect("every family was opened with the engine")
+    }
+
+    fn all_families(&self) -> Vec<&ColumnFamily> {
+        (0u8..).zip(self.families).map(|(number, _)| self.family(Family(number))).collect()
+    }
+
+    fn take(&self, batch: &Batch, options: &WriteOptions, mark: Option<Mark>) {
+        let families = self.all_families();
+        let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 64);
+        if let Some(mark) = mark {
+            rows.put_log_data(mark.encode());
+        }
+        for (family, change) in batch.changes() {
+            let family = families[usize::from(family.0)];
+            match change {
+                Change::Put(key, value) => rows.put_cf(family, key, value),
+                Change::Delete(key) => rows.delete_cf(family, key),
+                Change::DeleteRange(from, to) => rows.delete_range_cf(family, from, to),
+            }
+        }
+        self.survive(self.db.write_opt(rows, options));
+    }
+
+    fn survive<T>(&self, outcome: Result<T, Error>) -> T {
+        outcome.unwrap_or_else(|why| {
+            self.failure.raise(&self.path, &why, why.kind() == ErrorKind::Corruption)
+        })
+    }
+
+    fn walk(&self, mut rows: DBRawIterator<'_>, from: &[u8], visit: &mut Visit<'_>) {
+        rows.seek(from);
+        while let Some((key, value)) = rows.item() {
+            if visit(key, value) == ControlFlow::Break(()) {
+                return;
+            }
+            rows.next();
+        }
+        self.survive(rows.status());
+    }
+
+    /// The next run of small tables, and the number of all tables.
+    fn small_tables(&self) -> (Option<Table>, usize) {
+        let table = |file: LiveFile| Table {
+            family: file.column_family_name,
+            level: file.level,
+            first_key: file.start_key.unwrap_or_default(),
+            last_key: file.end_key.unwrap_or_default(),
+            bytes: file.size as u64,
+        };
+        let files = self.db.live_files().unwrap_or_default();
+        let count = files.len();
+        (merge::next_run(files.into_iter().map(table).collect()), count)
+    }
+
+    fn sum(&self, property: &str) -> u64 {
+        let of = |name: &&str| {
+            let family = self.db.cf_handle(name)?;
+            self.db.property_int_value_cf(family, property).ok().flatten()
+        };
+        self.families.iter().filter_map(of).sum()
+    }
+}
+
+impl Engine for Rocks {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let value = self.survive(self.db.get_pinned_cf(self.family(family), key));
+        value.map(|value| Bytes::copy_from_slice(&value))
+    }
+
+    fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
+        let mut options = ReadOptions::default();
+        // A list would only push the blocks of single reads out of the cache.
+        options.fill_cache(keys.len() == 1);
+        let values =
+            self.db.batched_multi_get_cf_opt(self.family(family), keys.iter(), false, &options);
+        let owned = |value: Option<_>| {
+            value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
+        };
+        values.into_iter().map(|value| owned(self.survive(value))).collect()
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(to));
+        self.walk(rows, from, visit);
+    }
+
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let mut options = scan_options(to);
+        options.set_readahead_size(READAHEAD_BYTES);
+        self.walk(self.db.raw_iterator_cf_opt(self.family(family), options), from, visit);
+    }
+
+    fn write(&self, batch: Batch) {
+        if self.wal {
+            let mark = self.mark.lock();
+            self.take(&batch, &self.buffered, Some(*mark));
+        } else {
+            self.take(&batch, &self.buffered, None);
+        }
+    }
+
+    fn write_synced(&self, batch: Batch) {
+        assert!(self.wal, "an engine without a write-ahead log is flushed");
+        let mut mark = self.mark.lock();
+        self.take(&batch, &self.synced, Some(*mark));
+        mark.synced = self.db.latest_sequence_number();
+    }
+
+    fn flush(&self) {
+        if self.wal {
+            let mut mark = self.mark.lock();
+            self.survive(self.db.flush_wal(true));
+            mark.synced = self.db.latest_sequence_number();
+            return;
+        }
+        // The raft log is cut after a flush, so none may seem to succeed on lost files.
+        self.guard();
+        self.write_tables();
+    }
+
+    fn compact(&self) {
+        for family in (0u8..).zip(self.families).map(|(number, _)| Family(number)) {
+            self.db.compact_range_cf(self.family(family), None::<&[u8]>, None::<&[u8]>);
+        }
+    }
+
+    fn merge_tables(&self) -> bool {
+        let (Some(run), before) = self.small_tables() else { return false };
+        // The merge might have to wait for a compaction, which can take hours.
+        let is_busy = self.sum("rocksdb.num-running-compactions") > 0;
+        if is_busy || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
+            return false;
+        }
+        let Some(family) = self.db.cf_handle(&run.family) else { return false };
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(family, Some(&run.first_key), Some(&run.last_key), &options);
+        let (next, after) = self.small_tables();
+        next.is_some() && after < before
+    }
+
+    fn discard(&self, family: Family, last: &[u8]) {
+        self.survive(self.db.delete_file_in_range_cf(self.family(family), &[][..], last));
+        if self.sum("rocksdb.live-sst-files-size") <= REWRITTEN_BYTES_MAX {
+            self.write(Batch::deleting_up_to(family, last));
+        }
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen + '_> {
+        Box::new(Still { rocks: self, snapshot: self.db.snapshot() })
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.sum("rocksdb.total-sst-files-size") + self.sum("rocksdb.cur-size-all-mem-tables")
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.failure.get()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        free_bytes(&self.path)
+    }
+}
+
+/// All families at one sequence number.
+struct Still<'a> {
+    rocks: &'a Rocks,
+    snapshot: Snapshot<'a>,
+}
+
+impl Frozen for Still<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let value = self.snapshot.get_cf(self.rocks.family(family), key);
+        self.rocks.survive(value).map(Bytes::from)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let family = self.rocks.family(family);
+        let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
+        self.rocks.walk(rows, from, visit);
+    }
+}
+
+/// A scan does not fill the cache, which reads of single rows need.
+fn scan_options(to: Option<&[u8]>) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    if let Some(to) = to {
+        options.set_iterate_upper_bound(to);
+    }
+    options
+}
+
+fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+    let families = options.families.iter();
+    families.map(move |family| ColumnFamilyDescriptor::new(*family, family_options(options.wal)))
+}
+
+fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
+    // The crate has no setter for `strict_bytes_per_sync`.
+    let mut options = rocksdb::Options::default().get_options_from_string(PACED_WRITEBACK)?;
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    options.set_paranoid_checks(true);
+    options.set_atomic_flush(!wal);
+    // What a power cut leaves was removed before (`wal.rs`, which relies on files
+    // that are not recycled); what is bad now is refused.
+    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_recycle_log_file_num(0);
+    options.set_max_total_wal_size(WAL_BYTES_MAX);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+    options.set_max_open_files(open_files_max(wal));
+    options.set_max_background_jobs(2);
+    options.set_allow_concurrent_memtable_write(false);
+    options.set_stats_dump_period_sec(0);
+    options.set_keep_log_file_num(2);
+    options.set_max_log_file_size(1 << 20);
+    options.set_log_level(LogLevel::Warn);
+    Ok(options)
+}
+
+fn family_options(wal: bool) -> rocksdb::Options {
+    let mut blocks = BlockBasedOptions::default();
+    blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
+    let mut options = rocksdb::Options::default();
+    options.set_block_based_table_factory(&blocks);
+    options.set_compression_type(DBCompressionType::None);
+    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { STATE_MEMTABLE_BYTES });
+    options.set_max_write_buffer_number(3);
+    options.set_arena_block_size(256 << 10);
+    options
+}
+
+/// The share of an engine in what the process may have open. The raft log has few tables, and most
+/// descriptors are for clients (`api/listen/limit.rs`).
+fn open_files_max(wal: bool) -> i32 {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    i32::try_from(OPEN_FILES_MAX.min(limit / if wal { 64 } else { 16 })).expect("it is at most 256")
+}
+
+/// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its
+/// own, but only when it reads the files.
+pub(super) fn lock(path: &Path) -> Result<File, Damage> {
+    let name = path.display().to_string();
+    let failed = |why| Damage::Io(format!("{name}: {why}"));
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
+    let folder = File::open(path).map_err(failed)?;
+    match folder.try_lock() {
+        Ok(()) => Ok(folder),
+        Err(TryLockError::WouldBlock) => Err(Damage::Locked(name.clone())),
+        Err(TryLockError::Error(why)) => Err(failed(why)),
+    }
+}
+
+fn damage(path: &str, why: &Error) -> Damage {
+    let text = format!("{path}: {why}");
+    match why.kind() {
+        ErrorKind::IOError if is_lock(&text) => Damage::Locked(path.to_owned()),
+        ErrorKind::IOError => Damage::Io(text),
+        _ => Damage::Corrupt(text),
+    }
+}
+
+/// Whether another process, or this one, holds the engine's lock.
+fn is_lock(text: &str) -> bool {
+    text.contains("While lock file") || text.contains("lock hold by current process")
+}

@@ -1,0 +1,38 @@
+//! The raft log in append-only files, called segments. Each byte is written once.
+//!
+//! ```text
+//! segment-0000000007.sealed   segment-0000000008.sealed   segment-0000000009.log
+//! preamble, head, records…    preamble, head, records…    preamble, head, records…, zeros
+//! ```
+//!
+//! A record is one batch (`record.rs`). The rows of the first family stay in their records, and
+//! memory holds their positions. The other families are small: memory holds their rows, and the
+//! first record of each segment, its head, repeats them (`rows.rs`). So the oldest segment can be
+//! deleted as soon as it holds no row of the first family. `files.rs` appends and reads.
+//! `found.rs` opens the segments: `recovery.rs` after a stop or a crash, `salvage.rs` after damage.
+//!
+//! - A segment gets its name when its preamble and head are durable, and after the previous one is.
+//!   Only the last segment can have a torn write.
+//! - Space is allocated ahead, which makes a sync faster. Files are never reused, so what was not
+//!   written reads as zeros.
+//! - The keys of the first family have eight bytes.
+
+mod files;
+mod found;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzz;
+mod last;
+mod names;
+mod record;
+mod recovery;
+mod rows;
+mod salvage;
+mod scan;
+#[cfg(test)]
+mod tests;
+
+pub(super) use self::files::Segments;
+pub(super) use self::found::Found;
+pub use self::names::SEALED;
+pub(super) use self::names::{exist, remove_all};
+pub(super) use self::salvage::visit_runs;

@@ -1,0 +1,69 @@
+//! The names of segment files. RocksDB, whose directory they share, ignores them.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The extension of a segment that is never written again.
+pub const SEALED: &str = "sealed";
+/// The extension of the last segment.
+pub(super) const OPEN: &str = "log";
+/// The name of a segment until its head is durable.
+pub(super) const NEW: &str = "segment.new";
+
+pub(super) fn path(directory: &Path, number: u64, extension: &str) -> PathBuf {
+    directory.join(format!("segment-{number:010}.{extension}"))
+}
+
+/// Lists the segments of a directory with their numbers, the oldest first.
+pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()?.strip_prefix("segment-"));
+        if let Some((number, SEALED | OPEN)) = name.and_then(|name| name.split_once('.'))
+            && let Ok(number) = number.parse()
+        {
+            found.push((number, path));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Tells whether a file has the name of the last segment.
+pub(super) fn is_open(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == OPEN)
+}
+
+/// Tells whether a directory has any segment.
+pub(in crate::engine) fn exist(directory: &Path) -> bool {
+    list(directory).is_ok_and(|files| !files.is_empty())
+}
+
+/// Renames a segment whose successor is durable. If the last file is sealed, one is missing.
+pub(super) fn seal(directory: &Path, number: u64) -> io::Result<()> {
+    fs::rename(path(directory, number, OPEN), path(directory, number, SEALED))
+}
+
+/// Opens a segment for reading, also while it is renamed.
+pub(super) fn open(directory: &Path, number: u64) -> io::Result<File> {
+    match File::open(path(directory, number, OPEN)) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => {
+            File::open(path(directory, number, SEALED))
+        }
+        opened => opened,
+    }
+}
+
+/// Deletes the segments whose numbers are below `end`.
+pub(super) fn remove_before(directory: &Path, end: u64) -> io::Result<()> {
+    let obsolete = list(directory)?.into_iter().take_while(|(number, _)| *number < end);
+    obsolete.into_iter().try_for_each(|(_, path)| fs::remove_file(path))
+}
+
+/// Deletes all segments of a directory.
+pub(in crate::engine) fn remove_all(directory: &Path) -> io::Result<()> {
+    fs::remove_file(directory.join(NEW)).ok();
+    remove_before(directory, u64::MAX)
+}

@@ -1,0 +1,17 @@
+//! One member of the replicated store, without sockets: disk, raft, state machine and threads.
+//!
+//! ```text
+//!  refusals             the gRPC code and text of each error
+//!  replica              the running member: threads, clock, watchers, leases
+//!  consensus · store    raft and its log · the state machine; both are deterministic
+//!  engine               sorted rows on disk: RocksDB, and the segments of the raft log
+//! ```
+//!
+//! Imports go down, and only `replica` uses both `consensus` and `store`. This crate is a part of
+//! `kat`, and promises nothing by itself.
+
+pub mod consensus;
+pub mod engine;
+pub mod refusals;
+pub mod replica;
+pub mod store;

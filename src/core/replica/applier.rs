@@ -1,0 +1,313 @@
+//! [`Applier`]: applies committed entries to the store, answers callers,
+//! publishes events.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::compactor::Compactor;
+use super::counters::Operations;
+use super::failure::Failure;
+use super::inbox::Input;
+use super::options::Options;
+use super::received::Restored;
+use super::shared::Shared;
+use crate::consensus::Committed;
+use crate::store::{Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange};
+use kat_proto::etcdserverpb::TxnResponse;
+use kat_proto::etcdserverpb::response_op::Response;
+use kat_proto::ids::Revision;
+
+/// Bytes of committed entries that wait for the applier. Beyond, a raft leader
+/// refuses proposals as too many requests, and a follower drops appends, which
+/// its raft leader sends again.
+pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes of applied entries behind which the state is flushed: a sixty-fourth of
+/// the store, within bounds. It is what a crash makes a restart replay, what the
+/// log keeps although the store has it, and what is in memory until it is
+/// written; but each flush makes a file, and a large store should not consist of
+/// small ones.
+const UNFLUSHED_BYTES_MIN: usize = 2 << 20;
+const UNFLUSHED_BYTES_MAX: usize = 12 << 20;
+
+/// The only owner of the store.
+pub struct Applier {
+    store: Store,
+    operations: Operations,
+    slow_after: Duration,
+    shared: Arc<Shared>,
+    compactor: Compactor,
+    /// Bytes and number of the entries since the last flush.
+    unflushed: usize,
+    unflushed_entries: u64,
+    /// Entries behind which the state is flushed, however small they are: the log is cut
+    /// only behind a flush.
+    flush_after: u64,
+}
+
+/// What an entry takes in the queue, its bytes aside.
+const ENTRY_OVERHEAD: usize = 64;
+
+/// The weight of an entry on its way through the applier.
+pub(super) fn weight(entry: &Committed) -> usize {
+    entry.data.len() + ENTRY_OVERHEAD
+}
+
+impl Applier {
+    /// The applier of a member.
+    pub(super) fn new(store: Store, shared: Arc<Shared>, options: &Options) -> Applier {
+        let compactor = Compactor::new(&shared.reader, options.compaction_pause);
+        let operations = Operations::new(&shared.counters);
+        Applier {
+            store,
+            operations,
+            slow_after: options.slow_apply,
+            shared,
+            compactor,
+            unflushed: 0,
+            unflushed_entries: 0,
+            flush_after: options.retention.cut_after,
+        }
+    }
+
+    /// Puts the store of another member in the place of this one.
+    ///
+    /// - Calls that wait for an entry which that store holds learn nothing of it: they
+    ///   time out, and callers see that the outcome is unknown.
+    /// - Users have to log in again: that store does not say which tokens were revoked.
+    pub fn replace(&mut self, restored: Restored) {
+        let Restored { store, generation, index, term } = restored;
+        self.shared.tokens.on_applied(vec![TokenChange::Cleared], self.shared.now());
+        self.store.replace(store);
+        let shared = &self.shared;
+        let reader = &shared.reader;
+        shared.generation.store(generation, Ordering::SeqCst);
+        shared.lessor.replace(reader.leases());
+        self.compactor.replace(reader);
+        // Due at once: the flusher removes the files of the old store, which may fill the disk.
+        (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
+        // Not that rights were reduced is known, only that they may have been.
+        shared.watchers.recheck(&[Reduced::OfAll]);
+        shared.progress.on_applied(index, term);
+        shared.progress.notify_all();
+        shared.watchers.publish(Vec::new(), Revision(reader.revision()));
+        shared.inbox.wake();
+        tracing::info!(%index, %term, "applied snapshot");
+    }
+
+    /// Applies entries in order, completes the waiters, publishes events. Entries that a
+    /// snapshot has brought are passed over.
+    pub fn turn(&mut self, entries: Vec<Committed>) {
+        let format = self.shared.reader.format();
+        for entry in entries {
+            if entry.index > self.shared.progress.applied() {
+                self.apply(&entry);
+            }
+            self.unflushed += weight(&entry);
+            self.unflushed_entries += 1;
+            self.shared.progress.settle(weight(&entry));
+        }
+        if self.shared.reader.format() != format {
+            // A flush is due at once: the flusher upgrades the log after it.
+            self.unflushed_entries = self.flush_after.max(1);
+        }
+    }
+
+    /// A slice of background compaction, if one is due. Returns how long to wait for the next,
+    /// if there is one.
+    pub fn maybe_purge(&mut self) -> Option<Duration> {
+        if self.compactor.maybe_purge(&mut self.store, &self.shared) {
+            self.shared.progress.notify_all();
+        }
+        let settling = std::mem::take(&mut *self.shared.settling.lock());
+        if !settling.is_empty() {
+            self.store.settle();
+        }
+        for waiter in settling {
+            // The caller may have gone.
+            waiter.send(()).ok();
+        }
+        self.compactor.patience(self.shared.now())
+    }
+
+    /// Whether a slice of compaction or a flush is due.
+    pub(super) fn has_chores(&self) -> bool {
+        self.compactor.is_due(self.shared.now()) || self.is_flush_due()
+    }
+
+    /// Whether so much was applied that the state should be flushed; says so
+    /// once.
+    pub(super) fn take_flush_due(&mut self) -> bool {
+        let is_due = self.is_flush_due();
+        if is_due {
+            (self.unflushed, self.unflushed_entries) = (0, 0);
+        }
+        is_due
+    }
+
+    fn is_flush_due(&self) -> bool {
+        self.unflushed_entries >= self.flush_after.max(1)
+            || self.unflushed >= UNFLUSHED_BYTES_MIN && {
+                let rows = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
+                let share = (rows / 64).clamp(UNFLUSHED_BYTES_MIN, UNFLUSHED_BYTES_MAX);
+                self.unflushed >= share
+            }
+    }
+
+    fn apply(&mut self, entry: &Committed) {
+        let shared = &self.shared;
+        let began = shared.now();
+        let applied = self.store.apply(entry.index, entry.term, &entry.data);
+        let now = shared.now();
+        let took = now.saturating_sub(began);
+        shared.counters.applies.observe(took.as_secs_f64());
+        for answer in &applied.answers {
+            self.operations.observe(answer.operation, answer.outcome.is_ok(), took);
+        }
+        self.count(&applied);
+        if took > self.slow_after && !applied.answers.is_empty() {
+            self.tell_slow(entry, &applied, took);
+        }
+        if applied.compacted {
+            self.compactor.on_compacted(now);
+        }
+        if entry.term != shared.progress.term() {
+            shared.lessor.on_term(shared.progress.term(), entry.term);
+        }
+        if !applied.leases.is_empty() {
+            shared.lessor.on_applied(&applied.leases, now);
+        }
+        if !applied.tokens.is_empty() {
+            shared.tokens.on_applied(applied.tokens, now);
+        }
+        if !applied.reduced.is_empty() {
+            // Before any later event is published, and before the change is answered.
+            shared.watchers.recheck(&applied.reduced);
+        }
+        if entry.change.is_some() {
+            // Before the applied index moves: raft must know of the change by
+            // then.
+            let is_done = applied.membership.is_some();
+            shared.inbox.push(Input::Changed(entry.index, is_done));
+        }
+        if applied.membership.is_some() {
+            shared.progress.notify_all();
+        }
+        let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)))
+            && shared.lessor.leads();
+        if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
+            // A member that leads since this term may now keep the clock of leases; a leader may
+            // end the next ones.
+            shared.inbox.wake();
+        }
+        if !applied.changes.is_empty() {
+            // Before the writer is answered: clients may cancel their watch then, and
+            // expect to have received the event, although etcd does not guarantee it.
+            shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
+        }
+        if !applied.answers.is_empty() {
+            let ours = applied.answers.into_iter().filter_map(|Answer { id, outcome, .. }| {
+                Some((shared.own_count(id)?, outcome.map_err(Failure::Rejected)))
+            });
+            shared.pending.complete(ours);
+        }
+    }
+
+    fn tell_slow(&self, entry: &Committed, applied: &Applied, took: Duration) {
+        let (count, bytes) = (applied.answers.len(), entry.data.len());
+        let first = applied.answers.first().map_or("", |answer| answer.operation);
+        tracing::warn!(
+            took = format!("{took:?}"),
+            "expected-duration" = format!("{:?}", self.slow_after),
+            prefix = "",
+            request = format!("entry:{} commands:{count} first:{first} size:{bytes}", entry.index),
+            response = "",
+            "apply request took too long"
+        );
+        self.shared.counters.slow_applies.inc();
+    }
+
+    fn count(&self, applied: &Applied) {
+        let counters = &self.shared.counters;
+        let mut deleted = 0;
+        for answer in &applied.answers {
+            match &answer.outcome {
+                Ok(Reply::DeleteRange(response)) => {
+                    counters.deletes.inc();
+                    deleted += response.deleted.unsigned_abs();
+                }
+                Ok(Reply::Txn(txn)) => {
+                    let done = Done::of(txn);
+                    counters.ranges.inc_by(done.ranges);
+                    counters.deletes.inc_by(done.deletes);
+                    counters.txns.inc_by(u64::from(done.ranges + done.deletes + done.puts > 1));
+                    deleted += done.deleted;
+                }
+                _ => {}
+            }
+        }
+        let (mut puts, mut gone, mut bytes) = (0, 0_u64, 0);
+        for event in applied.changes.iter().flat_map(|changes| &changes.events) {
+            if event.deleted {
+                gone += 1;
+            } else {
+                puts += 1;
+                bytes += event.kv.key.len() + event.kv.value.len();
+            }
+        }
+        counters.puts.inc_by(puts);
+        counters.put_bytes.inc_by(bytes as u64);
+        // Keys that no command deleted went with their leases.
+        let with_leases = gone.saturating_sub(deleted);
+        counters.deletes.inc_by(with_leases);
+        counters.txns.inc_by(u64::from(with_leases > 1));
+        for change in &applied.leases {
+            match change {
+                LeaseChange::Granted(_, ttl) => {
+                    counters.leases_granted.inc();
+                    // No lease lives for longer than a float can tell.
+                    counters
+                        .lease_ttls
+                        .observe(Duration::from_secs(ttl.unsigned_abs()).as_secs_f64());
+                }
+                LeaseChange::Ended(_) => counters.leases_revoked.inc(),
+                LeaseChange::Checkpointed(..) => {}
+            }
+        }
+    }
+}
+
+/// What a txn did, as etcd counts it: a txn is one that did more than one thing.
+#[derive(Default)]
+struct Done {
+    ranges: u64,
+    deletes: u64,
+    puts: u64,
+    /// Keys that the deletions found.
+    deleted: u64,
+}
+
+impl Done {
+    fn of(txn: &TxnResponse) -> Done {
+        let mut done = Done::default();
+        done.add(txn);
+        done
+    }
+
+    fn add(&mut self, txn: &TxnResponse) {
+        for op in &txn.responses {
+            match &op.response {
+                Some(Response::ResponseRange(_)) => self.ranges += 1,
+                Some(Response::ResponseDeleteRange(response)) => {
+                    self.deletes += 1;
+                    self.deleted += response.deleted.unsigned_abs();
+                }
+                Some(Response::ResponsePut(_)) => self.puts += 1,
+                // The nesting of txns is bounded.
+                Some(Response::ResponseTxn(inner)) => self.add(inner),
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Encodes proposals in the form of the cluster's phase, and ends the compatible phase.
+//!
+//! A compatible cluster (`store/stock/`) gets one entry of etcd for each command.
+
+use tokio::sync::oneshot;
+
+use super::failure::{Failure, Outcome, Unavailable};
+use super::inbox::{Input, Proposal};
+use super::replica::Replica;
+use super::shared::Shared;
+use crate::consensus::transfer;
+use crate::store::stock::Release;
+use crate::store::{self, Caller, MIGRATED_FORMAT, Membership, Rejection, Request};
+use kat_proto::etcdserverpb::LeaseRevokeRequest;
+use kat_proto::ids::{MemberId, ProposalId};
+use kat_proto::kat::log::ClusterVersion;
+
+/// The likely size of a command: one allocation is enough for most.
+const COMMAND_BYTES: usize = 512;
+
+impl Shared {
+    /// Encodes a command. A count of 0 means that no caller waits.
+    pub(super) fn encode(
+        &self,
+        count: u64,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<Proposal, Rejection> {
+        if !self.reader.is_compatible() {
+            return Ok(self.encode_own(count, caller, request));
+        }
+        let id = self.migration.request_id(count);
+        let command = store::stock::encode(&self.reader, id, caller, request)?;
+        Ok(Proposal { count, command, is_etcd: true })
+    }
+
+    fn encode_own(&self, count: u64, caller: &Caller, request: Request) -> Proposal {
+        let id = ProposalId { member: self.identity.member, boot: self.boot, count };
+        let mut command = Vec::with_capacity(COMMAND_BYTES);
+        store::append_command(&mut command, id, caller, request);
+        Proposal { count, command, is_etcd: false }
+    }
+
+    /// Returns the entries of a command of the leader itself.
+    pub(super) fn entries(&self, request: Request) -> Vec<Vec<u8>> {
+        let entry = |caller: Caller, request| self.encode(0, &caller, request).ok();
+        let proposals: Vec<_> = match request {
+            // etcd refuses a revocation without a user while authentication is on.
+            Request::LeaseExpire(expire) if self.reader.is_compatible() => {
+                let revoke = |id| Request::LeaseRevoke(LeaseRevokeRequest { id });
+                expire.ids.into_iter().filter_map(|id| entry(Caller::agent(), revoke(id))).collect()
+            }
+            request => entry(Caller::default(), request).into_iter().collect(),
+        };
+        proposals.into_iter().map(Proposal::into_entry).collect()
+    }
+
+    /// Returns the count of a command, if this boot of the member has proposed it.
+    pub(super) fn own_count(&self, id: ProposalId) -> Option<u64> {
+        match id.member {
+            MemberId(0) => self.migration.count(id.count),
+            member => (member == self.identity.member && id.boot == self.boot).then_some(id.count),
+        }
+    }
+}
+
+impl Replica {
+    /// Rejects a request that stock members must not get. A rejection is confirmed on the newest
+    /// state, because this member may lag.
+    pub(super) async fn check_for_etcd(
+        &self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<(), Failure> {
+        if self.reader().check_for_etcd(caller, request).is_err() {
+            self.linearize().await?;
+            self.reader().check_for_etcd(caller, request)?;
+        }
+        Ok(())
+    }
+
+    /// Makes all kat members apply the next entries by the rules of a release of stock etcd.
+    ///
+    /// # Errors
+    /// The entry is not known to be committed.
+    #[doc(hidden)]
+    pub async fn announce_release(&self, release: Option<Release>) -> Outcome {
+        let shared = self.shared();
+        let (answer, outcome) = oneshot::channel();
+        let count =
+            shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
+        let command = store::stock::encode_release(shared.migration.request_id(count), release);
+        let proposal = Proposal { count, command, is_etcd: true };
+        shared.inbox.propose(proposal).inspect_err(|_| shared.pending.forget(count))?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+
+    /// Records durably that this member may not go back to etcd. This blocks.
+    ///
+    /// # Errors
+    /// The member has stopped.
+    #[doc(hidden)]
+    pub fn close_way_back(&self) -> Result<(), Unavailable> {
+        let log = self.shared().migration.log.upgrade().ok_or(Unavailable::Stopped)?;
+        self.shared().contain(|| transfer::close_way_back(&*log)).ok_or(Unavailable::Stopped)
+    }
+
+    /// Tells whether this member has taken part in finishing a migration.
+    #[doc(hidden)]
+    pub fn is_way_back_closed(&self) -> bool {
+        let log = self.shared().migration.log.upgrade();
+        log.is_some_and(|log| transfer::is_way_back_closed(&*log))
+    }
+
+    /// Proposes the entry that ends the compatible phase and sets the cluster version. The members
+    /// must all have closed their way back.
+    ///
+    /// # Errors
+    /// `LeaderChanged` if this member does not lead, or the members are others by now.
+    #[doc(hidden)]
+    pub async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
+        let outcome = self.submit_finish(members, version)?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+
+    pub(super) fn submit_finish(
+        &self,
+        members: Membership,
+        version: String,
+    ) -> Result<oneshot::Receiver<Outcome>, Unavailable> {
+        let shared = self.shared();
+        let (answer, outcome) = oneshot::channel();
+        let count =
+            shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
+        let (format, writer) = (MIGRATED_FORMAT, env!("CARGO_PKG_VERSION").to_owned());
+        let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
+        let proposal = shared.encode_own(count, &Caller::default(), request);
+        shared.inbox.push(Input::Finish(members, proposal));
+        Ok(outcome)
+    }
+}

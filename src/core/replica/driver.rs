@@ -1,0 +1,568 @@
+//! [`Driver::turn`]: takes the inputs of raft and says what to write, send and
+//! apply.
+//!
+//! It has no thread and no disk: it takes inputs and the time, and returns an
+//! [`Outbox`]. Any thread that has an input may run a turn.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::applier::{BACKLOG_BYTES_MAX, weight};
+use super::changes::Changes;
+use super::failure::Unavailable;
+use super::inbox::{Input, PROPOSAL_BYTES_MAX, Proposal};
+use super::lag::Lag;
+use super::leases::checkpoints::Checkpoints;
+use super::proposals::batches::{Batch, pack};
+use super::proposals::forwarded::Forwarded;
+use super::reads::rounds::Reads;
+use super::received::{Received, Restored};
+use super::shared::Shared;
+use super::status::Status;
+use super::watchdog::Watchdog;
+use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn, transfer};
+use crate::store;
+use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::kat::log::LeaseExpire;
+use kat_proto::kat::log::command::Request;
+use kat_proto::kat::{CONF_CHANGE_TAG, peer};
+
+/// What a turn leaves to do.
+#[derive(Debug, Default)]
+pub struct Outbox {
+    /// To other members, now.
+    pub messages: Vec<peer::Message>,
+    /// To the log's disk.
+    pub writes: Vec<LogWrite>,
+    /// A store that takes the place of the old one, before anything in `committed`.
+    pub restored: Option<Restored>,
+    /// To the applier.
+    pub committed: Vec<Committed>,
+    /// Entries to read from the log's disk, without delaying the next turn.
+    pub fetches: Vec<Fetch>,
+    /// The member was asked to stop, and may.
+    pub stop: bool,
+}
+
+/// What may wait for the log's disk. Beyond, a follower drops appends, which its raft leader
+/// sends again. raft's own limit does not hold: each answer to a heartbeat allows one more append.
+const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
+/// How often a raft leader looks for leases whose time is up.
+const EXPIRE_EVERY: Duration = Duration::from_millis(500);
+/// Leases that one entry ends. Stock etcd gets one such entry at each look, which is its own pace.
+const EXPIRE_MAX: usize = 500;
+/// Keys after which the entry that ends leases takes no further lease. All writes and
+/// linearizable reads wait while it is applied.
+const EXPIRE_KEYS_MAX: usize = 10_000;
+/// How long a member that stops waits for what was proposed.
+const STOP_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Raft, its clock, and the reads and proposals of this member.
+pub struct Driver {
+    core: Core,
+    shared: Arc<Shared>,
+    reads: Reads,
+    /// What waits for a raft leader.
+    held: VecDeque<Proposal>,
+    held_bytes: usize,
+    /// What other members have passed on, and waits for a raft leader.
+    forwarded: Forwarded,
+    /// Changes of members, which are made one at a time.
+    changes: Changes,
+    /// A snapshot that raft has taken and the log's disk has not.
+    restoring: Option<Received>,
+    /// The weight of the writes that the log's disk has not reported.
+    unwritten: usize,
+    lag: Lag,
+    watchdog: Watchdog,
+    /// Whether raft hears of stalls.
+    acts_on_stalls: bool,
+    /// The last term in which the raft leader was known to answer reads.
+    asked_in: Term,
+    next_tick: Duration,
+    next_expiry: Duration,
+    /// The last entry that ends leases. The next one is proposed when it is applied.
+    expiry: LogIndex,
+    checkpoints: Checkpoints,
+    /// The term in which it leads, and an index at or behind the first entry of
+    /// that term.
+    leads_since: Option<(Term, LogIndex)>,
+    /// What was committed when this member became the only one, or began to lead as it:
+    /// another member may have answered callers up to there.
+    alone_since: Option<LogIndex>,
+    stop_by: Option<Duration>,
+}
+
+impl Driver {
+    pub(super) fn new(core: Core, shared: Arc<Shared>) -> Driver {
+        let now = shared.now();
+        let heartbeat = shared.timings.heartbeat;
+        // A sole voter has campaigned: its first turn is due at once.
+        let next_tick = if core.is_sole_voter() { now } else { now + heartbeat };
+        Driver {
+            core,
+            reads: Reads::new(shared.timings.request_timeout),
+            held: VecDeque::new(),
+            held_bytes: 0,
+            forwarded: Forwarded::default(),
+            changes: Changes::default(),
+            restoring: None,
+            shared,
+            unwritten: 0,
+            lag: Lag::default(),
+            watchdog: Watchdog::default(),
+            acts_on_stalls: true,
+            asked_in: Term::default(),
+            next_tick,
+            next_expiry: now,
+            expiry: LogIndex::default(),
+            checkpoints: Checkpoints::default(),
+            leads_since: None,
+            alone_since: None,
+            stop_by: None,
+        }
+    }
+
+    /// Keeps stalls from raft, for a simulation that repeats a run in which raft knew of none.
+    pub fn ignore_stalls(&mut self) {
+        self.acts_on_stalls = false;
+    }
+
+    /// How long there is nothing to do, if nothing comes in.
+    pub fn patience(&self, now: Duration) -> Duration {
+        self.next_tick.saturating_sub(now)
+    }
+
+    /// Whether this member leads others, and they do not have all of its log yet.
+    pub(super) fn awaits_commit(&self) -> bool {
+        let role = self.core.role();
+        role.is_leader && !self.core.is_sole_voter() && role.commit < role.last
+    }
+
+    /// Takes everything that came in, and says what is to be done.
+    pub fn turn(&mut self, inputs: Vec<Input>, now: Duration) -> Outbox {
+        let mut outbox = Outbox::default();
+        let mut proposals = Vec::new();
+        for input in inputs {
+            match input {
+                Input::Persisted(mut persisted) => {
+                    outbox.messages.append(&mut persisted.messages);
+                    self.unwritten -= persisted.weight;
+                    self.watchdog.on_persisted();
+                    self.core.on_persisted(&persisted);
+                    if persisted.is_restored {
+                        outbox.restored = self.restoring.take().map(Received::into_restored);
+                    }
+                }
+                Input::Proposals(more) => proposals.extend(more),
+                Input::Reads(reads) => reads.into_iter().for_each(|read| self.reads.ask(read, now)),
+                other => self.take(other, now),
+            }
+        }
+        self.core.on_applied(self.shared.progress.applied());
+        self.maybe_tick(now);
+        self.changes.propose(&mut self.core, &self.shared, now);
+        if self.may_take_forwarded() {
+            let since = now.saturating_sub(self.shared.timings.request_timeout);
+            self.forwarded.take(since).for_each(|message| self.core.step(message));
+        }
+        if !self.held.is_empty() && self.may_propose() {
+            self.held_bytes = 0;
+            // A caller that has given up does not expect its request to be carried out.
+            let still_waits = |held: &Proposal| self.shared.pending.still_waits(held.count);
+            let held = self.held.drain(..).filter(still_waits);
+            proposals = held.chain(proposals).collect();
+        }
+        self.propose(proposals);
+        self.keep_leases(now);
+        let mut turn = self.run_core(now);
+        let committed = turn.committed.iter().map(weight).sum();
+        self.shared.progress.expect(committed);
+        self.watchdog.on_turn(&turn, committed);
+        self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
+        self.publish_status();
+        outbox.messages.append(&mut turn.messages);
+        outbox.writes = turn.writes;
+        outbox.committed = turn.committed;
+        outbox.fetches = turn.fetches;
+        outbox.stop = self.may_stop(now);
+        outbox
+    }
+
+    /// Lets raft work. When a round of reads ends, the next one begins at once.
+    fn run_core(&mut self, now: Duration) -> Turn {
+        let term = self.core.role().term;
+        if self.asked_in != term && self.core.is_term_committed() {
+            // The raft leader has dropped what it was asked earlier in its term.
+            self.asked_in = term;
+            self.reads.ask_again();
+        }
+        let mut all = Turn::default();
+        loop {
+            if let Some(round) = self.reads.next_round(now) {
+                self.core.read_index(round);
+            }
+            let turn = self.core.turn();
+            for read in &turn.reads {
+                self.reads.on_ready(read.round, read.index);
+            }
+            all.append(turn);
+            if !self.reads.is_due() {
+                self.shared.inbox.let_reads_wait(self.reads.is_in_flight());
+                return all;
+            }
+        }
+    }
+
+    /// Takes one of the less frequent inputs.
+    fn take(&mut self, input: Input, now: Duration) {
+        match input {
+            Input::Message(message) => self.on_message(message, now),
+            Input::Durable(index, free) => self.core.on_durable(index, free),
+            Input::Fetched(fetched) => {
+                self.watchdog.on_fetched();
+                self.core.on_fetched(fetched);
+            }
+            Input::Change(change, proposal) => self.changes.push(change, proposal),
+            Input::Finish(members, proposal) => {
+                self.changes.finish(&members, proposal, &mut self.core, &self.shared);
+            }
+            Input::Changed(index, is_done) => self.on_changed(index, is_done),
+            Input::Transfer(to) => self.core.transfer_leader(to),
+            Input::Unreachable(member) => self.core.on_unreachable(member),
+            Input::Gone(member) => self.on_gone(member),
+            Input::SnapshotSent(to, has_arrived) => self.core.on_snapshot_sent(to, has_arrived),
+            Input::Stop => self.stop_by = Some(now + STOP_PATIENCE),
+            // Callers may have gone.
+            Input::Matched(answer) => drop(answer.send(self.core.matched())),
+            Input::Last(answer) => drop(answer.send(self.core.last())),
+            Input::HandOver(answer) => drop(answer.send(self.hand_over())),
+            Input::Snapshot(received, answer) => drop(answer.send(self.restore(received))),
+            Input::Persisted(_) | Input::Proposals(_) | Input::Reads(_) => {
+                unreachable!("a turn takes these itself")
+            }
+        }
+    }
+
+    fn on_gone(&mut self, member: MemberId) {
+        if self.core.on_gone(member) {
+            let event = "raft_leader_gone";
+            tracing::warn!(event, leader = %member, "the process of the raft leader has ended");
+        }
+    }
+
+    /// A message to another member did not leave.
+    pub fn lost(&mut self, to: MemberId, is_snapshot: bool) {
+        self.core.on_unreachable(to);
+        if is_snapshot {
+            self.core.on_snapshot_sent(to, false);
+        }
+    }
+
+    /// Hands leadership to another voter; false if this member does not lead, or no other
+    /// voter answers.
+    fn hand_over(&mut self) -> bool {
+        let successor = self.core.successor();
+        if let Some(successor) = successor {
+            self.core.transfer_leader(successor);
+        }
+        successor.is_some()
+    }
+
+    /// Offers raft the snapshot of a raft leader. One that is not needed is given back: a
+    /// large store takes long to free, and a turn waits for nothing.
+    fn restore(&mut self, received: Box<Received>) -> Result<(), Box<Received>> {
+        if !self.core.restore(received.message().clone(), received.generation()) {
+            return Err(received);
+        }
+        self.restoring = Some(*received);
+        self.on_members();
+        Ok(())
+    }
+
+    /// A change of members is in force, or was refused.
+    fn on_changed(&mut self, index: LogIndex, is_done: bool) {
+        self.core.on_changed(index, is_done);
+        if is_done {
+            self.on_members();
+        }
+    }
+
+    fn on_members(&mut self) {
+        if !self.core.is_only_member() {
+            self.alone_since = None;
+            self.shared.only_member.set(None);
+        }
+    }
+
+    /// Whether raft takes proposals, to append them or to pass them on.
+    fn may_propose(&self) -> bool {
+        self.core.role().leader.is_some() && !self.core.is_transferring()
+    }
+
+    /// Whether raft takes proposals of other members. Their callers go on when the stores
+    /// there have carried them out, so this store has to keep up by itself.
+    fn may_take_forwarded(&self) -> bool {
+        let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
+        self.may_propose() && !(is_behind && self.core.role().is_leader)
+    }
+
+    fn on_message(&mut self, message: peer::Message, now: Duration) {
+        if !is_known(&message) {
+            let from = MemberId(message.from);
+            tracing::warn!(%from, "a member of another version proposed an unknown command");
+            return;
+        }
+        let changes = Change::forwarded(&message);
+        // A member that does not lead drops the change of kat, whose sender repeats it. Stock etcd
+        // repeats none.
+        let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
+        if !changes.is_empty() {
+            let takes = self.core.role().is_leader || message.entries.iter().any(is_etcd);
+            for (change, entry) in changes.into_iter().filter(|_| takes) {
+                self.changes.push_forwarded(change, entry);
+            }
+            return;
+        }
+        if message.r#type() == peer::MessageType::MsgPropose && !self.may_take_forwarded() {
+            return self.forwarded.push(message, now);
+        }
+        let is_append = message.r#type() == peer::MessageType::MsgAppend;
+        if is_append && self.shared.progress.backlog() > BACKLOG_BYTES_MAX {
+            tracing::debug!("dropped an append: the applier is behind");
+        } else if is_append && self.unwritten > UNWRITTEN_BYTES_MAX {
+            tracing::debug!("dropped an append: the log's disk is behind");
+        } else {
+            self.core.step(message);
+        }
+    }
+
+    fn maybe_tick(&mut self, now: Duration) {
+        if now < self.next_tick {
+            return;
+        }
+        let condition = self.watchdog.on_tick(&self.shared, self.unwritten > 0, now);
+        if self.acts_on_stalls {
+            self.core.set_condition(condition);
+        }
+        self.core.tick();
+        self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
+        self.maybe_yield();
+        self.count_late(now.saturating_sub(self.next_tick));
+        self.next_tick += self.shared.timings.heartbeat;
+        if self.next_tick <= now {
+            // After a suspend the missed ticks are dropped, so that they cause no
+            // election.
+            self.next_tick = now + self.shared.timings.heartbeat;
+        }
+        let pending = &self.shared.pending;
+        while self.held.front().is_some_and(|proposal| pending.is_due(proposal.count, now)) {
+            let Some(Proposal { count, command, .. }) = self.held.pop_front() else { break };
+            self.held_bytes -= command.len();
+            self.shared.counters.proposals_failed.inc();
+            pending.fail(&[count], Unavailable::NotProposed);
+        }
+        let expired = pending.expire(now);
+        self.shared.counters.proposals_failed.inc_by(expired as u64);
+        self.reads.expire(now);
+        let (slow, failed) = self.reads.take_counts();
+        self.shared.counters.slow_reads.inc_by(slow);
+        self.shared.counters.reads_failed.inc_by(failed);
+    }
+
+    /// Lets another member lead if the log's disk of this one is slower.
+    fn maybe_yield(&mut self) {
+        let role = self.core.role();
+        let leads = role.is_leader && !self.core.is_sole_voter();
+        // A writer that applies a long entry is late through no fault of the disk.
+        let applies = self.shared.progress.vitals.writer_applies();
+        let written = if applies { role.commit } else { self.core.written() };
+        let is_slow = self.lag.on_tick(written.0, leads.then_some(role.commit.0));
+        if is_slow && !self.core.is_transferring() && self.hand_over() {
+            tracing::warn!(
+                "the disk of this member is slower than those of the others; transferring \
+                 leadership"
+            );
+        }
+    }
+
+    /// Counts a heartbeat that a raft leader has sent so late.
+    fn count_late(&self, late: Duration) {
+        let heartbeat = self.shared.timings.heartbeat;
+        if late <= heartbeat || self.core.is_sole_voter() || !self.core.role().is_leader {
+            return;
+        }
+        self.shared.counters.late_heartbeats.inc();
+        tracing::warn!(
+            "heartbeat-interval" = format!("{heartbeat:?}"),
+            "exceeded-duration" = format!("{late:?}"),
+            "leader failed to send out heartbeat on time; took too long, leader is overloaded \
+             likely from slow disk"
+        );
+    }
+
+    /// Keeps proposals until there is a raft leader that takes them.
+    fn hold(&mut self, proposals: Vec<Proposal>) {
+        for proposal in proposals {
+            let bytes = proposal.command.len();
+            if self.held_bytes + bytes > PROPOSAL_BYTES_MAX {
+                self.shared.counters.proposals_failed.inc();
+                self.shared.pending.fail(&[proposal.count], Unavailable::Overloaded);
+                continue;
+            }
+            self.held_bytes += bytes;
+            self.held.push_back(proposal);
+        }
+    }
+
+    /// Proposes all commands, as many to an entry as it takes.
+    fn propose(&mut self, proposals: Vec<Proposal>) {
+        if !proposals.is_empty() && !self.may_propose() {
+            return self.hold(proposals);
+        }
+        pack(proposals, |Batch { entries, counts, .. }| {
+            let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
+            if is_behind || !self.core.propose_all(entries) {
+                self.shared.counters.proposals_failed.inc_by(counts.len() as u64);
+                self.shared.pending.fail(&counts, Unavailable::Overloaded);
+            }
+        });
+    }
+
+    /// Keeps the clock of leases while this member leads, and ends those whose
+    /// time is up.
+    ///
+    /// - The clock starts behind the first entry of the term: what an earlier
+    ///   raft leader revoked is applied by then, and no client renews it in
+    ///   between.
+    /// - An expiry is never forwarded: only the leader may judge by its clock.
+    fn keep_leases(&mut self, now: Duration) {
+        let role = self.core.role();
+        let lessor = &self.shared.lessor;
+        if self.leads_since.is_some_and(|(term, _)| !role.is_leader || term != role.term) {
+            (self.leads_since, self.alone_since) = (None, None);
+            lessor.demote();
+            self.shared.only_member.set(None);
+        }
+        if !role.commits_own_term {
+            return;
+        }
+        if self.leads_since.is_none() {
+            self.reads.ask_again();
+        }
+        let since = *self.leads_since.get_or_insert((role.term, role.commit));
+        if self.core.is_only_member() {
+            let floor = *self.alone_since.get_or_insert(role.commit);
+            self.shared.only_member.set(Some(floor));
+        }
+        if !lessor.leads() {
+            if self.shared.progress.applied() < since.1 {
+                return;
+            }
+            lessor.promote(now, self.shared.timings.election_timeout());
+            self.shared.progress.notify_all();
+            // One of an earlier term may never be applied.
+            self.expiry = LogIndex::default();
+            self.checkpoints = Checkpoints::default();
+        }
+        if now >= self.next_expiry && self.shared.progress.applied() >= self.expiry {
+            self.expire_leases(now);
+        }
+        self.checkpoints.propose(&mut self.core, &self.shared, now);
+    }
+
+    /// Proposes the end of leases whose time is up: of many with few keys, or of one with any
+    /// number.
+    fn expire_leases(&mut self, now: Duration) {
+        let Shared { lessor, reader, .. } = &*self.shared;
+        self.next_expiry = now + EXPIRE_EVERY;
+        let expired = lessor.expired(now, EXPIRE_MAX);
+        if expired.is_empty() {
+            return;
+        }
+        if expired.len() == EXPIRE_MAX && !reader.is_compatible() {
+            // The next entry follows as soon as this one is applied.
+            self.next_expiry = now;
+        }
+        let (mut leases, mut keys) = (0, 0);
+        for more in reader.count_lease_keys(&expired) {
+            (leases, keys) = (leases + 1, keys + more);
+            if keys >= EXPIRE_KEYS_MAX {
+                self.next_expiry = now;
+                break;
+            }
+        }
+        let ids: Vec<_> = lessor.take_expired(now, leases).into_iter().map(|id| id.0).collect();
+        if ids.is_empty() {
+            // Their clients have revoked them meanwhile.
+            return;
+        }
+        let count = ids.len();
+        let request = Request::LeaseExpire(LeaseExpire { ids });
+        if self.core.propose_all(self.shared.entries(request)) {
+            (self.expiry, _) = self.core.last();
+            self.shared.counters.leases_expired.inc_by(count as u64);
+        }
+    }
+
+    /// Publishes the status of the member, and logs a change of the leader.
+    fn publish_status(&mut self) {
+        let Role { term, leader, is_leader, commit, last, .. } = self.core.role();
+        let applied = LogIndex::default();
+        let now = Status { term, leader, is_leader, last, commit, applied };
+        let before = std::mem::replace(&mut *self.shared.status.lock(), now);
+        // A sole voter leads soon.
+        self.shared.inbox.set_leads(is_leader || self.core.is_sole_voter());
+        if (before.term, before.leader, before.is_leader) != (term, leader, is_leader) {
+            self.shared.progress.notify_all();
+            self.reads.ask_again();
+        }
+        match leader {
+            Some(leader) if before.leader != Some(leader) => {
+                self.shared.counters.leader_changes.inc();
+                let event = "raft_leader_changed";
+                tracing::info!(event, %leader, %term, is_leader, "raft leader is now {leader}");
+            }
+            None if before.leader.is_some() => {
+                tracing::warn!(event = "raft_leader_lost", %term, "there is no raft leader");
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the member was asked to stop and nothing is left to wait for.
+    fn may_stop(&mut self, now: Duration) -> bool {
+        let Some(by) = self.stop_by else { return false };
+        if now < by && (self.core.is_transferring() || self.hand_over()) {
+            return false;
+        }
+        self.shared.pending.close();
+        self.shared.inbox.close();
+        let may = self.shared.pending.len() == 0 || now >= by;
+        if may {
+            self.reads.abandon();
+            self.shared.only_member.set(None);
+        }
+        may
+    }
+}
+
+/// Whether all members of this version can carry out what a message proposes.
+fn is_known(message: &peer::Message) -> bool {
+    let is_known = |entry: &peer::Entry| match entry.r#type() {
+        peer::EntryType::Normal => {
+            entry.data.first() != Some(&CONF_CHANGE_TAG) && store::is_known_entry(&entry.data)
+        }
+        peer::EntryType::ConfChange => {
+            transfer::payload(entry.clone()).is_ok_and(|data| store::is_known_entry(&data))
+        }
+        peer::EntryType::ConfChangeV2 => {
+            !store::stock::is_etcd_entry(&entry.context) && store::is_known_entry(&entry.context)
+        }
+    };
+    message.r#type() != peer::MessageType::MsgPropose || message.entries.iter().all(is_known)
+}
+
+#[cfg(test)]
+mod tests;

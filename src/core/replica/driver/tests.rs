@@ -1,0 +1,359 @@
+//! Tests of a member without threads: a test runs its turns, moves its clock, and answers for
+//! the other members.
+
+use std::ops::ControlFlow;
+
+use futures::FutureExt as _;
+
+use super::*;
+use crate::consensus::persist;
+use crate::engine::{Engine as _, Family, Generations as _};
+use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
+use crate::replica::{Clock as _, GENESIS, Options, Part, Parts, Replica, open};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::kat::log::MemberAdd;
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// A member whose turns a test runs.
+struct Stepped {
+    disk: Disk,
+    clock: Arc<Pushed>,
+    parts: Parts,
+    /// Whether the applier works.
+    applies: bool,
+    /// What waits for the applier.
+    committed: Vec<Committed>,
+}
+
+impl Stepped {
+    /// A member of a cluster of so many voters. It has done what it can do by itself.
+    fn of(voters: u64) -> Stepped {
+        Stepped::with(voters, &options())
+    }
+
+    fn with(voters: u64, options: &Options) -> Stepped {
+        let (disk, clock) = (Disk::of(voters), Arc::new(Pushed::default()));
+        let parts = open(disk.engines(), clock.clone(), options).unwrap();
+        let mut member = Stepped { disk, clock, parts, applies: true, committed: Vec::new() };
+        member.work(Vec::new());
+        member
+    }
+
+    fn replica(&self) -> Replica {
+        self.parts.replica.clone()
+    }
+
+    /// Does all that there is to do; returns the messages to other members.
+    fn work(&mut self, mut inputs: Vec<Input>) -> Vec<Message> {
+        let Parts { inbox, driver, applier, .. } = &mut self.parts;
+        let mut messages = Vec::new();
+        loop {
+            if self.applies {
+                applier.turn(std::mem::take(&mut self.committed));
+            }
+            inputs.extend(inbox.take_all());
+            let mut outbox = driver.turn(std::mem::take(&mut inputs), self.clock.now());
+            messages.append(&mut outbox.messages);
+            if outbox.writes.is_empty() && outbox.committed.is_empty() {
+                return messages;
+            }
+            self.committed.append(&mut outbox.committed);
+            inputs.push(Input::Persisted(persist(&*self.disk.log, outbox.writes)));
+        }
+    }
+
+    /// Lets two seconds pass, in which the other members elect this one and follow it.
+    fn lead(&mut self) {
+        let mut answers = Vec::new();
+        for _ in 0..100 {
+            self.clock.push(options().timings.heartbeat);
+            let messages = self.work(answers);
+            answers = messages.iter().filter_map(follow).map(Input::Message).collect();
+        }
+        assert!(self.replica().status().is_leader);
+    }
+
+    /// Lets ticks pass, in which `answer` speaks for the others. Returns what this member sent.
+    fn pass(&mut self, ticks: usize, answer: impl Fn(&Message) -> Option<Message>) -> Vec<Message> {
+        let mut sent = Vec::new();
+        for _ in 0..ticks {
+            self.clock.push(options().timings.heartbeat);
+            let mut messages = self.work(Vec::new());
+            for _ in 0..2 {
+                let answers = messages.iter().filter_map(&answer).map(Input::Message).collect();
+                sent.append(&mut messages);
+                messages = self.work(answers);
+            }
+            sent.append(&mut messages);
+        }
+        sent
+    }
+
+    /// A leader of three whose store has an entry to apply, and stands still.
+    fn stuck_leader() -> Stepped {
+        let mut member = Stepped::of(3);
+        member.lead();
+        member.applies = false;
+        drop(submit(&member.replica(), put("a", 1)));
+        member
+    }
+
+    fn stalled_part(&self) -> Option<Part> {
+        self.replica().stall().map(|stall| stall.part)
+    }
+}
+
+#[test]
+fn a_request_that_its_caller_gave_up_without_a_leader_is_never_carried_out() {
+    let mut member = Stepped::of(3);
+    let replica = member.replica();
+    let given_up = submit(&replica, put("given up", 1));
+    let waits = submit(&replica, put("waits", 1));
+    member.work(Vec::new());
+    drop(given_up);
+    member.lead();
+    assert!(waits.now_or_never().is_some_and(|outcome| outcome.unwrap().is_ok()));
+    assert_eq!((count(&replica), replica.pending()), (1, 0));
+}
+
+#[test]
+fn the_first_election_timeout_may_be_short() {
+    for (advances_election, expected) in [(true, 2), (false, 10)] {
+        let options = Options { advances_election, election_ticks_exact: Some(10), ..options() };
+        let mut member = Stepped::with(3, &options);
+        let mut ticks_until_campaign = || {
+            (1..100).find(|_| {
+                member.clock.push(options.timings.heartbeat);
+                !member.work(Vec::new()).is_empty()
+            })
+        };
+        assert_eq!(ticks_until_campaign(), Some(expected));
+        assert_eq!(ticks_until_campaign(), Some(10));
+    }
+}
+
+#[test]
+fn leases_with_many_keys_end_one_after_another() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    for (lease, keys) in [(1, 10_000), (2, 1), (3, 0)] {
+        let grant = pb::LeaseGrantRequest { ttl: 60, id: lease };
+        drop(submit(&replica, Request::LeaseGrant(grant)));
+        let put = |at| {
+            let put =
+                pb::PutRequest { key: format!("{lease}/{at}").into(), lease, ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        };
+        let success = (0..keys).map(put).collect();
+        drop(submit(&replica, Request::Txn(pb::TxnRequest { success, ..Default::default() })));
+    }
+    member.work(Vec::new());
+    assert_eq!(count(&replica), 10_001);
+    // The first one has as many keys as an entry takes, and no other follows before it.
+    member.applies = false;
+    member.clock.run(&replica, Duration::from_secs(61));
+    for _ in 0..3 {
+        member.work(Vec::new());
+    }
+    assert_eq!(member.committed.len(), 1);
+    member.parts.applier.turn(std::mem::take(&mut member.committed));
+    assert_eq!((replica.lease_count(), count(&replica)), (2, 1));
+    // The others go together, without a pause.
+    member.work(Vec::new());
+    assert_eq!(member.committed.len(), 1);
+    member.applies = true;
+    member.work(Vec::new());
+    assert_eq!((replica.lease_count(), count(&replica)), (0, 0));
+}
+
+#[test]
+fn a_crowd_of_leases_outlives_a_pause_and_then_ends_without_delay() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    for id in 1..=2200 {
+        drop(submit(&replica, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id })));
+    }
+    member.work(Vec::new());
+    member.clock.push(Duration::from_secs(3600));
+    member.work(Vec::new());
+    assert_eq!(replica.lease_count(), 2200);
+    member.clock.run(&replica, Duration::from_secs(6));
+    member.work(Vec::new());
+    assert_eq!(replica.lease_count(), 0);
+}
+
+#[test]
+fn the_log_is_cut_a_flush_behind_what_is_durable() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    let first_kept = |disk: &Disk| {
+        let mut first = None;
+        disk.log.scan(Family(0), &[], None, &mut |key, _| {
+            first = Some(u64::from_be_bytes(key.try_into().unwrap()));
+            ControlFlow::Break(())
+        });
+        first.unwrap()
+    };
+    let mut durable = Vec::new();
+    for round in 0..3 {
+        for at in 0..10 {
+            drop(submit(&replica, put(&format!("{round}/{at}"), 10)));
+            member.work(Vec::new());
+        }
+        member.disk.states.open(0).unwrap().flush();
+        durable.push(replica.reader().applied());
+        member.work(vec![Input::Durable(replica.reader().applied(), u64::MAX)]);
+        let cut = durable.len().checked_sub(2).map_or(GENESIS.0, |at| durable[at]);
+        assert_eq!(LogIndex(first_kept(&member.disk)), LogIndex(cut.0 + 1), "round {round}");
+    }
+    // What is kept is enough for a restart.
+    member.disk.crash();
+    let parts = open(member.disk.engines(), Arc::new(Pushed::default()), &options()).unwrap();
+    assert_eq!(count(&parts.replica), 30);
+}
+
+#[test]
+fn a_read_waits_for_the_applier_if_there_is_a_learner() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    let is_readable = || replica.linearize().now_or_never().is_some();
+    assert!(is_readable(), "only this member can have answered");
+    let learner = pb::Member { id: 2, is_learner: true, ..pb::Member::default() };
+    let add = MemberAdd { member: Some(learner), learners_max: 1, replaces: 0 };
+    let added = replica.submit_change(&store::Caller::default(), Request::MemberAdd(add)).unwrap();
+    member.work(Vec::new());
+    assert!(added.now_or_never().is_some_and(|added| added.unwrap().is_ok()));
+    drop(submit(&replica, put("b", 1)));
+    member.applies = false;
+    member.work(Vec::new());
+    assert!(!is_readable(), "the learner may have applied the write before this member");
+}
+
+#[test]
+fn a_follower_whose_disk_stands_still_takes_a_bounded_number_of_appends() {
+    for (bytes, appends) in [(1 << 20, 200), (1, 200_000)] {
+        let mut member = Stepped::of(3);
+        let data = bytes::Bytes::from(vec![0; bytes]);
+        let append = |before: u64| {
+            let data = data.clone();
+            let entry = peer::Entry { term: 2, index: before + 1, data, ..Default::default() };
+            let log_term = if before == GENESIS.0.0 { GENESIS.1.0 } else { 2 };
+            let (kind, entries) = (MessageType::MsgAppend.into(), vec![entry]);
+            let head = Message { r#type: kind, from: 2, to: 1, term: 2, ..Message::default() };
+            vec![Input::Message(Message { index: before, log_term, entries, ..head })]
+        };
+        let mut writes = Vec::new();
+        for before in (GENESIS.0.0..).take(appends) {
+            writes.extend(member.parts.driver.turn(append(before), Duration::ZERO).writes);
+        }
+        assert!(writes.len() < appends / 2, "{} appends of {bytes} bytes wait", writes.len());
+        // The disk goes on, and the raft leader sends the rest again.
+        let last = member.replica().status().last.0;
+        member.work(vec![Input::Persisted(persist(&*member.disk.log, writes))]);
+        let acknowledged: Vec<_> = member.work(append(last)).iter().map(|it| it.index).collect();
+        assert_eq!(acknowledged, [last + 1]);
+    }
+}
+
+/// The ticks after which a stall is reported, with the timings of these tests.
+const REPORTED: usize = 160;
+
+fn asked_to_lead(sent: &[Message]) -> Vec<u64> {
+    sent.iter().filter(|it| it.r#type() == MessageType::MsgTimeoutNow).map(|it| it.to).collect()
+}
+
+#[test]
+fn a_stuck_leader_asks_two_voters_to_lead_and_then_steps_down() {
+    let mut member = Stepped::stuck_leader();
+    assert!(asked_to_lead(&member.pass(14, follow)).is_empty());
+    assert_eq!(asked_to_lead(&member.pass(14, follow)), [3, 2]);
+    assert!(!member.replica().status().is_leader);
+    assert!(member.pass(30, |_| None).is_empty(), "it leaves the election to the others");
+    assert!(!member.pass(25, |_| None).is_empty(), "but not for ever");
+}
+
+#[test]
+fn a_stuck_leader_stays_unless_a_majority_is_well() {
+    let slow = |message: &Message| {
+        let reject = message.to == 3 && message.r#type() == MessageType::MsgHeartbeat;
+        follow(message).map(|answer| Message { reject, ..answer })
+    };
+    let mut member = Stepped::stuck_leader();
+    assert!(asked_to_lead(&member.pass(REPORTED, slow)).is_empty());
+    assert!(member.replica().status().is_leader);
+    assert_eq!(member.stalled_part(), Some(Part::Store));
+    assert_eq!(member.parts.driver.core.successor(), Some(MemberId(2)));
+    member.applies = true;
+    member.pass(1, slow);
+    assert_eq!(member.stalled_part(), None);
+}
+
+#[test]
+fn a_stuck_follower_says_so_and_refuses_to_lead() {
+    let mut member = Stepped::stuck_leader();
+    member.pass(30, follow);
+    let term = member.replica().status().term.0 + 1;
+    let mut answers = |kind: MessageType| {
+        let message = Message { r#type: kind.into(), from: 2, to: 1, term, ..Message::default() };
+        member.work(vec![Input::Message(message)]).iter().map(|it| it.reject).collect::<Vec<_>>()
+    };
+    assert_eq!(answers(MessageType::MsgHeartbeat), [true]);
+    assert!(answers(MessageType::MsgTimeoutNow).is_empty());
+}
+
+#[test]
+fn a_read_of_the_log_that_never_returns_is_a_stall() {
+    let mut member = Stepped::of(3);
+    let without_third = |message: &Message| follow(message).filter(|_| message.to != 3);
+    member.pass(30, without_third);
+    // More than the log keeps in memory. No test runs the reads that a turn asks for.
+    for _ in 0..6 {
+        drop(submit(&member.replica(), put("a", 1 << 20)));
+        member.pass(1, without_third);
+    }
+    assert_eq!(member.stalled_part(), None);
+    member.pass(REPORTED, follow);
+    assert_eq!(member.stalled_part(), Some(Part::LogReads));
+}
+
+#[test]
+fn threads_that_do_not_run_are_stalls_and_an_idle_member_has_none() {
+    let mut member = Stepped::of(1);
+    let shared = member.replica().shared().clone();
+    member.pass(REPORTED, follow);
+    assert_eq!(member.stalled_part(), None);
+    for part in [Part::Flush, Part::Peers, Part::Listeners, Part::Clients] {
+        let pulse = shared.progress.vitals.watch(part);
+        member.pass(part.leniency() * REPORTED * 3 / 4, follow);
+        assert_eq!(member.stalled_part(), None);
+        member.pass(part.leniency() * REPORTED / 4, follow);
+        assert_eq!(member.stalled_part(), Some(part));
+        pulse.beat();
+        member.pass(1, follow);
+        assert_eq!(member.stalled_part(), None);
+    }
+    let other = shared.progress.vitals.watch(Part::Listeners);
+    member.clock.push(Duration::from_secs(60));
+    other.beat();
+    assert_eq!(member.stalled_part(), None, "the whole process was paused");
+    other.beat();
+    other.beat();
+    assert_eq!(member.stalled_part(), Some(Part::Driver));
+    member.pass(1, follow);
+    assert_eq!(member.stalled_part(), None);
+}
+
+#[test]
+fn a_long_entry_reports_its_steps() {
+    let mut member = Stepped::of(1);
+    let replica = member.replica();
+    (0..5000).for_each(|at| drop(submit(&replica, put(&format!("{at}"), 1))));
+    member.work(Vec::new());
+    let before = replica.reader().steps();
+    assert_eq!((count(&replica), replica.reader().steps()), (5000, before), "a reader makes none");
+    let (key, range_end) = (vec![0].into(), vec![0].into());
+    let all = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+    drop(submit(&replica, Request::DeleteRange(all)));
+    member.work(Vec::new());
+    assert!(replica.reader().steps() >= before + 5);
+}

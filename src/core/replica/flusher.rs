@@ -1,0 +1,66 @@
+//! [`Flusher`]: makes the state durable from time to time, on a thread of its
+//! own, and notifies the driver, which may then truncate the log.
+//!
+//! A flush is due behind so many bytes of applied entries (the applier counts
+//! them), or after a while with anything applied at all.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::inbox::Input;
+use super::shared::Shared;
+use super::stall::Part;
+use crate::engine::Engine;
+use crate::store::SEGMENTS_FORMAT;
+use kat_proto::ids::LogIndex;
+
+/// The longest that something applied stays undurable: bounds what a restart
+/// replays where writes are rare, at a negligible cost.
+pub(super) const FLUSH_EVERY: Duration = Duration::from_secs(30);
+
+/// Knows how far the state is durable.
+pub(super) struct Flusher {
+    shared: Arc<Shared>,
+    log: Arc<dyn Engine>,
+    durable: LogIndex,
+}
+
+impl Flusher {
+    /// What the store held when it was opened came from its disk, up to `durable`.
+    pub(super) fn new(shared: Arc<Shared>, log: Arc<dyn Engine>, durable: LogIndex) -> Flusher {
+        Flusher { shared, log, durable }
+    }
+
+    /// Tells whether all members know the newest format of the log, and this one does not have it.
+    /// The store must be durable first: its format makes an earlier release refuse to start.
+    pub(super) fn is_upgrade_due(&self) -> bool {
+        self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
+    }
+
+    /// Notifies the driver of what was durable at the start. The member may stop before its first
+    /// flush, at every run.
+    pub(super) fn report_start(&self) {
+        self.shared.inbox.push(Input::Durable(self.durable, self.log.free_bytes()));
+    }
+
+    /// Makes everything durable that is applied, if it is not.
+    pub(super) fn turn(&mut self) {
+        let shared = &self.shared;
+        // Read first: the flush then covers the entry that has set the format.
+        let upgrades = self.is_upgrade_due();
+        let applied = shared.progress.applied();
+        if applied > self.durable || upgrades {
+            let flushing = shared.progress.vitals.watch(Part::Flush);
+            shared.reader.flush();
+            drop(flushing);
+            self.durable = applied;
+            shared.inbox.push(Input::Durable(applied, self.log.free_bytes()));
+        }
+        if upgrades {
+            self.log.upgrade();
+        }
+        // Readers of a store that was replaced may have ended since.
+        shared.generations.retain(shared.generation.load(Ordering::SeqCst));
+    }
+}

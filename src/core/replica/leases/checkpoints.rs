@@ -1,0 +1,165 @@
+//! Proposes lease checkpoints: the leader records how long leases have left, so that the next
+//! leader does not give them their full TTL again.
+//!
+//! A checkpoint must never shorten a lease that was renewed after it. Two rules see to that:
+//!
+//! - A leader that renews a lease clears its checkpoint before it answers.
+//! - A checkpoint counts only for the leader of the next term in the log, who records it again.
+//!   So a leader in between that knows nothing of checkpoints, because it runs an older version,
+//!   makes them void, and the leases get their full TTL.
+
+use std::time::Duration;
+
+use crate::consensus::Core;
+use crate::replica::failure::Failure;
+use crate::replica::replica::Replica;
+use crate::replica::shared::Shared;
+use crate::store::{Caller, Request};
+use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+use kat_proto::ids::{LeaseId, LogIndex};
+
+/// How often the leader looks for leases whose checkpoint is due.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The most checkpoints in one entry, as in etcd.
+const BATCH_MAX: usize = 1000;
+
+/// The state of the leader's proposals in one term.
+#[derive(Default)]
+pub(in crate::replica) struct Checkpoints {
+    next_check: Duration,
+    /// The last entry with checkpoints. The next one is proposed after it is applied.
+    proposed: LogIndex,
+}
+
+impl Checkpoints {
+    /// Proposes the checkpoints that are due. Only the leader may call it: they must not be
+    /// forwarded, or they could arrive after the renewal that has cleared them.
+    pub(in crate::replica) fn propose(&mut self, core: &mut Core, shared: &Shared, now: Duration) {
+        if now < self.next_check || shared.progress.applied() < self.proposed {
+            return;
+        }
+        let checkpoints = shared.lessor.take_checkpoints(now, BATCH_MAX);
+        if checkpoints.is_empty() {
+            return;
+        }
+        self.next_check = if checkpoints.len() == BATCH_MAX { now } else { now + CHECK_EVERY };
+        if core.propose_all(shared.entries(request(checkpoints))) {
+            (self.proposed, _) = core.last();
+        }
+    }
+}
+
+fn request(checkpoints: Vec<(LeaseId, i64)>) -> Request {
+    let checkpoint = |(LeaseId(id), remaining_ttl)| LeaseCheckpoint { id, remaining_ttl };
+    let checkpoints = checkpoints.into_iter().map(checkpoint).collect();
+    Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
+}
+
+impl Replica {
+    /// Makes checkpoints of leases whenever this member leads.
+    #[doc(hidden)]
+    pub fn enable_lease_checkpoints(&self) {
+        self.shared().lessor.enable_checkpoints();
+    }
+
+    /// Clears the checkpoint of a lease that was just renewed, if it has one.
+    pub(in crate::replica) async fn clear_checkpoint(&self, id: LeaseId) -> Result<(), Failure> {
+        if self.shared().lessor.has_checkpoint(id) {
+            let term = self.status().term;
+            let clearing = self.propose(&Caller::default(), request(vec![(id, 0)])).await;
+            // The caller repeats the renewal at the next leader.
+            if self.status().term == term {
+                clearing?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::leases::lessor::Lessor;
+    use crate::store::{Checkpoint, LeaseChange};
+    use kat_proto::ids::Term;
+
+    const LONG: LeaseId = LeaseId(1);
+
+    fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// A leader of term 2 since second 0, with leases of 600 and 300 seconds.
+    fn leader() -> Lessor {
+        let lessor = Lessor::new(vec![(LONG, 600, 0), (LeaseId(2), 300, 0)]);
+        lessor.on_term(Term(1), Term(2));
+        lessor.promote(s(0), s(0));
+        lessor.enable_checkpoints();
+        lessor
+    }
+
+    /// Applies the checkpoints that are due, and returns their seconds.
+    fn record(lessor: &Lessor, now: Duration) -> Vec<i64> {
+        let apply = |(id, recorded)| {
+            lessor.on_applied(&[LeaseChange::Checkpointed(id, recorded)], now);
+            Checkpoint::decode(recorded).unwrap().seconds
+        };
+        lessor.take_checkpoints(now, 10).into_iter().map(apply).collect()
+    }
+
+    fn left_after(lessor: &Lessor, previous: u64, term: u64) -> Duration {
+        lessor.demote();
+        lessor.on_term(Term(previous), Term(term));
+        lessor.promote(s(1000), s(0));
+        lessor.remaining(LONG, s(1000)).unwrap().left
+    }
+
+    #[test]
+    fn long_leases_get_checkpoints_that_each_leader_records_again() {
+        let lessor = leader();
+        assert!(record(&lessor, s(0)).is_empty() && record(&lessor, s(5)).is_empty());
+        assert_eq!(record(&lessor, s(6)), [594]);
+        assert_eq!(record(&lessor, Duration::from_millis(100_500)), [500]);
+        assert_eq!(left_after(&lessor, 2, 4), s(500));
+        assert_eq!(record(&lessor, s(1000)), [500]);
+        assert_eq!(left_after(&lessor, 4, 5), s(500));
+    }
+
+    #[test]
+    fn a_checkpoint_is_void_after_a_leader_that_has_not_recorded_it() {
+        let lessor = leader();
+        assert_eq!(record(&lessor, s(100)), [500]);
+        assert_eq!(left_after(&lessor, 3, 4), s(600));
+    }
+
+    #[test]
+    fn a_renewal_sees_a_checkpoint_from_its_proposal_until_it_is_cleared() {
+        let lessor = leader();
+        assert!(!lessor.has_checkpoint(LONG));
+        let [(id, recorded)] = lessor.take_checkpoints(s(100), 10)[..] else { panic!("not one") };
+        for (recorded, has_checkpoint) in [(0, true), (recorded, true), (0, false)] {
+            lessor.on_applied(&[LeaseChange::Checkpointed(id, recorded)], s(100));
+            assert_eq!(lessor.has_checkpoint(LONG), has_checkpoint);
+        }
+    }
+
+    #[test]
+    fn the_checkpoint_of_an_earlier_lease_with_the_same_id_is_replaced() {
+        let lessor = leader();
+        let [(id, recorded)] = lessor.take_checkpoints(s(590), 10)[..] else { panic!("not one") };
+        let (ended, granted) = (LeaseChange::Ended(id), LeaseChange::Granted(id, 60));
+        lessor.on_applied(&[ended, granted, LeaseChange::Checkpointed(id, recorded)], s(590));
+        assert_eq!(record(&lessor, s(590)), [60]);
+    }
+
+    #[test]
+    fn a_checkpoint_is_negative_so_that_older_versions_ignore_it() {
+        for (seconds, term) in [(1, 1), (9_000_000_000, (1 << 29) - 1), (7, u64::MAX)] {
+            let checkpoint = Checkpoint::new(seconds, Term(term));
+            assert!(checkpoint.encode() < 0 && checkpoint.is_of(Term(term)));
+            assert_eq!(Checkpoint::decode(checkpoint.encode()), Some(checkpoint));
+        }
+        assert_eq!([0, 5, -5, i64::MIN, i64::MAX].map(Checkpoint::decode), [None; 5]);
+    }
+}

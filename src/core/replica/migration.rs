@@ -1,0 +1,60 @@
+//! [`Migration`]: the request ids of a compatible member, and its handle of the log.
+
+use std::sync::{Arc, Weak};
+
+use sha2::{Digest as _, Sha256};
+
+use crate::engine::Engine;
+use kat_proto::ids::MemberId;
+
+/// The bits of a request id that count.
+const COUNT_MASK: u64 = (1 << 48) - 1;
+
+/// The state that a member needs only for a migration.
+pub(super) struct Migration {
+    /// The request id of count 0. etcd gives a result to any caller that waits under the id, so it
+    /// begins with the low 16 bits of the member's id, and its count at another place in each boot.
+    first_id: u64,
+    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    pub(super) log: Weak<dyn Engine>,
+}
+
+impl Migration {
+    pub(super) fn new(member: MemberId, boot: u64, log: &Arc<dyn Engine>) -> Migration {
+        let hash = Sha256::digest([member.0, boot].map(u64::to_be_bytes).concat());
+        let offset = hash.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        Migration { first_id: member.0 << 48 | offset & COUNT_MASK, log: Arc::downgrade(log) }
+    }
+
+    pub(super) fn request_id(&self, count: u64) -> u64 {
+        self.first_id & !COUNT_MASK | self.first_id.wrapping_add(count) & COUNT_MASK
+    }
+
+    pub(super) fn count(&self, request_id: u64) -> Option<u64> {
+        let is_own = (request_id ^ self.first_id) & !COUNT_MASK == 0;
+        is_own.then(|| request_id.wrapping_sub(self.first_id) & COUNT_MASK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::FAMILIES;
+    use crate::engine::{self, Memory};
+
+    #[test]
+    fn a_request_id_names_its_member_and_its_boot() {
+        let log: Arc<dyn Engine> =
+            Arc::new(Memory::new(engine::Options { families: FAMILIES, wal: true }));
+        let of = |member, boot| Migration::new(MemberId(member), boot, &log);
+        let mut own = of(0xab_1234, 1);
+        assert_eq!(own.request_id(7) >> 48, 0x1234);
+        assert_eq!(own.count(own.request_id(7)), Some(7));
+        assert_eq!(own.count(of(0xab_1235, 1).request_id(7)), None);
+        for other in [of(0xab_1234, 2), of(0xcd_1234, 1)] {
+            assert!(own.count(other.request_id(7)).is_some_and(|count| count > 1 << 32));
+        }
+        own.first_id |= COUNT_MASK;
+        assert_eq!((own.request_id(7) >> 48, own.count(own.request_id(7))), (0x1234, Some(7)));
+    }
+}

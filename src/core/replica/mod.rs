@@ -1,0 +1,112 @@
+//! A running member: its threads, clock, leases and watchers.
+//!
+//! This is the only layer that uses both `consensus` (raft) and `store` (the state machine).
+//! The path of a put:
+//!
+//! ```text
+//!  callers              driver                 writer               applier
+//!  Replica::submit ──▶ Inbox ─ Driver::turn ─▶ writes, one sync
+//!   a waiter in            │        ▲                │
+//!   Pending                │        └── persisted ───┘
+//!                          └─ committed ─────────────────────▶ Applier::turn
+//!  answer ◀─────────────────────────────────────────────────── Pending, Progress,
+//!                                                              Watchers, Lessor
+//! ```
+//!
+//! `lessor.rs` renews and expires leases by the clock of `lease_time.rs`, and `checkpoints.rs`
+//! records their remaining TTLs.
+//! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` and
+//! `read_groups.rs` order linearizable reads, `watchers/` sends events, and `tokens.rs` holds
+//! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
+//! `counters.rs` and `families.rs` hold and register metrics.
+//! `compatible.rs` proposes to a cluster with stock etcd, and `etcd/` converts the files of one.
+//!
+//! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
+//!   simulator calls them directly.
+//! - The driver never waits for a sync. The writer syncs the log, and the flusher the state.
+//! - A call returns after its command is applied on this member: the applier completes the calls
+//!   whose ids have its own member and boot.
+//! - The log is truncated only up to the flushed index, with a delay of one flush.
+//! - Time comes only from [`Clock`], randomness only from raft's election timeout.
+//! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
+//!   A member that is far behind gets a snapshot (`snapshots.rs`).
+//! - A member whose work stands still gives up leadership, and reports it (`watchdog.rs`).
+//! - A panic, such as that of a disk failure, stops the member (`crash.rs`).
+//!
+//! Not here: sockets, and the name and client URLs of a member, which the agent proposes.
+
+mod applier;
+mod changes;
+mod clock;
+mod compactor;
+mod compatible;
+mod counters;
+mod crash;
+mod driver;
+mod failure;
+pub mod families;
+mod flusher;
+mod force;
+mod history;
+#[cfg(any(test, feature = "testing"))]
+mod in_memory;
+mod inbox;
+mod lag;
+mod leases;
+mod migration;
+mod open;
+mod options;
+mod peers;
+mod progress;
+mod proposals;
+mod queue;
+mod reads;
+mod received;
+#[expect(clippy::module_inception, reason = "the handle is what the folder is for")]
+mod replica;
+mod runtime;
+mod shared;
+mod snapshots;
+mod stall;
+mod status;
+pub mod stock;
+#[cfg(test)]
+mod tests;
+mod tokens;
+mod watchdog;
+mod watchers;
+mod workers;
+mod writer;
+
+pub use self::applier::Applier;
+pub use self::clock::{Clock, SystemClock, Timings};
+pub use self::counters::Counters;
+pub use self::driver::{Driver, Outbox};
+pub use self::failure::{Failure, Outcome, Unavailable};
+#[cfg(any(test, feature = "testing"))]
+pub use self::in_memory::{found_in_memory, join_in_memory, start_in_memory};
+pub use self::inbox::{Inbox, Input, Proposal};
+pub use self::leases::lessor::{Lessor, Remaining};
+pub use self::open::{
+    Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,
+};
+pub use self::open::{
+    Stopped, apply_remains, begin_restored, check_engines, read_stopped, skip_gap,
+};
+pub use self::options::Options;
+pub use self::peers::{NoPeers, Peers};
+pub use self::received::{Received, Restored};
+pub use self::replica::Replica;
+pub use self::runtime::start_with_limits;
+pub use self::runtime::{Running, start};
+#[cfg(any(test, feature = "testing"))]
+pub use self::snapshots::import_etcd;
+pub use self::stall::Part;
+pub use self::status::Status;
+pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
+pub use self::workers::LOADER;
+pub use crate::consensus::GENERATION_ROW;
+pub use crate::consensus::{
+    FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
+};
+pub use crate::consensus::{History, set_first_boot};

@@ -1,0 +1,218 @@
+//! [`Progress`]: the applied index of this member, and the calls that wait for
+//! it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::failure::Unavailable;
+use super::stall::Vitals;
+use kat_proto::ids::{LogIndex, Term};
+
+/// The applied index, the bytes on their way to it, and the reads that wait for
+/// it. The applier moves it; all other threads read it.
+pub(super) struct Progress {
+    applied: AtomicU64,
+    /// The term of the last entry applied.
+    term: AtomicU64,
+    /// Bytes of committed entries that are not applied yet.
+    backlog: AtomicUsize,
+    /// How many wait, so that the applier takes the lock only if there are any.
+    waiting: AtomicUsize,
+    waiters: Mutex<Waiters>,
+    /// Notified when the term or the status changes, or a purge ends.
+    changed: Notify,
+    /// Whether the other work of the member advances.
+    pub(super) vitals: Vitals,
+}
+
+/// The calls that wait, by the entry that each waits for and a number of its own.
+#[derive(Default)]
+struct Waiters {
+    waiting: BTreeMap<(LogIndex, u64), oneshot::Sender<()>>,
+    last_number: u64,
+    /// Set when the member has stopped: no more entries are applied.
+    is_abandoned: bool,
+}
+
+/// A call that waits for an entry.
+struct Waiter<'a> {
+    progress: &'a Progress,
+    key: (LogIndex, u64),
+    reached: oneshot::Receiver<()>,
+}
+
+impl Drop for Waiter<'_> {
+    /// Forgets a call that ends before its entry is applied: that entry may never come.
+    fn drop(&mut self) {
+        let Progress { waiters, waiting, .. } = self.progress;
+        if !self.reached.is_terminated() && waiters.lock().waiting.remove(&self.key).is_some() {
+            waiting.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+}
+
+impl Progress {
+    /// A member that has applied so far.
+    pub(super) fn new(applied: LogIndex, term: Term) -> Progress {
+        Progress {
+            applied: AtomicU64::new(applied.0),
+            term: AtomicU64::new(term.0),
+            backlog: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
+            waiters: Mutex::default(),
+            changed: Notify::new(),
+            vitals: Vitals::default(),
+        }
+    }
+
+    /// The last entry applied.
+    pub(super) fn applied(&self) -> LogIndex {
+        LogIndex(self.applied.load(Ordering::SeqCst))
+    }
+
+    /// The term of that entry.
+    pub(super) fn term(&self) -> Term {
+        Term(self.term.load(Ordering::SeqCst))
+    }
+
+    /// An entry was applied: wakes the calls that wait for it. True if it is the
+    /// first of its term.
+    pub(super) fn on_applied(&self, index: LogIndex, term: Term) -> bool {
+        self.applied.store(index.0, Ordering::SeqCst);
+        let is_first = self.term.swap(term.0, Ordering::SeqCst) != term.0;
+        if is_first {
+            self.notify_all();
+        }
+        if self.waiting.load(Ordering::SeqCst) > 0 {
+            let reached = {
+                let Waiters { waiting, .. } = &mut *self.waiters.lock();
+                let later = waiting.split_off(&(LogIndex(index.0 + 1), 0));
+                std::mem::replace(waiting, later)
+            };
+            for waiter in reached.into_values() {
+                self.waiting.fetch_sub(1, Ordering::SeqCst);
+                // The caller may have gone.
+                waiter.send(()).ok();
+            }
+        }
+        is_first
+    }
+
+    /// Returns when the applied index has reached `index`, or the member has stopped before.
+    pub(super) async fn reach(&self, index: LogIndex) -> Result<(), Unavailable> {
+        if self.applied() < index
+            && let Some(mut waiter) = self.wait_for(index)
+            // It may have been applied before the applier could see the waiter.
+            && self.applied() < index
+        {
+            (&mut waiter.reached).await.ok();
+        }
+        if self.applied() < index { Err(Unavailable::Stopped) } else { Ok(()) }
+    }
+
+    /// Registers a waiter, unless the member has stopped.
+    fn wait_for(&self, index: LogIndex) -> Option<Waiter<'_>> {
+        let (sender, reached) = oneshot::channel();
+        let mut waiters = self.waiters.lock();
+        if waiters.is_abandoned {
+            return None;
+        }
+        waiters.last_number += 1;
+        let key = (index, waiters.last_number);
+        waiters.waiting.insert(key, sender);
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+        Some(Waiter { progress: self, key, reached })
+    }
+
+    /// Fails all waits, now and later: the member has stopped.
+    pub(super) fn abandon(&self) {
+        *self.waiters.lock() = Waiters { is_abandoned: true, ..Waiters::default() };
+        self.notify_all();
+    }
+
+    /// Committed entries are on their way to the applier.
+    pub(super) fn expect(&self, bytes: usize) {
+        self.backlog.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// So many of those bytes were applied.
+    pub(super) fn settle(&self, bytes: usize) {
+        self.backlog.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Bytes of committed entries that are not applied yet.
+    pub(super) fn backlog(&self) -> usize {
+        self.backlog.load(Ordering::Relaxed)
+    }
+
+    /// Wakes the calls that wait in [`Progress::until`].
+    pub(super) fn notify_all(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Returns when `is_so`, which is checked again after each notification.
+    pub(super) async fn until(&self, mut is_so: impl FnMut() -> bool) {
+        loop {
+            // Made before the check, so that no notification in between is
+            // missed.
+            let notified = self.changed.notified();
+            if is_so() {
+                return;
+            }
+            notified.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_wait_ends_when_its_entry_is_applied() {
+        let progress = Arc::new(Progress::new(LogIndex(1), Term(1)));
+        progress.reach(LogIndex(1)).await.unwrap();
+        let waits = |index| {
+            let progress = progress.clone();
+            tokio::spawn(async move { progress.reach(LogIndex(index)).await })
+        };
+        let (near, far) = (waits(3), waits(5));
+        while progress.waiting.load(Ordering::SeqCst) < 2 {
+            tokio::task::yield_now().await;
+        }
+        progress.on_applied(LogIndex(4), Term(1));
+        near.await.unwrap().unwrap();
+        assert!(!far.is_finished());
+        progress.on_applied(LogIndex(5), Term(1));
+        far.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_wait_fails_if_the_member_stops_before_its_entry_is_applied() {
+        let progress = Progress::new(LogIndex(1), Term(1));
+        let mut waits = Box::pin(progress.reach(LogIndex(2)));
+        assert!((&mut waits).now_or_never().is_none());
+        progress.abandon();
+        assert_eq!(waits.await, Err(Unavailable::Stopped));
+        assert_eq!(progress.reach(LogIndex(2)).await, Err(Unavailable::Stopped));
+        assert_eq!(progress.reach(LogIndex(1)).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_call_that_ends_early_leaves_nothing() {
+        let progress = Progress::new(LogIndex(1), Term(1));
+        let mut waits = Box::pin(progress.reach(LogIndex(u64::MAX)));
+        assert!((&mut waits).now_or_never().is_none());
+        assert_eq!(progress.waiting.load(Ordering::SeqCst), 1);
+        drop(waits);
+        assert!(progress.waiters.lock().waiting.is_empty());
+        assert_eq!(progress.waiting.load(Ordering::SeqCst), 0);
+    }
+}

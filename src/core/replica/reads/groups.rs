@@ -1,0 +1,64 @@
+//! [`ReadGroups`]: lets the linearizable reads of one thread share their wait.
+//!
+//! A thread that serves connections takes all requests that have arrived, and then asks raft once
+//! for all of them. It is woken once with the answer, so its responses leave in few writes.
+
+use futures::FutureExt as _;
+use futures::future::Shared;
+use parking_lot::Mutex;
+use tokio::runtime::Id;
+use tokio::sync::oneshot;
+
+use crate::replica::failure::Unavailable;
+
+type Outcome = Result<(), Unavailable>;
+
+/// The group that is forming in each runtime.
+#[derive(Default)]
+pub(in crate::replica) struct ReadGroups {
+    forming: Mutex<Vec<(Id, Shared<oneshot::Receiver<Outcome>>)>>,
+}
+
+impl ReadGroups {
+    /// Joins the group of a runtime, and returns the outcome of that group. The first read also
+    /// gets the sender: it must start a task that calls [`ReadGroups::close`] before it asks raft.
+    pub(in crate::replica) fn join(
+        &self,
+        runtime: Id,
+    ) -> (impl Future<Output = Outcome> + use<>, Option<oneshot::Sender<Outcome>>) {
+        let mut forming = self.forming.lock();
+        let (outcome, sender) = match forming.iter().find(|(id, _)| *id == runtime) {
+            Some((_, outcome)) => (outcome.clone(), None),
+            None => {
+                let (sender, outcome) = oneshot::channel();
+                let outcome = outcome.shared();
+                forming.push((runtime, outcome.clone()));
+                (outcome, Some(sender))
+            }
+        };
+        (outcome.map(|outcome| outcome.unwrap_or(Err(Unavailable::Stopped))), sender)
+    }
+
+    /// Ends the group of a runtime. A later read must not use an index that was asked for before
+    /// it came.
+    pub(in crate::replica) fn close(&self, runtime: Id) {
+        self.forming.lock().retain(|(id, _)| *id != runtime);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_that_comes_after_its_group_has_asked_begins_another() {
+        let (groups, id) = (ReadGroups::default(), tokio::runtime::Handle::current().id());
+        let ((first, sender), (second, none)) = (groups.join(id), groups.join(id));
+        groups.close(id);
+        let (late, other_sender) = groups.join(id);
+        assert!(none.is_none() && other_sender.is_some());
+        sender.unwrap().send(Ok(())).unwrap();
+        assert_eq!((first.await, second.await), (Ok(()), Ok(())));
+        assert_eq!(late.now_or_never(), None);
+    }
+}

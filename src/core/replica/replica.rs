@@ -1,0 +1,596 @@
+//! [`Replica`]: the handle through which the gRPC services and the agent use a
+//! member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+
+use super::counters::Counters;
+use super::failure::{Failure, Outcome, Unavailable};
+use super::inbox::Input;
+use super::leases::lessor::Remaining;
+use super::shared::Shared;
+use super::status::Status;
+use super::watchers::{WatchOptions, WatchStream};
+use crate::consensus::{Change, History, Identity};
+use crate::store::{Caller, Reader, Rejection, Request, cost};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
+
+/// How long a member waits for its own store before it says of a lease that
+/// there is none; etcd's number, but for a lease that is being revoked, for which
+/// etcd waits without a limit.
+const LEASE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// A running member; cheap to clone.
+#[derive(Clone)]
+pub struct Replica {
+    shared: Arc<Shared>,
+}
+
+impl Replica {
+    pub(super) fn new(shared: Arc<Shared>) -> Replica {
+        Replica { shared }
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// The cluster and the member.
+    pub fn identity(&self) -> Identity {
+        self.shared.identity
+    }
+
+    /// Whether the cluster had this id before it was recovered.
+    pub fn was_cluster(&self, id: ClusterId) -> bool {
+        self.shared.former_clusters.contains(&id)
+    }
+
+    /// How the cluster began, if this member knows it.
+    #[doc(hidden)]
+    pub fn history(&self) -> Option<History> {
+        self.shared.history.get()
+    }
+
+    /// Stores the history of the leader where this member does not know its own. This blocks.
+    #[doc(hidden)]
+    pub fn adopt_history(&self, history: History) {
+        self.shared.history.adopt(history);
+    }
+
+    /// Adds the first applied command to the history. This blocks.
+    #[doc(hidden)]
+    pub fn complete_history(&self) {
+        self.shared.history.complete(self.shared.progress.applied());
+    }
+
+    /// The store, to read.
+    pub fn reader(&self) -> &Reader {
+        &self.shared.reader
+    }
+
+    /// The raft state of the member.
+    pub fn status(&self) -> Status {
+        self.shared.status()
+    }
+
+    /// What it counts.
+    pub fn counters(&self) -> &Counters {
+        &self.shared.counters
+    }
+
+    /// Proposals that wait for their answer.
+    pub fn pending(&self) -> usize {
+        self.shared.pending.len()
+    }
+
+    /// Puts a proposal into the inbox; the receiver is dropped unanswered only
+    /// if the member dies.
+    ///
+    /// # Errors
+    /// A command that is too large, too much that waits already, a member that
+    /// stops.
+    pub fn submit(
+        &self,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        self.submit_with(caller, request, None)
+    }
+
+    fn submit_with(
+        &self,
+        caller: &Caller,
+        request: Request,
+        memory: Option<OwnedSemaphorePermit>,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        let shared = &self.shared;
+        let (answer, outcome) = oneshot::channel();
+        let deadline = shared.now() + shared.timings.request_timeout;
+        let count = shared.pending.register(answer, deadline)?;
+        if let Some(memory) = memory {
+            shared.pending.hold_memory(count, memory);
+        }
+        let accepted = match shared.encode(count, caller, request) {
+            Ok(it) if it.command.len() > shared.request_bytes_max => Err(Failure::TooLarge),
+            Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
+            Err(rejection) => Err(rejection.into()),
+        };
+        if accepted.is_err() {
+            shared.pending.forget(count);
+        }
+        accepted.map(|()| outcome)
+    }
+
+    /// Proposes, and waits for the outcome or the request timeout. What is large may
+    /// wait for as long before that, if there is much of it.
+    ///
+    /// # Errors
+    /// A refusal of the store, or that nothing is known to have come of it.
+    pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
+        let shared = &self.shared;
+        if shared.reader.is_compatible() {
+            // Boxed, so that the calls of other clusters do not carry its state.
+            Box::pin(self.check_for_etcd(caller, &request)).await?;
+        }
+        let memory =
+            shared.proposal_memory.take(cost(&request), shared.timings.request_timeout).await?;
+        if let Ok(runtime) = Handle::try_current()
+            && let Some(delay) = shared.inbox.delay_wake()
+        {
+            // The proposals that have arrived on this thread share one wake-up, and one entry. It
+            // takes a task: this future may belong to a client that has stopped reading.
+            runtime.spawn(async move {
+                yield_now().await;
+                drop(delay);
+            });
+        }
+        match self.submit_with(caller, request, memory)?.await {
+            Ok(outcome) => outcome,
+            // Its waiter went down with the member.
+            Err(_) => Err(Unavailable::Stopped.into()),
+        }
+    }
+
+    /// Has the members changed, and waits for as long as the caller does.
+    ///
+    /// # Errors
+    /// A refusal of the store, too many callers that wait, a member that stops.
+    pub async fn change_members(&self, caller: &Caller, request: Request) -> Outcome {
+        if self.reader().is_compatible() {
+            self.check_for_etcd(caller, &request).await?;
+        }
+        let outcome = self.submit_change(caller, request)?;
+        outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
+    }
+
+    /// Hands in a change of members: one is made at a time, for as long as its
+    /// caller waits.
+    ///
+    /// # Errors
+    /// No change of members, too many callers that wait, a member that stops.
+    pub fn submit_change(
+        &self,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        let shared = &self.shared;
+        let change = match &request {
+            Request::MemberAdd(add) => {
+                let member = add.member.as_ref().ok_or(Rejection::Malformed)?;
+                let id = MemberId(member.id);
+                if member.is_learner { Change::Listen(id) } else { Change::Vote(id) }
+            }
+            Request::MemberPromote(promote) => Change::Vote(MemberId(promote.member)),
+            Request::MemberRemove(remove) => Change::Leave(MemberId(remove.member)),
+            Request::MemberUpdate(update) => Change::Update(MemberId(update.member)),
+            _ => return Err(Rejection::Malformed.into()),
+        };
+        let (answer, outcome) = oneshot::channel();
+        let count = shared.pending.register_untimed(answer)?;
+        let proposal = shared.encode(count, caller, request)?;
+        // kat's own update is a normal entry.
+        let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
+        shared.inbox.push(Input::Change(change, proposal));
+        Ok(outcome)
+    }
+
+    /// How much of its log the members have, as a raft leader knows it; `None`
+    /// elsewhere.
+    pub async fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
+        let (answer, matched) = oneshot::channel();
+        self.shared.inbox.push(Input::Matched(answer));
+        matched.await.ok().flatten()
+    }
+
+    /// The last entry of the raft log, which may not be committed, and its term; `None` if the
+    /// member stops.
+    pub async fn last_log_entry(&self) -> Option<(LogIndex, Term)> {
+        let (answer, last) = oneshot::channel();
+        self.shared.inbox.push(Input::Last(answer));
+        last.await.ok()
+    }
+
+    /// Waits until a disk failure or a panic has stopped the member, and returns the reason.
+    #[doc(hidden)]
+    pub async fn crashed(&self) -> String {
+        self.shared.crash.wait().await.to_owned()
+    }
+
+    /// Returns that reason without waiting.
+    #[doc(hidden)]
+    pub fn crash_reason(&self) -> Option<String> {
+        self.shared.crash.reason().map(str::to_owned)
+    }
+
+    /// Runs work on the member's engines unless it has crashed. A panic crashes it.
+    #[doc(hidden)]
+    pub fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        self.shared.contain(work)
+    }
+
+    /// Tells whether dropping this handle closes the store.
+    #[doc(hidden)]
+    pub fn is_last_handle(&self) -> bool {
+        Arc::strong_count(&self.shared) == 1
+    }
+
+    /// Returns when this member was removed from its cluster.
+    pub async fn removed(&self) {
+        let shared = &self.shared;
+        shared.progress.until(|| shared.reader.was_removed(shared.identity.member)).await;
+    }
+
+    /// Asks for the index behind which a read sees everything acknowledged.
+    pub fn read_index(&self) -> oneshot::Receiver<LogIndex> {
+        let (answer, index) = oneshot::channel();
+        self.shared.inbox.read(answer);
+        index
+    }
+
+    /// Returns when a read of the store is linearizable; that of an only member is at once.
+    ///
+    /// # Errors
+    /// No raft leader, or none that answers in time; a member that stops.
+    pub async fn linearize(&self) -> Result<(), Unavailable> {
+        let shared = &self.shared;
+        if shared.only_member.holds(shared.progress.applied()) {
+            return Ok(());
+        }
+        self.await_read_index().await
+    }
+
+    /// Does the same as [`Replica::linearize`] once for all reads that have arrived on this thread.
+    /// It spawns a task, so the caller's runtime must be running.
+    #[doc(hidden)]
+    pub async fn linearize_in_group(&self) -> Result<(), Unavailable> {
+        let shared = &self.shared;
+        if shared.only_member.holds(shared.progress.applied()) {
+            return Ok(());
+        }
+        let runtime = Handle::current();
+        let (outcome, sender) = shared.read_groups.join(runtime.id());
+        if let Some(sender) = sender {
+            let (replica, id) = (self.clone(), runtime.id());
+            runtime.spawn(async move {
+                // The reads that have arrived on this thread join meanwhile.
+                yield_now().await;
+                replica.shared.read_groups.close(id);
+                // The callers may have gone.
+                sender.send(replica.await_read_index().await).ok();
+            });
+        }
+        outcome.await
+    }
+
+    /// Asks raft for a read index, and waits until it is applied.
+    async fn await_read_index(&self) -> Result<(), Unavailable> {
+        let before = self.status();
+        let Ok(index) = self.read_index().await else { return Err(self.why_not(before)) };
+        self.applied_within(index, self.shared.timings.request_timeout).await
+    }
+
+    /// Waits until an entry is applied, for a limited time.
+    async fn applied_within(&self, index: LogIndex, limit: Duration) -> Result<(), Unavailable> {
+        let reached = timeout(limit, self.shared.progress.reach(index)).await;
+        reached.unwrap_or(Err(Unavailable::TimedOut))
+    }
+
+    /// Why a call failed; `before` is the status when it began.
+    fn why_not(&self, before: Status) -> Unavailable {
+        let now = self.status();
+        if self.shared.inbox.is_closed() {
+            Unavailable::Stopped
+        } else if now.leader.is_some() && (now.leader, now.term) != (before.leader, before.term) {
+            Unavailable::LeaderChanged
+        } else {
+            Unavailable::TimedOut
+        }
+    }
+
+    /// Returns when the applied index has reached `index`, or the member has stopped.
+    pub async fn applied(&self, index: LogIndex) {
+        self.shared.progress.reach(index).await.ok();
+    }
+
+    /// Returns once the member leads or knows a leader, and its store has
+    /// applied the first entry of that leader's term.
+    ///
+    /// # Errors
+    /// That this does not come about in time; a member that stops.
+    pub async fn ready(&self) -> Result<(), Unavailable> {
+        let shared = &self.shared;
+        let is_ready = || {
+            let Status { leader, term, .. } = shared.status();
+            (leader.is_some() && shared.progress.term() == term) || shared.inbox.is_closed()
+        };
+        let waited = timeout(shared.timings.request_timeout, shared.progress.until(is_ready)).await;
+        match waited {
+            _ if shared.inbox.is_closed() => Err(Unavailable::Stopped),
+            Ok(()) => Ok(()),
+            Err(_) if shared.status().leader.is_none() => Err(Unavailable::NoLeader),
+            Err(_) => Err(Unavailable::TimedOut),
+        }
+    }
+
+    /// A gRPC stream's watchers.
+    pub fn watch(&self, options: WatchOptions) -> WatchStream {
+        self.shared.watchers.stream(options)
+    }
+
+    /// Watchers and watch streams alive.
+    pub fn watchers(&self) -> (u64, u64) {
+        self.shared.watchers.counts()
+    }
+
+    /// Watchers that read history, and revisions that streams have yet to tell.
+    pub fn watchers_lag(&self) -> (u64, u64) {
+        self.shared.watchers.lag()
+    }
+
+    /// Events sent to watchers.
+    pub fn events_sent(&self) -> u64 {
+        self.shared.watchers.told()
+    }
+
+    /// The name of [`Replica::events_sent`] in release fe73450.
+    pub fn events_told(&self) -> u64 {
+        self.events_sent()
+    }
+
+    /// Renews a lease: its TTL, or 0 if there is no such lease (any more).
+    ///
+    /// Only the raft leader renews leases; the API forwards renewals to it.
+    ///
+    /// # Errors
+    /// This member does not lead, or its store does not catch up in time.
+    pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Failure> {
+        let term = self.keep_clock().await?;
+        let ttl = self.renew(id).await?;
+        if ttl == 0 {
+            self.lease_ended(id).await;
+        }
+        // A client gives a lease up for good when it hears that it is gone. A former leader
+        // does not know the leases that its successor has granted.
+        self.confirm_leadership(term).await?;
+        Ok(ttl)
+    }
+
+    /// The same for a client of another member, which waits by itself for the end of an
+    /// expired lease ([`Replica::lease_ended`]): it has few calls to this one at a time.
+    ///
+    /// # Errors
+    /// As for [`Replica::keep_alive`].
+    pub async fn keep_alive_for_other(&self, id: LeaseId) -> Result<i64, Failure> {
+        let term = self.keep_clock().await?;
+        let ttl = self.renew(id).await?;
+        self.confirm_leadership(term).await?;
+        Ok(ttl)
+    }
+
+    async fn renew(&self, id: LeaseId) -> Result<i64, Failure> {
+        let shared = &self.shared;
+        let mut renewed = shared.lessor.renew(id, shared.now());
+        if renewed.is_none() {
+            self.catch_up().await?;
+            renewed = shared.lessor.renew(id, shared.now());
+        }
+        if renewed.is_some() {
+            self.clear_checkpoint(id).await?;
+        }
+        shared.counters.leases_renewed.inc_by(u64::from(renewed.is_some()));
+        Ok(renewed.unwrap_or(0))
+    }
+
+    /// Returns when an expired lease and its keys are gone from this store: its client hears
+    /// of it then. When many leases expire at once that takes long, and other leases of the
+    /// client may wait behind this one, which nothing can save. So it returns after a while in
+    /// any case.
+    pub async fn lease_ended(&self, id: LeaseId) {
+        if let Some(end) = self.shared.lessor.end_of(id) {
+            timeout(LEASE_PATIENCE, end.cancelled()).await.ok();
+        }
+    }
+
+    /// What is left of a lease; `None` if there is no such lease.
+    ///
+    /// # Errors
+    /// This member does not lead, or its store does not catch up in time.
+    pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<Remaining>, Failure> {
+        let term = self.keep_clock().await?;
+        self.catch_up().await?;
+        let remaining = self.shared.lessor.remaining(id, self.shared.now());
+        self.confirm_leadership(term).await?;
+        Ok(remaining)
+    }
+
+    /// Returns once this member keeps the clock of leases, which a raft leader
+    /// does as soon as it has applied the first entry of its term. Returns that term.
+    async fn keep_clock(&self) -> Result<Term, Unavailable> {
+        let shared = &self.shared;
+        let decided = || shared.lessor.leads() || !shared.status.lock().is_leader;
+        if !shared.lessor.leads() {
+            let waited = timeout(LEASE_PATIENCE, shared.progress.until(decided)).await;
+            waited.map_err(|_elapsed| Unavailable::TimedOut)?;
+        }
+        let term = shared.status.lock().term;
+        if shared.lessor.leads() { Ok(term) } else { Err(Unavailable::NoLeader) }
+    }
+
+    /// Makes sure that this member still led when it was called, without a break since `term`.
+    /// One that was paused may not know of its successor, which goes by its own clock.
+    async fn confirm_leadership(&self, term: Term) -> Result<(), Unavailable> {
+        let shared = &self.shared;
+        if shared.only_member.holds(shared.progress.applied()) {
+            return Ok(());
+        }
+        let has_answer = self.read_index().await.is_ok();
+        let leads = shared.lessor.leads() && shared.status.lock().term == term;
+        if has_answer && leads { Ok(()) } else { Err(Unavailable::LeaderChanged) }
+    }
+
+    /// Returns when this member knows a raft leader other than `leader`.
+    pub async fn led_by_other(&self, leader: MemberId) {
+        let shared = &self.shared;
+        let is_other = || shared.status.lock().leader.is_some_and(|now| now != leader);
+        shared.progress.until(is_other).await;
+    }
+
+    /// Returns once everything is applied that is committed now.
+    async fn catch_up(&self) -> Result<(), Unavailable> {
+        self.applied_within(self.status().commit, LEASE_PATIENCE).await
+    }
+
+    /// How many leases there are.
+    pub fn lease_count(&self) -> usize {
+        self.shared.lessor.count()
+    }
+
+    /// Leases, soonest expiry first where this member leads.
+    pub fn leases(&self) -> Vec<LeaseId> {
+        self.shared.lessor.ids()
+    }
+
+    /// The user of a token, and the auth revision at which the token was found valid. A token
+    /// may come sooner than the entry that made it, whose index it ends with.
+    pub async fn user_of(&self, token: &str, ttl: Duration) -> Option<(String, u64)> {
+        let (_, index) = token.rsplit_once('.')?;
+        let index = LogIndex(index.parse().ok()?);
+        let shared = &self.shared;
+        if shared.progress.applied() < index {
+            self.applied_within(index, shared.timings.request_timeout).await.ok()?;
+        }
+        let (user, password) = shared.tokens.login(token, shared.now(), ttl)?;
+        // The applier changes a password first and drops the tokens of its user a little later.
+        // A watch stream that began in between would outlive both.
+        let (current, auth_revision) = shared.reader.password_of(&user).ok()?;
+        (password == current).then_some((user, auth_revision))
+    }
+
+    /// Returns when a compaction at `revision` has given its space back here.
+    pub async fn purged(&self, revision: i64) {
+        let shared = &self.shared;
+        let is_purged = || shared.reader.purged_revision() >= revision || shared.inbox.has_ended();
+        shared.progress.until(is_purged).await;
+    }
+
+    /// Compacts the engine in the background of traffic; returns when done. Returns false if the
+    /// disk has too little space for that.
+    pub async fn defragment(&self) -> bool {
+        let reader = self.shared.reader.clone();
+        // This may take hours, so it has a thread of its own.
+        let compacted = tokio::task::spawn_blocking(move || reader.defragment()).await;
+        let is_done = compacted.expect("defragmentation panics only on a disk failure");
+        if is_done {
+            self.settle().await;
+        }
+        is_done
+    }
+
+    /// Resets the sizes to what the rows need, as if the files had no free pages. Returns when
+    /// done.
+    pub async fn settle(&self) {
+        let (settled, when) = oneshot::channel();
+        self.shared.settling.lock().push(settled);
+        self.shared.committed.wake();
+        if self.shared.inbox.has_ended() {
+            // The applier has stopped.
+            self.shared.settling.lock().clear();
+        }
+        if when.await.is_err() {
+            tracing::debug!("the member stopped before its sizes were settled");
+        }
+    }
+
+    /// Hands raft leadership to a member.
+    pub fn transfer_leader(&self, to: MemberId) {
+        self.shared.inbox.push(Input::Transfer(to));
+    }
+
+    /// Hands raft leadership to another voter, if this member leads and one answers.
+    /// Returns when this member has passed on what the others still proposed to it, or after
+    /// an election timeout.
+    pub async fn hand_over(&self) {
+        let shared = &self.shared;
+        let (answer, has_begun) = oneshot::channel();
+        shared.inbox.push(Input::HandOver(answer));
+        if has_begun.await.unwrap_or(false) {
+            let follows = || {
+                let status = shared.status.lock();
+                !status.is_leader && status.leader.is_some()
+            };
+            let patience = shared.timings.election_timeout();
+            timeout(patience, shared.progress.until(follows)).await.ok();
+            // The others may hear of the next leader a little later than this member.
+            sleep(shared.timings.heartbeat).await;
+        }
+    }
+
+    /// Takes a message of another member, whose encoding has so many bytes. Waits while
+    /// too many of them wait for the driver.
+    pub async fn receive(&self, message: peer::Message, bytes: usize) {
+        let inbox = &self.shared.inbox;
+        let mut message = Some(message);
+        while let Some(given) = message.take() {
+            // Made before the attempt, so that no notification in between is missed.
+            let space = inbox.space();
+            message = inbox.receive(given, bytes);
+            if message.is_some() {
+                space.await;
+            }
+        }
+    }
+
+    /// Messages to a member were lost after they had been sent.
+    pub fn unreachable(&self, member: MemberId) {
+        self.shared.inbox.push(Input::Unreachable(member));
+    }
+
+    /// The process of a member has ended. If that is a mistake, nothing is lost.
+    pub fn gone(&self, member: MemberId) {
+        self.shared.inbox.push(Input::Gone(member));
+    }
+
+    /// A snapshot for a member has arrived there, or will not.
+    pub fn snapshot_sent(&self, to: MemberId, has_arrived: bool) {
+        self.shared.inbox.push(Input::SnapshotSent(to, has_arrived));
+    }
+
+    /// Returns the members once they are others than `known`, and `None` when the replica has
+    /// stopped. A later look could find the known ones again.
+    pub async fn members_changed(&self, known: &[Member]) -> Option<Vec<Member>> {
+        let (shared, mut found) = (&self.shared, None);
+        let is_over = || {
+            found = Some(shared.reader.members()).filter(|now| now != known);
+            found.is_some() || shared.inbox.has_ended()
+        };
+        shared.progress.until(is_over).await;
+        found
+    }
+}

@@ -1,0 +1,470 @@
+//! [`start`]: starts the threads of a member.
+//!
+//! ```text
+//!   callers ──▶ inbox ──▶ driver ──▶ writes ──▶ writer
+//!                           ▲  └───▶ committed ──▶ applier ──▶ flusher
+//!                           └── persisted ──────────┘ (writer), durable (flusher),
+//!                               entries for followers that are far behind (fetcher)
+//! ```
+//!
+//! The driver has a thread for its clock and for rare inputs, but a turn may run on
+//! another thread: the writer runs one after each sync, which takes all proposals
+//! that arrived meanwhile. The writer also applies small batches itself, so that
+//! a single put changes threads twice: caller, writer, caller. Larger batches go
+//! to the applier, while the writer syncs the next ones. The thread of the
+//! connections to other members runs the turns for their messages, so that a
+//! follower answers a heartbeat without a change of threads.
+//!
+//! - The driver's lock is held for a turn, and a turn waits for no sync. It may
+//!   read the term of an old entry from the disk, or wait for the store's lock.
+//! - What a turn leaves to do is handed on before the lock is released, and
+//!   taken under the applier's, so that it stays in order.
+
+use std::collections::VecDeque;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::applier::{Applier, weight};
+use super::clock::Clock;
+use super::driver::{Driver, Outbox};
+use super::flusher::{FLUSH_EVERY, Flusher};
+use super::inbox::{Inbox, Input};
+use super::open::{Engines, Parts, Unusable, open_with_limits};
+use super::options::Options;
+use super::peers::Peers;
+use super::queue::Queue;
+use super::received::Restored;
+use super::replica::Replica;
+use super::shared::Shared;
+use super::stall::Part;
+use super::writer::Writer;
+use crate::consensus::Fetch;
+use crate::engine::Engine;
+use crate::store::stock::Limits;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::peer::MessageType;
+
+/// How long a stop waits without progress, and how long if the member is stuck already.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member with its threads.
+pub struct Running {
+    shared: Arc<Shared>,
+    driver: JoinHandle<Option<()>>,
+    writer: JoinHandle<Option<()>>,
+    applier: JoinHandle<Option<()>>,
+    flusher: JoinHandle<Option<Flusher>>,
+    flushes: Arc<Queue<()>>,
+    fetcher: JoinHandle<Option<()>>,
+    fetches: Arc<Queue<Fetch>>,
+}
+
+impl Running {
+    /// Its handle.
+    pub fn replica(&self) -> Replica {
+        Replica::new(self.shared.clone())
+    }
+
+    /// Stops the threads and flushes the state, so that a restart replays
+    /// nothing. Blocks until done, or until that makes no progress: then the member counts as
+    /// crashed, and a thread that is stuck keeps the engines open until it returns.
+    pub fn stop(self) {
+        // The threads of connections take no part in this.
+        let delays = |part| !matches!(part, Part::Peers | Part::Listeners | Part::Clients);
+        let stall = self.replica().stall().filter(|stall| delays(stall.part));
+        let shared = self.shared.clone();
+        let (stopping, stopped) = mpsc::channel::<()>();
+        let stop = move || {
+            self.stop_threads();
+            drop(stopping);
+        };
+        let stopper = thread::Builder::new().name("kat-stopper".to_owned()).spawn(stop);
+        stopper.unwrap_or_else(|why| panic!("cannot start thread kat-stopper: {why}"));
+        let limit = if stall.is_some() { STUCK_STOP_TIMEOUT } else { STOP_TIMEOUT };
+        let progress = || (shared.progress.applied(), shared.reader.steps());
+        let mut before = None;
+        while before.replace(progress()) != before {
+            if stopped.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+        let why = stall.map_or("its threads have not stopped".to_owned(), |it| it.to_string());
+        shared.crash.record(&format!("the member is stuck, and its store is not flushed: {why}"));
+        shared.end();
+    }
+
+    fn stop_threads(self) {
+        let Running { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } = self;
+        shared.inbox.push(Input::Stop);
+        join(driver);
+        join(writer);
+        fetches.end();
+        join(fetcher);
+        // The driver runs no more turns: all committed entries are in the queue.
+        shared.committed.end();
+        join(applier);
+        shared.release_callers();
+        flushes.end();
+        if let Some(mut flusher) = join(flusher) {
+            shared.contain(|| flusher.turn());
+        }
+    }
+}
+
+/// Opens a member and starts its threads. `peers` takes its messages to the others.
+///
+/// # Errors
+/// A damaged log or store.
+pub fn start(
+    engines: Engines,
+    clock: Arc<dyn Clock>,
+    peers: Arc<dyn Peers>,
+    options: &Options,
+) -> Result<Running, Unusable> {
+    start_with_limits(engines, clock, peers, options, Limits::default())
+}
+
+/// Does the same as [`start`], with the limits for entries of etcd.
+pub fn start_with_limits(
+    engines: Engines,
+    clock: Arc<dyn Clock>,
+    peers: Arc<dyn Peers>,
+    options: &Options,
+    limits: Limits,
+) -> Result<Running, Unusable> {
+    let Parts { replica, driver, applier, durable, .. } =
+        open_with_limits(engines.clone(), clock.clone(), options, limits)?;
+    let shared = replica.shared().clone();
+    let writer = Writer::new(engines.log.clone(), clock, shared.counters.clone());
+    let flusher = Flusher::new(shared.clone(), engines.log.clone(), durable);
+    let flushes = Arc::new(Queue::new());
+    let fetches = Arc::new(Queue::new());
+    let member = Arc::new(Threads {
+        driver: Mutex::new(driver),
+        applier: Mutex::new(applier),
+        restored: Mutex::new(None),
+        peers,
+        fetches: fetches.clone(),
+        shared: shared.clone(),
+    });
+    member.peers.spawn(Box::pin(take_messages(Arc::downgrade(&member), shared.inbox.clone())));
+    member.peers.spawn(Box::pin(replica.pulse(Part::Peers)));
+    let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
+    let for_fetcher = member;
+    let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
+    let of_flusher = shared.clone();
+    Ok(Running {
+        driver: spawn("kat-driver", &shared, move || for_driver.drive()),
+        writer: spawn("kat-writer", &shared, move || for_writer.write(&writer)),
+        applier: spawn("kat-applier", &shared, move || for_applier.apply(&to_flusher)),
+        flusher: spawn("kat-flusher", &shared, move || flush(flusher, &of_flusher, &for_flusher)),
+        flushes,
+        fetcher: spawn("kat-fetcher", &shared, move || for_fetcher.fetch(&*engines.log)),
+        fetches,
+        shared,
+    })
+}
+
+/// Driver and applier, which several threads may run.
+struct Threads {
+    driver: Mutex<Driver>,
+    applier: Mutex<Applier>,
+    /// A store for the applier. What is committed behind it is queued later.
+    restored: Mutex<Option<Restored>>,
+    peers: Arc<dyn Peers>,
+    fetches: Arc<Queue<Fetch>>,
+    shared: Arc<Shared>,
+}
+
+/// What the thread that ran a turn of the driver does next.
+struct Turn {
+    /// How long the driver has nothing to do unless an input comes in.
+    idle_for: Duration,
+    /// Whether this thread applies the committed entries, because they are small.
+    apply_here: bool,
+}
+
+/// Bytes of committed entries that the writer applies itself rather than wake
+/// another thread for them: a few small commands.
+const APPLIED_BY_WRITER_MAX: usize = 2048;
+
+impl Threads {
+    /// Runs one turn of the driver with these inputs. Entries of at most `small` bytes
+    /// are applied by the caller.
+    fn turn(
+        &self,
+        mut driver: MutexGuard<'_, Driver>,
+        inputs: impl FnOnce(&Inbox) -> Vec<Input>,
+        small: usize,
+    ) -> Turn {
+        let turn = self.shared.contain(|| self.run_driver(&mut driver, inputs, small));
+        turn.unwrap_or(Turn { idle_for: Duration::ZERO, apply_here: false })
+    }
+
+    fn run_driver(
+        &self,
+        driver: &mut Driver,
+        inputs: impl FnOnce(&Inbox) -> Vec<Input>,
+        small: usize,
+    ) -> Turn {
+        let shared = &self.shared;
+        let mut inputs = inputs(&shared.inbox);
+        let now = shared.now();
+        if driver.patience(now).is_zero() {
+            // A tick takes the proposals that were left to the writer, whose disk may stand still.
+            // The other members commit them, and that shows that another one should lead.
+            inputs.extend(shared.inbox.take_all());
+        }
+        let outbox = driver.turn(inputs, now);
+        let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
+        for message in messages {
+            let (kind, to) = (message.r#type(), message.to);
+            let is_snapshot = kind == MessageType::MsgSnapshot;
+            if !self.peers.send(message) {
+                driver.lost(MemberId(to), is_snapshot);
+            }
+        }
+        if let Some(restored) = restored {
+            *self.restored.lock() = Some(restored);
+            shared.committed.wake();
+        }
+        let bytes: usize = committed.iter().map(weight).sum();
+        let is_small = bytes > 0 && bytes <= small;
+        if is_small {
+            shared.committed.add(committed);
+        } else {
+            shared.committed.push(committed);
+        }
+        self.fetches.push(fetches);
+        shared.inbox.write(writes, driver.awaits_commit());
+        if stop && !shared.inbox.has_ended() {
+            shared.inbox.end();
+        }
+        Turn { idle_for: driver.patience(shared.now()), apply_here: is_small }
+    }
+
+    fn drive(&self) {
+        let inbox = &self.shared.inbox;
+        let mut patience = Duration::ZERO;
+        while !inbox.has_ended() {
+            inbox.await_inputs(patience);
+            // A read of a client fails on a thread that does not belong to the member.
+            if let Some(reason) = self.shared.reader.disk_failure() {
+                self.shared.crash.record(&reason);
+            }
+            patience = self.turn(self.driver.lock(), Inbox::take_beside_writer, 0).idle_for;
+        }
+    }
+
+    fn write(&self, writer: &Writer) {
+        let mut waiting = VecDeque::new();
+        while let Some(writes) = self.shared.inbox.await_writes() {
+            waiting.extend(writes);
+            if waiting.is_empty() {
+                self.turn(self.driver.lock(), Inbox::take_all, 0);
+            }
+            while !waiting.is_empty() && self.shared.crash.reason().is_none() {
+                let persisted = Input::Persisted(writer.turn(&mut waiting));
+                let inputs = |inbox: &Inbox| {
+                    let mut inputs = vec![persisted];
+                    inputs.extend(inbox.take_behind_write());
+                    inputs
+                };
+                if self.turn(self.driver.lock(), inputs, APPLIED_BY_WRITER_MAX).apply_here {
+                    self.apply_small();
+                }
+            }
+        }
+    }
+
+    /// Runs a turn on the thread of the connections. That thread applies nothing: a small entry
+    /// may delete a million keys, and heartbeats must not wait for it.
+    fn turn_for_peers(&self) {
+        let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
+        // `Running::stop` does not wait for this thread. The inbox ends under the same lock.
+        if !inbox.has_ended() {
+            self.turn(driver, Inbox::take_beside_writer, 0);
+        }
+    }
+
+    /// Applies what is committed, unless the applier is running: then it takes
+    /// these entries too.
+    fn apply_small(&self) {
+        let Some(mut applier) = self.applier.try_lock() else { return };
+        let vitals = &self.shared.progress.vitals;
+        vitals.set_writer_applies(true);
+        self.apply_committed(&mut applier);
+        vitals.set_writer_applies(false);
+        if applier.has_chores() {
+            self.shared.committed.wake();
+        }
+    }
+
+    /// Applies what is committed, to the store that belongs to it.
+    fn apply_committed(&self, applier: &mut Applier) {
+        // In this order: entries behind a new store are queued after it.
+        let entries = self.shared.committed.take();
+        self.shared.contain(|| {
+            if let Some(restored) = self.restored.lock().take() {
+                applier.replace(restored);
+            }
+            applier.turn(entries);
+        });
+    }
+
+    fn fetch(&self, log: &dyn Engine) {
+        while self.fetches.wait(None) {
+            for fetch in self.fetches.take() {
+                self.shared.inbox.push(Input::Fetched(fetch.read(log)));
+            }
+        }
+    }
+
+    fn apply(&self, flushes: &Queue<()>) {
+        // The last run may have left a compaction unfinished, and no entry may come for long.
+        let mut patience = Some(Duration::ZERO);
+        while self.shared.committed.wait(patience) {
+            let mut applier = self.applier.lock();
+            self.apply_committed(&mut applier);
+            patience = self.shared.contain(|| applier.maybe_purge()).flatten();
+            if applier.take_flush_due() {
+                flushes.wake();
+            }
+        }
+        // A store may have arrived with the end: the log names it already.
+        self.apply_committed(&mut self.applier.lock());
+    }
+}
+
+/// Runs turns on the thread of the connections. It is a task of its own, so that messages which
+/// arrive together share a turn.
+async fn take_messages(member: Weak<Threads>, inbox: Inbox) {
+    loop {
+        inbox.await_messages().await;
+        match member.upgrade() {
+            Some(member) => member.turn_for_peers(),
+            None => return,
+        }
+        // The connections send and receive now, however many inputs the clients have.
+        tokio::task::yield_now().await;
+    }
+}
+
+fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher {
+    if flusher.is_upgrade_due() {
+        flushes.wake();
+    }
+    shared.contain(|| flusher.report_start());
+    // Not a part of the turn, so that it does not delay the last flush of a member that stops.
+    let merge_tables = || {
+        if shared.contain(|| shared.reader.merge_tables()) == Some(true) {
+            flushes.wake();
+        }
+    };
+    merge_tables();
+    while flushes.wait(Some(FLUSH_EVERY)) {
+        shared.contain(|| flusher.turn());
+        merge_tables();
+    }
+    flusher
+}
+
+/// Starts a thread of the member. Its result is `None` after a crash.
+fn spawn<T: Send + 'static>(
+    name: &'static str,
+    shared: &Arc<Shared>,
+    body: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<Option<T>> {
+    let shared = shared.clone();
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || shared.contain(body))
+        .unwrap_or_else(|why| panic!("cannot start thread {name}: {why}"))
+}
+
+fn join<T>(thread: JoinHandle<Option<T>>) -> Option<T> {
+    thread.join().ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::OnceLock;
+    use std::sync::atomic::Ordering;
+
+    use tokio::sync::Notify;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::replica::tests::{Disk, follow, options, put, submit, until};
+    use crate::replica::{NoPeers, SystemClock};
+    use kat_proto::kat::peer::Message;
+
+    /// The other voters, which answer at once.
+    #[derive(Default)]
+    struct Followers {
+        inbox: OnceLock<Inbox>,
+        asked_to_lead: Notify,
+    }
+
+    impl Peers for Followers {
+        fn send(&self, message: Message) -> bool {
+            if message.r#type() == MessageType::MsgTimeoutNow {
+                self.asked_to_lead.notify_one();
+            }
+            if let Some((inbox, answer)) = self.inbox.get().zip(follow(&message)) {
+                inbox.push(Input::Message(answer));
+            }
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn a_leader_hands_over_when_its_disk_stands_still_between_two_entries() {
+        let (disk, followers) = (Disk::of(3), Arc::new(Followers::default()));
+        let running = start(disk.engines(), Arc::new(SystemClock), followers.clone(), &options());
+        let running = running.unwrap();
+        let replica = running.replica();
+        followers.inbox.get_or_init(|| replica.shared().inbox.clone());
+        until(|| replica.shared().lessor.leads()).await;
+        // The commit index is written without a sync, when this member has the whole log.
+        disk.log.shuts_at_write.store(true, Ordering::SeqCst);
+        // A writer that is late writes it with a sync instead, so one put may not be enough.
+        while disk.log.shuts_at_write.load(Ordering::SeqCst) {
+            let _before = submit(&replica, put("before", 1));
+            let is_shut = until(|| !disk.log.shuts_at_write.load(Ordering::SeqCst));
+            timeout(Duration::from_secs(1), is_shut).await.ok();
+        }
+        let _after = submit(&replica, put("after", 1));
+        let asked = timeout(Duration::from_secs(30), followers.asked_to_lead.notified()).await;
+        disk.log.open();
+        running.stop();
+        assert!(asked.is_ok(), "no other member was asked to lead");
+    }
+
+    #[tokio::test]
+    async fn the_stop_of_a_stuck_member_returns_and_fails_its_callers() {
+        let disk = Disk::of(1);
+        let running = start(disk.engines(), Arc::new(SystemClock), Arc::new(NoPeers), &options());
+        let running = running.unwrap();
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        disk.log.shut();
+        let outcome = submit(&replica, put("a", 1));
+        let mut polls = tokio::time::interval(Duration::from_millis(50));
+        let reported = async {
+            while replica.stall().is_none_or(|stall| stall.part != Part::LogWrites) {
+                polls.tick().await;
+            }
+        };
+        timeout(Duration::from_secs(120), reported).await.unwrap();
+        running.stop();
+        assert!(replica.crash_reason().is_some_and(|why| why.contains("stuck")));
+        assert!(!outcome.await.is_ok_and(|outcome| outcome.is_ok()));
+        disk.log.open();
+    }
+}

@@ -1,0 +1,253 @@
+//! Snapshots between members: a store that a raft leader has sent takes the place of the
+//! store of a follower that has fallen too far behind.
+//!
+//! ```text
+//!   connection        driver                writer              applier
+//!   import ──▶ raft: is it needed? ──▶ one batch: the log ──▶ replace
+//!   (a new            (answer)          begins behind it, and   (readers, leases,
+//!   generation)                         names the generation)    watchers)
+//! ```
+//!
+//! - The store is durable in an engine of its own before raft hears of it.
+//! - A crash before the batch of the log leaves the old store and the old log; a crash
+//!   after it the new ones. An engine that no log names is removed at the next start.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::sync::atomic::Ordering;
+
+use tokio::sync::oneshot;
+
+use super::inbox::Input;
+use super::open::Unusable;
+use super::received::{Received, Restored};
+use super::replica::Replica;
+use crate::engine::Engine;
+use crate::store::stock::{self, Roster, Source, Unreadable, Votes};
+use crate::store::{self, ImportError, Imported, Membership, Store};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::kat::peer;
+
+impl Replica {
+    /// Writes the store that comes with a message of raft into a new generation of the
+    /// state engine, and opens it. This blocks, for as long as the store is large.
+    ///
+    /// # Errors
+    /// The stream ends early or is damaged, or a newer version of kat wrote it. Nothing of it
+    /// stays on the disk then.
+    pub fn import(&self, message: peer::Message, stream: impl Read) -> Result<Received, Unusable> {
+        let cluster = self.identity().cluster;
+        self.import_with(message, |engine| Store::import_stream(engine, stream, cluster))
+    }
+
+    /// Creates a file for the database that comes with a snapshot in etcd's form.
+    #[doc(hidden)]
+    pub fn scratch_file(&self) -> io::Result<File> {
+        self.shared().generations.scratch_file()
+    }
+
+    /// Does the same as [`Replica::import`] for a snapshot in etcd's form, which only the leader of
+    /// a compatible cluster sends.
+    #[doc(hidden)]
+    pub fn import_etcd(
+        &self,
+        mut message: peer::Message,
+        database: impl Read + Seek,
+    ) -> Result<Received, Unusable> {
+        let snapshot = message.snapshot.take().unwrap_or_default();
+        let cluster = self.identity().cluster;
+        self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
+    }
+
+    /// Checks the message of a snapshot in etcd's form for keys of the v2 API. A new member refuses
+    /// them, as a takeover does. Any other ignores them, as it does v2 writes in the log.
+    #[doc(hidden)]
+    pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
+        let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
+        if !matches!(v2_store, Some(Err(Unreadable::V2Data))) {
+            return Ok(());
+        }
+        if self.reader().members().is_empty() {
+            return Err("the cluster has v2 data, which kat does not serve");
+        }
+        tracing::warn!("the leader's snapshot has v2 data, which this member does not keep");
+        Ok(())
+    }
+
+    fn import_with(
+        &self,
+        message: peer::Message,
+        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
+    ) -> Result<Received, Unusable> {
+        let (shared, imports) = (self.shared(), &self.counters().imports);
+        let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
+        imports.inc();
+        let received = self.import_store(message, fill, generation);
+        imports.dec();
+        received.inspect_err(|_why| shared.generations.remove(generation))
+    }
+
+    fn import_store(
+        &self,
+        mut message: peer::Message,
+        fill: impl FnOnce(&dyn Engine) -> Result<Imported, ImportError>,
+        generation: u64,
+    ) -> Result<Received, Unusable> {
+        let shared = self.shared();
+        let engine = shared.generations.open(generation);
+        let engine = engine.map_err(|why| Unusable::Damaged(format!("a new store: {why}")))?;
+        let damaged = |why: store::Damaged| Unusable::Damaged(why.to_string());
+        let imported = fill(&*engine).map_err(|why| match why {
+            ImportError::Newer(writer) => Unusable::Newer(writer),
+            ImportError::Damaged(why) => damaged(why),
+        })?;
+        let store = Store::open(engine, &shared.store_options).map_err(damaged)?;
+        let (index, term) = (imported.index, imported.term);
+        let metadata = peer::SnapshotMetadata {
+            conf_state: Some(conf_state(&store.reader().membership())),
+            index: index.0,
+            term: term.0,
+        };
+        message.snapshot = Some(peer::Snapshot { metadata: Some(metadata), ..Default::default() });
+        Ok(Received::new(message, Restored { store, generation, index, term }))
+    }
+
+    /// Offers a store to raft. If it is needed, it takes the place of the old one soon.
+    /// Otherwise the answer gives it back, for [`Replica::discard`].
+    pub fn install(&self, received: Received) -> oneshot::Receiver<Result<(), Box<Received>>> {
+        let (answer, decision) = oneshot::channel();
+        self.shared().inbox.push(Input::Snapshot(Box::new(received), answer));
+        decision
+    }
+
+    /// Closes a store that raft does not need, and removes its files. This blocks.
+    pub fn discard(&self, received: Received) {
+        let generation = received.generation();
+        drop(received);
+        self.shared().generations.remove(generation);
+    }
+}
+
+/// Writes the store of a snapshot in etcd's form into an empty engine.
+pub fn import_etcd(
+    engine: &dyn Engine,
+    cluster: ClusterId,
+    snapshot: &peer::Snapshot,
+    mut database: impl Read + Seek,
+) -> Result<Imported, ImportError> {
+    let bad = |why: &dyn Display| store::Damaged(format!("bad snapshot: {why}"));
+    let mut facts = stock::inspect(&mut database).map_err(|why| bad(&why))?;
+    facts.forget_outdated();
+    let (index, term) = snapshot.metadata.as_ref().map_or((0, 0), |it| (it.index, it.term));
+    if facts.index.0 > index || term == 0 {
+        return Err(bad(&format!("its database holds entry {}, not {index}", facts.index)).into());
+    }
+    let roster = facts.needs_roster().then(|| Roster::from_snapshot(snapshot));
+    let roster = roster.transpose().map_err(|why| bad(&why))?;
+    let roster = roster.filter(|roster| !roster.members().is_empty());
+    let list = roster.as_ref().map_or(facts.members, Roster::members);
+    let votes = Votes::of_snapshot(snapshot).unwrap_or_else(|| Votes::of_list(&list));
+    if let Some(voter) = votes.unlisted_voter(&list) {
+        return Err(bad(&format!("raft's voter {voter} is not in the member list")).into());
+    }
+    for member in votes.strangers(&list) {
+        let hint = format!("etcdctl member remove {member}");
+        tracing::warn!(hint, "the leader lists a member that raft does not know: it is left out");
+    }
+    let source = Source { cluster, position: (LogIndex(index), Term(term)), roster, votes };
+    let imported = stock::import(engine, database, &source)?;
+    stock::begin_compatible(engine);
+    Ok(imported)
+}
+
+pub(super) fn conf_state(members: &Membership) -> peer::ConfState {
+    let ids = |members: &[MemberId]| members.iter().map(|member| member.0).collect();
+    peer::ConfState {
+        voters: ids(&members.voters),
+        learners: ids(&members.learners),
+        ..peer::ConfState::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::replica::{NoPeers, found_in_memory, join_in_memory, start_in_memory};
+    use crate::store::{Caller, FORMAT, Request, TokenChange};
+    use kat_proto::etcdserverpb as pb;
+    use kat_proto::ids::LogIndex;
+    use kat_proto::kat::log::{ClusterVersion, MemberAdd};
+
+    /// The store of member 2, which has added member 1 as a learner, and its last entry.
+    async fn sent_store(format: u32) -> (Vec<u8>, LogIndex) {
+        let founder = pb::Member { id: 2, ..pb::Member::default() };
+        let engines = found_in_memory(MemberId(2), vec![founder]);
+        let running = start_in_memory(engines, Arc::new(NoPeers));
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        let member = pb::Member { id: 1, is_learner: true, ..pb::Member::default() };
+        let add = MemberAdd { member: Some(member), learners_max: 1, replaces: 0 };
+        replica.change_members(&Caller::default(), Request::MemberAdd(add)).await.unwrap();
+        let (version, writer) = ("3.7.0".to_owned(), "9.8.7".to_owned());
+        let decision = Request::ClusterVersion(ClusterVersion { version, format, writer });
+        replica.propose(&Caller::default(), decision).await.unwrap();
+        let mut stream = Vec::new();
+        replica.reader().write_stream(&mut stream).unwrap();
+        let applied = replica.reader().applied();
+        running.stop();
+        (stream, applied)
+    }
+
+    #[tokio::test]
+    async fn a_store_of_a_newer_version_is_not_called_damaged() {
+        let (stream, _) = sent_store(FORMAT + 1).await;
+        let running = start_in_memory(join_in_memory(MemberId(1)), Arc::new(NoPeers));
+        let refused = running.replica().import(peer::Message::default(), &*stream);
+        let text = refused.err().unwrap().to_string();
+        assert!(text.starts_with("kat 9.8.7 wrote the store: install"), "{text}");
+        running.stop();
+    }
+
+    #[tokio::test]
+    async fn nothing_stays_of_a_store_that_arrives_in_part() {
+        let (stream, _) = sent_store(FORMAT).await;
+        let engines = join_in_memory(MemberId(1));
+        let running = start_in_memory(engines.clone(), Arc::new(NoPeers));
+        let part = &stream[..stream.len() - 1];
+        let refused = running.replica().import(peer::Message::default(), part).unwrap_err();
+        assert_eq!(refused.to_string(), "store: bad snapshot: it ends early");
+        assert!(engines.states.exists(0) && !engines.states.exists(1));
+        running.stop();
+    }
+
+    #[tokio::test]
+    async fn a_store_that_arrives_ends_logins_and_comes_back_if_it_is_not_needed() {
+        let (stream, index) = sent_store(FORMAT).await;
+        let engines = join_in_memory(MemberId(1));
+        let running = start_in_memory(engines.clone(), Arc::new(NoPeers));
+        let replica = running.replica();
+        let (token, user) = ("alice.0".to_owned(), "alice".to_owned());
+        let login = TokenChange::Assigned { token: token.clone(), user, password: <_>::default() };
+        let shared = replica.shared();
+        shared.tokens.on_applied(vec![login], shared.now());
+        let is_logged_in = || shared.tokens.login(&token, shared.now(), Duration::MAX).is_some();
+        assert!(is_logged_in());
+        let receive = || {
+            let r#type = peer::MessageType::MsgSnapshot.into();
+            let message = peer::Message { r#type, from: 2, to: 1, term: 9, ..Default::default() };
+            replica.import(message, &*stream).unwrap()
+        };
+        replica.install(receive()).await.unwrap().unwrap();
+        replica.applied(index).await;
+        // An entry that the store holds may have revoked it.
+        assert!(!is_logged_in());
+        let refused = replica.install(receive()).await.unwrap().unwrap_err();
+        replica.discard(*refused);
+        assert!(engines.states.exists(1) && !engines.states.exists(2));
+        running.stop();
+    }
+}

@@ -1,0 +1,145 @@
+//! [`Leaving`]: writes a stopped member of a compatible cluster as the files of stock etcd.
+//!
+//! The store becomes the database and a `.snap` file as it is. All later entries go into the WAL,
+//! with the same term and vote.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use prost::Message as _;
+
+use super::log::read_subject;
+use super::snap::write_snap;
+use super::wal::Writer;
+use crate::consensus::{self, Identity, transfer};
+use crate::engine::Engine;
+use crate::replica::open::{Engines, apply_committed};
+use crate::store::stock::{self, Subject, View};
+use kat_proto::ids::{LogIndex, Term};
+use kat_proto::kat::etcd_log::record::Kind;
+use kat_proto::kat::etcd_log::{self, SnapshotRecord};
+
+/// The reason why a member cannot go back to etcd.
+#[derive(Debug, thiserror::Error)]
+pub enum NoWayBack {
+    #[error("its migration is finished, or kat has created its cluster")]
+    Finished,
+    #[error("its migration is finished, or the command that finishes it has begun")]
+    Finishing,
+    #[error("etcd 3.4 would misread entry {0}")]
+    Misread(u64),
+    #[error("{0}")]
+    Damaged(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<consensus::Damaged> for NoWayBack {
+    fn from(why: consensus::Damaged) -> NoWayBack {
+        NoWayBack::Damaged(why.to_string())
+    }
+}
+
+/// A member that can go back to etcd.
+pub struct Leaving {
+    log: Arc<dyn Engine>,
+    state: Arc<dyn Engine>,
+    identity: Identity,
+    view: View,
+    log_bytes: u64,
+}
+
+impl Leaving {
+    /// Checks that etcd can continue the log of a member. If 3.4 would misread an entry, the
+    /// committed ones are applied first.
+    pub fn new(engines: &Engines) -> Result<Leaving, NoWayBack> {
+        match Leaving::check(engines) {
+            Err(NoWayBack::Misread(_)) => {
+                apply_committed(engines).map_err(|why| NoWayBack::Damaged(why.to_string()))?;
+                Leaving::check(engines)
+            }
+            checked => checked,
+        }
+    }
+
+    fn check(engines: &Engines) -> Result<Leaving, NoWayBack> {
+        let (log, generation) = (Arc::clone(&engines.log), consensus::generation(&*engines.log)?);
+        let missing = |what: String| NoWayBack::Damaged(format!("{what} is missing"));
+        if !engines.states.exists(generation) {
+            return Err(missing(engines.states.place(generation)));
+        }
+        let state = engines.states.open(generation);
+        let state = state.map_err(|why| NoWayBack::Damaged(why.to_string()))?;
+        let identity = consensus::identity(&*log).ok_or_else(|| missing("its id".to_owned()))?;
+        let view = stock::view(&*state)?;
+        if !view.is_compatible {
+            return Err(NoWayBack::Finished);
+        }
+        if transfer::is_way_back_closed(&*log) {
+            return Err(NoWayBack::Finishing);
+        }
+        let is_34 = view.roster.version().is_some_and(|version| version.starts_with("3.4."));
+        let mut log_bytes = 0;
+        transfer::export(&*log, view.position.0, |entry| {
+            let (index, data) = (entry.index, &entry.data);
+            log_bytes += data.len() as u64;
+            // An entry that kat cannot read is a reason to go back, unless it is one of kat.
+            let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);
+            match read_subject(entry) {
+                _ if is_own => Err(NoWayBack::Finishing),
+                Ok(Subject::MembersSince35 | Subject::PasswordHash) if is_34 => {
+                    Err(NoWayBack::Misread(index))
+                }
+                _ => Ok(()),
+            }
+        })?;
+        Ok(Leaving { log, state, identity, view, log_bytes })
+    }
+
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// Returns the last entry that the database holds.
+    pub fn position(&self) -> (LogIndex, Term) {
+        self.view.position
+    }
+
+    pub fn cluster_version(&self) -> Option<&String> {
+        self.view.roster.version()
+    }
+
+    /// Returns about how many bytes the database and the WAL take.
+    pub fn bytes(&self) -> (u64, u64) {
+        (self.state.disk_bytes(), self.log_bytes)
+    }
+
+    pub fn write_database(&self, file: &mut impl Write) -> io::Result<()> {
+        stock::export(&*self.state, |_view| file).map(drop)
+    }
+
+    /// Returns the `.snap` file; a member that has applied nothing has none.
+    pub fn snap(&self) -> Option<Vec<u8>> {
+        (self.view.position.0.0 > 0).then(|| write_snap(&self.view))
+    }
+
+    /// Writes the only file of the WAL.
+    pub fn write_wal(&self, file: &mut impl Write) -> Result<(), NoWayBack> {
+        let mut wal = Writer::default();
+        let Identity { cluster, member } = self.identity;
+        wal.write(file, Kind::Checksum, &())?;
+        let identity = etcd_log::Identity { member: member.0, cluster: cluster.0 };
+        wal.write(file, Kind::Identity, &identity)?;
+        let start = SnapshotRecord { index: Some(0), term: Some(0), conf_state: None };
+        wal.write(file, Kind::Snapshot, &start)?;
+        if let Some(it) = self.view.raft_snapshot().metadata.filter(|it| it.index > 0) {
+            let conf_state = it.conf_state.map(|members| members.encode_to_vec().into());
+            let record = SnapshotRecord { index: Some(it.index), term: Some(it.term), conf_state };
+            wal.write(file, Kind::Snapshot, &record)?;
+        }
+        let hard_state = transfer::export(&*self.log, self.view.position.0, |entry| {
+            wal.write(file, Kind::Entry, &entry).map_err(NoWayBack::Io)
+        })?;
+        Ok(wal.write(file, Kind::HardState, &hard_state)?)
+    }
+}

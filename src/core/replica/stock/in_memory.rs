@@ -1,0 +1,95 @@
+//! A migration without files, for the simulator and the fuzzer. It runs the same conversions as
+//! the agent.
+
+use std::io::Cursor;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::back::Leaving;
+use super::log::EtcdLog;
+use super::members::Base;
+use super::snap::read_base;
+use super::takeover::Takeover;
+use crate::consensus::set_first_boot;
+use crate::replica::failure::Outcome;
+use crate::replica::open::Engines;
+use crate::replica::received::Received;
+use crate::replica::replica::Replica;
+use crate::store::stock::{self, Limits};
+use kat_proto::kat::peer;
+
+/// The files of a stock member.
+#[derive(Clone, Debug, Default)]
+pub struct EtcdFiles {
+    #[doc(hidden)]
+    pub database: Vec<u8>,
+    #[doc(hidden)]
+    pub snap: Option<Vec<u8>>,
+    #[doc(hidden)]
+    pub wal: Vec<u8>,
+}
+
+impl EtcdFiles {
+    /// Converts a stopped member; `None` if it has no way back.
+    pub fn of(engines: &Engines) -> Option<EtcdFiles> {
+        let member = Leaving::new(engines).ok()?;
+        let mut files = EtcdFiles { snap: member.snap(), ..EtcdFiles::default() };
+        member.write_database(&mut files.database).ok()?;
+        member.write_wal(&mut files.wal).ok()?;
+        Some(files)
+    }
+
+    /// Writes a member into empty engines, which counts its boots from `boot`.
+    ///
+    /// # Errors
+    /// The reason why the files are refused.
+    pub fn take_over(
+        &self,
+        engines: &Engines,
+        boot: u64,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let log = EtcdLog::read(vec![(String::new(), Cursor::new(&self.wal))])?;
+        let mut facts = stock::inspect(Cursor::new(&self.database))?;
+        let base = match log.snapshots().next().zip(self.snap.clone()) {
+            Some(((index, _), file)) => read_base(index, Bytes::from(file), facts.needs_roster())?,
+            None => Base::empty(facts.needs_roster()),
+        };
+        let mut takeover = Takeover::new(log, &mut facts, base, Limits::default())?;
+        let state = engines.states.open(0)?;
+        stock::import(&*state, Cursor::new(&self.database), takeover.source())?;
+        stock::begin_compatible(&*state);
+        takeover.write_log(&*engines.log)?;
+        set_first_boot(&*engines.log, boot);
+        Ok(())
+    }
+}
+
+/// Makes a new member compatible.
+pub fn begin_compatible(engines: &Engines) {
+    stock::begin_compatible(&*engines.states.open(0).expect("the member exists"));
+}
+
+/// Returns the database of a compatible member, and sets the snapshot of the message that goes
+/// with it; `None` for any other member.
+pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>> {
+    let written = replica.reader().export_for_etcd(|view| {
+        message.snapshot = Some(view.raft_snapshot());
+        Vec::new()
+    });
+    written.ok()
+}
+
+/// Imports the result of [`export`].
+///
+/// # Panics
+/// It is refused.
+pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> Received {
+    replica.import_etcd(message, Cursor::new(database)).expect("a member has written the snapshot")
+}
+
+/// Proposes the end of the migration on a leader; `None` if it is finished there.
+pub fn finish(replica: &Replica) -> Option<oneshot::Receiver<Outcome>> {
+    let members = replica.reader().is_compatible().then(|| replica.reader().membership())?;
+    replica.submit_finish(members, "3.7.0".to_owned()).ok()
+}

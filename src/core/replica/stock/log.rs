@@ -1,0 +1,243 @@
+//! [`EtcdLog`]: the records of etcd's WAL, and the entries that they amount to.
+//!
+//! The WAL is append-only, so an entry replaces those at and after its index. Only the positions
+//! of entries stay in memory.
+
+use std::io::{Read, Seek};
+
+use prost::Message;
+
+use super::unfit::{Unfit, damaged};
+use super::wal::{self, Reader};
+use crate::consensus::{Identity, transfer};
+use crate::store::stock::{Facts, Subject, Unreadable, is_etcd_entry, subject};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_proto::kat::etcd_log::record::Kind;
+use kat_proto::kat::etcd_log::{self, Record, SnapshotRecord};
+use kat_proto::kat::peer::{self, EntryType};
+
+/// No index or term may reach this, because raft adds to them.
+const COUNT_MAX: u64 = 1 << 62;
+
+/// The position of an entry in the log and in the files.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Located {
+    pub(super) index: u64,
+    pub(super) term: u64,
+    pub(super) bytes: u64,
+    /// `None` if kat cannot read the entry.
+    pub(super) subject: Option<Subject>,
+    file: usize,
+    offset: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Event {
+    Entry(Located),
+    /// An index and its term.
+    Snapshot(u64, u64),
+}
+
+/// The WAL of a stopped member.
+pub struct EtcdLog<F> {
+    files: Vec<F>,
+    identity: Identity,
+    hard_state: peer::HardState,
+    events: Vec<Event>,
+    has_commands: bool,
+}
+
+/// The log that continues a database.
+pub(super) struct Aligned {
+    /// The last entry that the database holds.
+    pub(super) position: (LogIndex, Term),
+    /// Consecutive entries. If there are any, they include that position or begin right after it.
+    pub(super) entries: Vec<Located>,
+    pub(super) hard_state: peer::HardState,
+}
+
+impl<F: Read + Seek> EtcdLog<F> {
+    /// Reads and verifies the files of a WAL, which come with their names, the oldest first.
+    pub fn read(files: Vec<(String, F)>) -> Result<EtcdLog<F>, Unfit> {
+        let identity = Identity { cluster: ClusterId(0), member: MemberId(0) };
+        let (hard_state, events) = Default::default();
+        let mut log =
+            EtcdLog { files: Vec::new(), identity, hard_state, events, has_commands: false };
+        let (mut reader, count) = (Reader::default(), files.len());
+        for (name, mut file) in files {
+            let is_last = log.files.len() + 1 == count;
+            let read = reader.read(&mut file, is_last, |offset, record| log.take(offset, record));
+            read.map_err(|why| match why {
+                Unfit::Damaged(why) => damaged(format!("{name}: {why}")),
+                other => other,
+            })?;
+            log.files.push(file);
+        }
+        if log.identity.member.0 == 0 || log.identity.cluster.0 == 0 {
+            return Err(damaged("it names no member"));
+        }
+        Ok(log)
+    }
+
+    fn take(&mut self, offset: u64, record: Record) -> Result<(), Unfit> {
+        let numbers = match record.kind() {
+            Kind::Identity => {
+                let etcd_log::Identity { member, cluster } = decode(record)?;
+                let identity = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
+                if self.identity.member.0 != 0 && self.identity != identity {
+                    return Err(damaged("it belongs to another member than the files before"));
+                }
+                self.identity = identity;
+                return Ok(());
+            }
+            Kind::Entry => {
+                let entry: peer::Entry = decode(record)?;
+                let (index, term, bytes) = (entry.index, entry.term, entry.data.len() as u64);
+                self.has_commands |= entry.r#type() != EntryType::ConfChange;
+                let (file, subject) = (self.files.len(), read_subject(entry).ok());
+                let located = Located { index, term, bytes, subject, file, offset };
+                self.events.push(Event::Entry(located));
+                // There is no entry 0.
+                [index.wrapping_sub(1), term.wrapping_sub(1)]
+            }
+            Kind::HardState => {
+                self.hard_state = decode(record)?;
+                [self.hard_state.commit, self.hard_state.term]
+            }
+            Kind::Snapshot => {
+                let snapshot: SnapshotRecord = decode(record)?;
+                self.events.push(Event::Snapshot(snapshot.index(), snapshot.term()));
+                [snapshot.index(), snapshot.term()]
+            }
+            Kind::Checksum | Kind::None => return Ok(()),
+        };
+        match numbers.iter().all(|number| *number < COUNT_MAX) {
+            true => Ok(()),
+            false => Err(damaged(format!("the record at byte {offset} has a bad index or term"))),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// Returns the snapshots that count, the newest first: a crash may have left the record of one
+    /// that was never committed.
+    pub fn snapshots(&self) -> impl Iterator<Item = (LogIndex, Term)> {
+        self.events.iter().rev().filter_map(|event| match *event {
+            Event::Snapshot(index, term) if (1..=self.hard_state.commit).contains(&index) => {
+                Some((LogIndex(index), Term(term)))
+            }
+            _ => None,
+        })
+    }
+
+    /// Tells whether a restore has written the log, and etcd has not served from it since.
+    pub fn is_restored(&self) -> bool {
+        let newest = self.snapshots().next().map(|(index, _)| index.0);
+        !self.has_commands && self.hard_state.term == 1 && newest == Some(self.hard_state.commit)
+    }
+
+    /// Reads an entry again.
+    pub(super) fn entry(&mut self, located: &Located) -> Result<peer::Entry, Unfit> {
+        decode(wal::read_at(&mut self.files[located.file], located.offset)?)
+    }
+
+    /// Returns an error for an entry that kat cannot read.
+    pub(super) fn check(&mut self, located: &Located) -> Result<(), Unfit> {
+        if located.subject.is_none() {
+            read_subject(self.entry(located)?)
+                .map_err(|why| Unfit::of_entry(located.index, why))?;
+        }
+        Ok(())
+    }
+
+    /// Finds the entries that continue a database.
+    pub(super) fn align(&self, database: &Facts) -> Result<Aligned, Unfit> {
+        let applied = database.index.0;
+        if applied.max(database.term.0) >= COUNT_MAX {
+            return Err(damaged("the database has a bad index or term"));
+        }
+        let mut entries = self.resolve(applied)?;
+        let of_snapshot = self.snapshots().find(|(index, _)| index.0 == applied);
+        let term = match (of_snapshot, find(&entries, applied), database.term.0) {
+            _ if applied == 0 => 0,
+            (Some((_, term)), _, _) => term.0,
+            (None, Some(entry), term) if term == 0 || applied <= self.hard_state.commit => {
+                entry.term
+            }
+            (None, None, 0) => return Err(damaged(format!("entry {applied} is missing"))),
+            // The database may be ahead of the log: etcd applies what a quorum has written.
+            (None, _, term) => term,
+        };
+        let continues = match (entries.first(), find(&entries, applied)) {
+            (_, Some(entry)) => entry.term == term,
+            (Some(first), None) if first.index > applied + 1 => {
+                return Err(damaged(format!("entry {} is missing", applied + 1)));
+            }
+            (first, None) => first.is_some_and(|first| first.index > applied && first.term >= term),
+        };
+        if !continues {
+            entries.clear();
+        }
+        let last = entries.last().map_or((applied, term), |entry| (entry.index, entry.term));
+        let mut hard_state = self.hard_state;
+        if hard_state.commit > last.0 {
+            return Err(damaged(format!("entry {} is committed, and missing", last.0 + 1)));
+        }
+        hard_state.commit = hard_state.commit.max(applied);
+        if last.1 > hard_state.term {
+            (hard_state.term, hard_state.vote) = (last.1, 0);
+        }
+        Ok(Aligned { position: (LogIndex(applied), Term(term)), entries, hard_state })
+    }
+
+    /// Returns the entries that were not replaced, from the last gap on.
+    fn resolve(&self, applied: u64) -> Result<Vec<Located>, Unfit> {
+        let mut entries: Vec<Located> = Vec::new();
+        for event in &self.events {
+            match *event {
+                Event::Entry(entry) => {
+                    entries.truncate(entries.partition_point(|it| it.index < entry.index));
+                    match entries.last() {
+                        Some(last) if last.index + 1 == entry.index && last.term <= entry.term => {}
+                        Some(last) if entry.index > applied + 1 => {
+                            let (index, last) = (entry.index, last.index);
+                            return Err(damaged(format!("entry {index} does not follow {last}")));
+                        }
+                        _ => entries.clear(),
+                    }
+                    entries.push(entry);
+                }
+                // A snapshot of the leader has replaced the log.
+                Event::Snapshot(index, term) if index <= applied.min(self.hard_state.commit) => {
+                    let is_older = entries.first().is_some_and(|first| index < first.index);
+                    if !is_older && find(&entries, index).is_none_or(|it| it.term != term) {
+                        entries.clear();
+                    }
+                }
+                Event::Snapshot(..) => {}
+            }
+        }
+        Ok(entries)
+    }
+}
+
+/// Finds an index in consecutive entries.
+fn find(entries: &[Located], index: u64) -> Option<&Located> {
+    entries.get(usize::try_from(index.checked_sub(entries.first()?.index)?).ok()?)
+}
+
+fn decode<T: Message + Default>(record: Record) -> Result<T, Unfit> {
+    T::decode(record.data).map_err(damaged)
+}
+
+/// Returns the subject of an entry, if it is one of etcd that kat can apply.
+pub(super) fn read_subject(entry: peer::Entry) -> Result<Subject, Unreadable> {
+    let is_known = entry.r#type() != EntryType::ConfChangeV2 && entry.context.is_empty();
+    let data = transfer::payload(entry).map_err(Unreadable::Malformed)?;
+    if !is_known || !data.is_empty() && !is_etcd_entry(&data) {
+        return Err(Unreadable::Malformed("etcd writes no such entry".to_owned()));
+    }
+    subject(&data)
+}

@@ -1,0 +1,238 @@
+//! [`Configuration`]: the member list and the raft configuration of a stock member, as its
+//! snapshot, its WAL and its database give them. `store/stock/votes.rs` says how the two differ.
+
+use bytes::Bytes;
+
+use super::unfit::Unfit;
+use crate::store::stock::{Facts, Limits, Roster, Updates, Votes};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::LogIndex;
+
+/// The contents of the newest `.snap` file.
+pub struct Base {
+    pub(crate) index: LogIndex,
+    /// The v2 store, if the members of the database may be outdated.
+    pub(crate) roster: Option<Roster>,
+    pub(crate) votes: Option<Votes>,
+}
+
+impl Base {
+    /// Returns the state before the first entry.
+    pub fn empty(needs_roster: bool) -> Base {
+        Base { index: LogIndex(0), roster: needs_roster.then(Roster::default), votes: None }
+    }
+}
+
+/// An entry that changes the members or the cluster version, and its index.
+pub(super) type Change = (u64, Bytes);
+
+/// The members at some entry.
+#[derive(Clone)]
+pub(super) struct Configuration {
+    /// The members as etcd lists them.
+    pub(super) roster: Roster,
+    pub(super) votes: Votes,
+}
+
+impl Configuration {
+    /// Returns the members at the last entry of a database. `changes` are those between the base
+    /// and that entry; `None` if the WAL lacks some.
+    pub(super) fn of(
+        base: Base,
+        changes: Option<&[Change]>,
+        database: &Facts,
+        limits: Limits,
+    ) -> Result<Configuration, Unfit> {
+        let Some(roster) = base.roster else {
+            return Ok(Configuration::of_database(base.votes, changes, database));
+        };
+        let votes = base.votes.unwrap_or_else(|| Votes::of_list(&roster.members()));
+        let (base, changes) = (Configuration { roster, votes }, changes.unwrap_or_default());
+        let older = base.clone().replay(changes, limits, Updates::OverwriteRole)?;
+        let newer = base.replay(changes, limits, Updates::KeepRole)?;
+        // No file names the patch release, but from 3.5 on the database records the result.
+        let is_older = database.votes.as_ref().is_none_or(|it| *it == older.votes);
+        let is_known = database.votes.is_none() || older.votes != newer.votes;
+        Ok(if is_older && is_known { older } else { newer })
+    }
+
+    /// From 3.6 on, the database has the list.
+    fn of_database(
+        base: Option<Votes>,
+        changes: Option<&[Change]>,
+        database: &Facts,
+    ) -> Configuration {
+        let (list, recorded) = (&database.members, database.votes.clone().unwrap_or_default());
+        let mut votes = base.unwrap_or_default();
+        match changes {
+            _ if database.storage >= Some((3, 7)) => votes = Votes::of_list(list),
+            Some(changes) => {
+                changes.iter().for_each(|(_, data)| votes.follow_applied(data, list, &recorded));
+            }
+            None => votes.catch_up(list, &recorded),
+        }
+        let roster = Roster::new(list.clone(), database.cluster_version.as_ref());
+        Configuration { roster, votes }
+    }
+
+    fn replay(
+        mut self,
+        changes: &[Change],
+        limits: Limits,
+        updates: Updates,
+    ) -> Result<Configuration, Unfit> {
+        for (index, data) in changes {
+            let followed = self.roster.follow(&mut self.votes, data, limits, updates);
+            followed.map_err(|why| Unfit::of_entry(*index, why))?;
+        }
+        Ok(self)
+    }
+
+    /// Refuses a list with other members than raft has: kat would check changes against another
+    /// list than stock members do.
+    pub(super) fn check(&self) -> Result<(), Unfit> {
+        let list = self.roster.members();
+        if let Some(voter) = self.votes.unlisted_voter(&list) {
+            return Err(Unfit::UnlistedVoter(voter));
+        }
+        let strangers = self.votes.strangers(&list);
+        if strangers.is_empty() { Ok(()) } else { Err(Unfit::Strangers(strangers)) }
+    }
+
+    /// Returns the members that are listed with another role than raft gives them, as listed.
+    pub(super) fn mislisted(&self) -> Vec<Member> {
+        let (mut list, assigned) =
+            (self.roster.members(), self.votes.assign(self.roster.members()));
+        list.retain(|member| !assigned.contains(member));
+        list
+    }
+
+    /// Returns the members after kat has applied later entries.
+    ///
+    /// # Errors
+    /// Stock members may have got other voters from those entries.
+    pub(super) fn after(&self, changes: &[Change], limits: Limits) -> Result<Roster, Unfit> {
+        let mut own = self.clone();
+        self.votes.assign(self.roster.members()).into_iter().for_each(|it| own.roster.set(it));
+        let own = own.replay(changes, limits, Updates::KeepRole)?;
+        let is_fixed = self.roster.version().is_some_and(|version| version.starts_with("3.7."));
+        let updates = if is_fixed { Updates::KeepRole } else { Updates::OverwriteRole };
+        let stock = self.clone().replay(changes, limits, updates)?;
+        match own.votes.voters().eq(stock.votes.voters()) {
+            true => Ok(own.roster),
+            false => Err(Unfit::OpenPromotion),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use kat_proto::kat::CONF_CHANGE_TAG;
+    use kat_proto::kat::etcd_log::ConfChange;
+    use kat_proto::kat::etcd_log::conf_change::Kind;
+
+    /// Reads a list. `v1` is voter 1, and `l2` learner 2.
+    fn list(text: &str) -> Vec<Member> {
+        let member = |word: &str| {
+            let (id, is_learner) = (word[1..].parse().unwrap(), word.starts_with('l'));
+            Member { id, is_learner, peer_ur_ls: vec![format!("{id}")], ..Member::default() }
+        };
+        text.split_whitespace().map(member).collect()
+    }
+
+    fn votes(text: &str) -> Option<Votes> {
+        (!text.is_empty()).then(|| Votes::of_list(&list(text)))
+    }
+
+    /// Reads changes. `v` and `l` add, `p` promotes and `r` removes a member; `u` updates it as
+    /// etcd does, and `k` as kat updates a learner.
+    fn changes(text: &str) -> Vec<Change> {
+        let change = |word: &str| {
+            let member: u64 = word[1..].parse().unwrap();
+            let (kind, flag) = match &word[..1] {
+                "v" => (Kind::AddVoter, ""),
+                "l" => (Kind::AddLearner, r#","isLearner":true"#),
+                "p" => (Kind::AddVoter, r#","isPromote":true"#),
+                "r" => (Kind::Remove, ""),
+                "u" => (Kind::Update, ""),
+                _ => (Kind::Update, r#","isLearner":true"#),
+            };
+            let context = format!(r#"{{"id":{member},"peerURLs":["{member}"]{flag}}}"#).into();
+            let change = ConfChange { id: 1, kind: Some(kind.into()), member, context };
+            (9, [&[CONF_CHANGE_TAG], &change.encode_to_vec()[..]].concat().into())
+        };
+        text.split_whitespace().map(change).collect()
+    }
+
+    /// Describes the members that kat begins with. The script has the release, the list, raft's
+    /// snapshot, the applied changes (`?` if unknown), the recorded configuration, and the tail.
+    fn take_over(script: &str) -> Result<String, Unfit> {
+        let parts: Vec<_> = script.split('|').map(str::trim).collect();
+        let [minor, listed, raft, applied, recorded, tail] = parts[..] else { panic!("{script}") };
+        let (version, minor) = (format!("3.{minor}.0"), minor.parse().unwrap());
+        let database = Facts {
+            storage: (minor >= 6).then_some((3, minor)),
+            cluster_version: Some(version.clone()),
+            members: list(listed),
+            votes: votes(recorded),
+            ..Facts::default()
+        };
+        let roster = (minor < 6).then(|| Roster::new(list(listed), Some(&version)));
+        let base = Base { index: LogIndex(1), roster, votes: votes(raft) };
+        let applied = (applied != "?").then(|| changes(applied));
+        let found = Configuration::of(base, applied.as_deref(), &database, Limits::default())?;
+        found.check()?;
+        let members = found.after(&changes(tail), Limits::default())?.members();
+        let word = |it: &Member| format!("{}{}", if it.is_learner { 'l' } else { 'v' }, it.id);
+        Ok(members.iter().map(word).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn the_voters_are_those_of_raft() {
+        for (script, expected) in [
+            ("5 |       |       | v1 l2 p2    | v1 v2    |", "v1 v2"),
+            // An update has listed a learner as a voter.
+            ("4 | v1 v2 | v1 l2 |             |          |", "v1 l2"),
+            ("6 | v1 v2 | v1    | l2 u2       | v1 l2    |", "v1 l2"),
+            // Its promotion was rejected, unless the release keeps the role.
+            ("4 | v1    | v1    | l2 u2 p2    |          |", "v1 l2"),
+            ("5 | v1    | v1    | l2 u2 p2    | v1 l2    |", "v1 l2"),
+            ("5 | v1    | v1    | l2 u2 p2    | v1 v2    |", "v1 v2"),
+            ("5 | v1 v2 | v1 l2 | p2          | v1 l2    |", "v1 l2"),
+            ("6 | v1 v2 | v1    | l2 u2 p2    | v1 l2    |", "v1 l2"),
+            ("4 | v1    | v1    | l2 u2 k2 p2 |          |", "v1 v2"),
+            // It no longer counts against the limit of learners.
+            ("5 | v1    | v1    | l2 u2 l3 r2 p3 | v1 v3 |", "v1 v3"),
+            // The database has missed a promotion. 3.7 takes the vote away itself.
+            ("6 | v1 l2 | v1 v2 |             |          |", "v1 v2"),
+            ("7 | v1 l2 | v1 v2 |             | v1 v2    |", "v1 l2"),
+            // A rejected addition, a restore's old configuration, and a database ahead of the WAL.
+            ("6 | v1 l2 | v1    | l2 l3       | v1 l2    |", "v1 l2"),
+            ("6 | v1    | v1    |             | v7 v8 v9 |", "v1"),
+            ("6 | v1 v3 | v1 v2 | ?           | v1 v3    |", "v1 v3"),
+            ("6 | v1 l2 | v1 l2 |             | v1 l2    | p2", "v1 v2"),
+            ("7 | v1 l2 | v1 l2 |             | v1 l2    | u2 p2", "v1 v2"),
+        ] {
+            assert_eq!(take_over(script).unwrap(), expected, "{script}");
+        }
+    }
+
+    #[test]
+    fn members_that_kat_cannot_keep_as_they_are_are_refused() {
+        for (script, expected) in [
+            ("6 | v1 v7 v8 | v1    |    |       |", "lists 7, 8, which raft does not know"),
+            ("6 | v1 v2    | v1 v2 | r2 | v1    |", "lists 2, which raft does not know"),
+            ("6 | v1 v7    | v1    | ?  | v1    |", "lists 7, which raft does not know"),
+            ("5 | v1 v7    | v1    |    | v1    |", "lists 7, which raft does not know"),
+            ("6 | v1       | v1 v2 |    |       |", "voter 2 is not in the member list"),
+            ("6 | v1 l2    | v1 l2 |    | v1 l2 | u2 p2", "promotion"),
+            ("5 | v1 v2    | v1 l2 |    | v1 l2 | p2", "promotion"),
+        ] {
+            let refusal = take_over(script).unwrap_err().to_string();
+            assert!(refusal.contains(expected), "{script}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Keeps the entries whose result depends on the release of etcd out of the log of a takeover.
+
+use std::io::{Read, Seek};
+
+use super::log::{Aligned, EtcdLog};
+use super::unfit::Unfit;
+use crate::store::stock::{Review, Subject};
+use kat_proto::ids::LogIndex;
+
+/// Returns the first such entry that the database lacks. Among the last `kept` entries, one that
+/// the database holds is marked as unreadable: the new log then begins after it, and a member that
+/// lags gets its result in a snapshot.
+pub(super) fn review<F: Read + Seek>(
+    log: &mut EtcdLog<F>,
+    aligned: &mut Aligned,
+    kept: usize,
+    review: &mut Review<impl Read + Seek>,
+) -> Result<Option<LogIndex>, Unfit> {
+    let (position, first) = (aligned.position.0.0, aligned.entries.len() - kept);
+    let entries = &mut aligned.entries[first..];
+    let (applied, tail) = entries.split_at_mut(entries.partition_point(|it| it.index <= position));
+    let is_request = |subject: Option<Subject>| subject != Some(Subject::Members);
+    for entry in applied.iter_mut().rev().filter(|it| is_request(it.subject)) {
+        if !review.may_be_sent(&log.entry(entry)?.data) {
+            entry.subject = None;
+            break;
+        }
+    }
+    for entry in tail.iter().filter(|it| is_request(it.subject)) {
+        if !review.follow(&log.entry(entry)?.data)? {
+            return Ok(Some(LogIndex(entry.index)));
+        }
+    }
+    Ok(None)
+}

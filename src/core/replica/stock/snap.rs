@@ -1,0 +1,53 @@
+//! Reads and writes etcd's `.snap` files, which hold a raft snapshot with the v2 store.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::members::Base;
+use crate::replica::snapshots::conf_state;
+use crate::store::stock::{Roster, Unreadable, View, Votes};
+use kat_proto::ids::LogIndex;
+use kat_proto::kat::etcd_log::SnapshotFile;
+use kat_proto::kat::peer;
+
+/// The largest v2 store that is read, which is etcd's limit between members. Members alone take
+/// kilobytes.
+pub const SNAP_BYTES_MAX: u64 = 64 << 20;
+
+/// Reads the `.snap` file of an entry: raft's configuration, and the v2 store if it is needed.
+pub fn read_base(index: LogIndex, file: Bytes, needs_roster: bool) -> Result<Base, Unreadable> {
+    let snapshot = decode(file)?;
+    let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
+    Ok(Base { index, roster, votes: Votes::of_snapshot(&snapshot) })
+}
+
+/// Reads the v2 store in a `.snap` file.
+#[cfg(any(test, feature = "testing"))]
+pub fn read_snap(file: Bytes) -> Result<Roster, Unreadable> {
+    Ok(read_base(LogIndex(0), file, true)?.roster.unwrap_or_default())
+}
+
+fn decode(file: Bytes) -> Result<peer::Snapshot, Unreadable> {
+    let malformed = |why: prost::DecodeError| Unreadable::Malformed(why.to_string());
+    let file = SnapshotFile::decode(file).map_err(malformed)?;
+    if crc32c::crc32c(&file.data) != file.checksum() {
+        return Err(Unreadable::Malformed("it does not match its checksum".to_owned()));
+    }
+    peer::Snapshot::decode(file.data).map_err(malformed)
+}
+
+/// Returns the `.snap` file of a store.
+pub(super) fn write_snap(view: &View) -> Vec<u8> {
+    let data = Bytes::from(view.raft_snapshot().encode_to_vec());
+    SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()
+}
+
+impl View {
+    /// Returns the raft snapshot that stock etcd expects with this store.
+    pub fn raft_snapshot(&self) -> peer::Snapshot {
+        let (index, term) = (self.position.0.0, self.position.1.0);
+        let conf_state = Some(conf_state(&self.membership()));
+        let metadata = Some(peer::SnapshotMetadata { conf_state, index, term });
+        peer::Snapshot { data: self.roster.to_json().into(), metadata }
+    }
+}

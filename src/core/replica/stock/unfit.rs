@@ -1,0 +1,42 @@
+//! [`Unfit`]: the reason why the files of a stock member cannot be taken over.
+
+use std::io;
+
+use crate::store::stock::Unreadable;
+use kat_proto::ids::MemberId;
+
+/// The reason why the files of a stock member cannot be taken over.
+#[derive(Debug, thiserror::Error)]
+pub enum Unfit {
+    #[error("etcd's WAL is damaged: {0}")]
+    Damaged(String),
+    #[error("the member has v2 data, which kat does not serve")]
+    V2Data,
+    #[error("cannot read entry {0} of etcd's WAL: {1}")]
+    Entry(u64, String),
+    #[error("etcd lists {}, which raft does not know as members", join(.0))]
+    Strangers(Vec<MemberId>),
+    #[error("raft's voter {0} is not in the member list")]
+    UnlistedVoter(MemberId),
+    #[error("the WAL ends with a promotion that some releases of etcd reject")]
+    OpenPromotion,
+    #[error("cannot read etcd's WAL: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl Unfit {
+    pub(super) fn of_entry(index: u64, why: Unreadable) -> Unfit {
+        match why {
+            Unreadable::V2Data => Unfit::V2Data,
+            Unreadable::Malformed(why) => Unfit::Entry(index, why),
+        }
+    }
+}
+
+fn join(ids: &[MemberId]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn damaged(why: impl std::fmt::Display) -> Unfit {
+    Unfit::Damaged(why.to_string())
+}

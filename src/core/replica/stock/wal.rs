@@ -1,0 +1,222 @@
+//! Reads and writes the records of etcd's write-ahead log.
+//!
+//! ```text
+//! frame   length and padding (8, little endian) · etcd_log.Record · up to 7 zeros
+//! file    frames, then zeros
+//! ```
+//!
+//! Each record has a CRC-32C of the data of all records up to it, in all files. A crash can tear
+//! the last write: its frames are cut off, or some of its sectors are still zeros. That write was
+//! never acknowledged, so it ends the log.
+
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+
+use bytes::Bytes;
+use crc32c::crc32c_append;
+use prost::Message;
+
+use super::unfit::{Unfit, damaged};
+use kat_proto::kat::etcd_log::Record;
+use kat_proto::kat::etcd_log::record::Kind;
+
+/// A record holds one request. A longer one is damage, so no file makes the reader allocate more.
+const RECORD_BYTES_MAX: u64 = 256 << 20;
+
+/// The unit in which a disk completes a write.
+const SECTOR_BYTES: usize = 512;
+
+/// The bytes after the end of the log that are searched for later writes, and the most frames
+/// that are tried there.
+const SEARCH_BYTES_MAX: u64 = 4 << 20;
+const SEARCH_FRAMES_MAX: usize = 4096;
+
+/// The bytes of the length before a record. Frames are aligned to it.
+const HEAD_BYTES: usize = 8;
+
+/// Reads the files of a log in their order.
+#[derive(Default)]
+pub(super) struct Reader {
+    /// `None` before the oldest file, whose first checksum cannot be verified.
+    checksum: Option<u32>,
+}
+
+/// The result of reading a frame.
+enum Frame {
+    Intact(Record),
+    /// Zeros, or the end of the file.
+    End,
+    Torn,
+    Corrupt,
+}
+
+impl Reader {
+    /// Visits the records of a file with their offsets.
+    pub(super) fn read(
+        &mut self,
+        file: &mut (impl Read + Seek),
+        is_last: bool,
+        mut visit: impl FnMut(u64, Record) -> Result<(), Unfit>,
+    ) -> Result<(), Unfit> {
+        let size = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
+        let (mut file, mut offset) = (BufReader::with_capacity(256 << 10, file), 0);
+        loop {
+            let (frame, bytes) = self.next(&mut file, offset, size)?;
+            let problem = match frame {
+                Frame::Intact(record) => {
+                    visit(offset, record)?;
+                    offset += bytes;
+                    continue;
+                }
+                Frame::Corrupt => "does not match its checksum",
+                Frame::Torn if !is_last => "is incomplete, and later files follow",
+                Frame::End if offset == 0 && !is_last => "is missing",
+                _ if has_synced_writes(&mut file, offset)? => "is lost, and later writes follow",
+                Frame::Torn | Frame::End => return Ok(()),
+            };
+            return Err(damaged(format!("the record at byte {offset} {problem}")));
+        }
+    }
+
+    /// Reads the frame at an offset, and returns its size too.
+    fn next(&mut self, file: &mut impl Read, offset: u64, size: u64) -> io::Result<(Frame, u64)> {
+        let Some(left) = (size - offset).checked_sub(HEAD_BYTES as u64) else {
+            return Ok((if offset == size { Frame::End } else { Frame::Torn }, 0));
+        };
+        let (length, padding) = read_head(file)?;
+        match length {
+            0 => return Ok((Frame::End, 0)),
+            _ if length > RECORD_BYTES_MAX => return Ok((Frame::Corrupt, 0)),
+            _ if length + padding > left => return Ok((Frame::Torn, 0)),
+            _ => {}
+        }
+        let bytes = read_body(file, length, padding)?;
+        let frame = match Record::decode(bytes.clone()).ok().filter(|it| self.verify(it)) {
+            Some(record) => Frame::Intact(record),
+            None if has_empty_sector(offset + HEAD_BYTES as u64, &bytes) => Frame::Torn,
+            None => Frame::Corrupt,
+        };
+        Ok((frame, HEAD_BYTES as u64 + length + padding))
+    }
+
+    fn verify(&mut self, record: &Record) -> bool {
+        let expected = match (record.kind(), self.checksum) {
+            (Kind::None, _) => return false,
+            (Kind::Checksum, known) => known.unwrap_or(record.checksum()),
+            (_, known) => crc32c_append(known.unwrap_or(0), &record.data),
+        };
+        self.checksum = Some(expected);
+        expected == record.checksum()
+    }
+}
+
+/// Reads the record at an offset that [`Reader::read`] has verified.
+pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Record, Unfit> {
+    file.seek(SeekFrom::Start(offset))?;
+    let (length, padding) = read_head(file)?;
+    Record::decode(read_body(file, length.min(RECORD_BYTES_MAX), padding)?).map_err(damaged)
+}
+
+/// Reads the length of a record and of its padding.
+fn read_head(file: &mut impl Read) -> io::Result<(u64, u64)> {
+    let mut head = [0; HEAD_BYTES];
+    file.read_exact(&mut head)?;
+    let head = u64::from_le_bytes(head);
+    // The highest bit says that there is padding, and the lowest three of that byte how much.
+    Ok((head & (u64::MAX >> 8), if head >> 63 == 1 { head >> 56 & 7 } else { 0 }))
+}
+
+fn read_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Bytes> {
+    let small = |bytes| usize::try_from(bytes).map_err(io::Error::other);
+    let mut bytes = vec![0; small(length + padding)?];
+    file.read_exact(&mut bytes)?;
+    bytes.truncate(small(length)?);
+    Ok(bytes.into())
+}
+
+/// Tells whether the part of a record in some sector is all zeros.
+fn has_empty_sector(offset: u64, record: &[u8]) -> bool {
+    let before = usize::try_from(offset % SECTOR_BYTES as u64).unwrap_or(0);
+    let (first, rest) = record.split_at((SECTOR_BYTES - before).min(record.len()));
+    let mut parts = std::iter::once(first).chain(rest.chunks(SECTOR_BYTES));
+    parts.any(|part| part.iter().all(|byte| *byte == 0))
+}
+
+/// Tells whether a sync is known to have followed the frame at an offset, which then is no torn
+/// write. etcd syncs after entries and their hard state, before it writes anything else.
+fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<bool> {
+    file.seek(SeekFrom::Start(offset))?;
+    let mut rest = Vec::new();
+    file.take(SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
+    let rest = Bytes::from(rest);
+    let (mut at, mut tried, mut checksum) = (HEAD_BYTES, 0, None);
+    let mut awaited = &[Kind::Entry, Kind::HardState][..];
+    while at < rest.len() && tried < SEARCH_FRAMES_MAX {
+        let Some((body, next)) = frame_at(&rest, at) else {
+            at += HEAD_BYTES;
+            continue;
+        };
+        tried += 1;
+        let Ok(record) = Record::decode(body) else {
+            at += HEAD_BYTES;
+            continue;
+        };
+        if checksum.is_some_and(|sum| crc32c_append(sum, &record.data) == record.checksum()) {
+            match awaited {
+                [] => return Ok(true),
+                [kind, later @ ..] if *kind == record.kind() => awaited = later,
+                _ => {}
+            }
+        }
+        (at, checksum) = (next, record.checksum);
+    }
+    Ok(false)
+}
+
+/// Returns what may be the record of a frame at an offset, and the offset after it.
+fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
+    let (length, padding) = read_head(&mut bytes.get(at..)?).ok()?;
+    let begin = at + HEAD_BYTES;
+    let next = begin.checked_add(usize::try_from(length + padding).ok()?)?;
+    let is_frame = length > 0 && next <= bytes.len() && next % HEAD_BYTES == 0;
+    is_frame.then(|| (bytes.slice(begin..next - usize::try_from(padding).unwrap_or(0)), next))
+}
+
+/// Writes the files of a log.
+#[derive(Default)]
+pub struct Writer {
+    checksum: u32,
+}
+
+impl Writer {
+    /// Writes a record. That of the kind `Checksum`, which begins a file, has the message `()`.
+    pub(crate) fn write(
+        &mut self,
+        file: &mut impl Write,
+        kind: Kind,
+        message: &impl Message,
+    ) -> io::Result<()> {
+        self.write_data(file, kind, message.encode_to_vec())
+    }
+
+    #[doc(hidden)]
+    pub fn write_data(
+        &mut self,
+        file: &mut impl Write,
+        kind: Kind,
+        data: Vec<u8>,
+    ) -> io::Result<()> {
+        let data = Bytes::from(data);
+        self.checksum = crc32c_append(self.checksum, &data);
+        let record = Record { kind: kind.into(), checksum: Some(self.checksum), data };
+        let mut bytes = record.encode_to_vec();
+        let length = bytes.len() as u64;
+        bytes.resize(bytes.len().next_multiple_of(HEAD_BYTES), 0);
+        let head = match bytes.len() as u64 - length {
+            0 => length,
+            padding => length | (0x80 | padding) << 56,
+        };
+        file.write_all(&head.to_le_bytes())?;
+        file.write_all(&bytes)
+    }
+}

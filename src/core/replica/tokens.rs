@@ -1,0 +1,183 @@
+//! [`Tokens`]: the authentication tokens of users, in the memory of this member.
+//!
+//! Every member applies every login, so a token is good everywhere; none
+//! outlives the process. Being used keeps a token alive.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::store::TokenChange;
+
+/// Tokens at a time. When there are as many, the half goes that was not used
+/// for the longest: their users are told to log in again.
+const TOKENS_MAX: usize = 1 << 16;
+
+/// All tokens that were given out.
+pub(super) struct Tokens(Mutex<BTreeMap<String, Token>>);
+
+struct Token {
+    user: String,
+    /// The hash of the password with which the user logged in.
+    password: Bytes,
+    used: Duration,
+}
+
+impl Tokens {
+    /// None is known.
+    pub(super) fn new() -> Tokens {
+        Tokens(Mutex::default())
+    }
+
+    /// Takes what an entry did.
+    pub(super) fn on_applied(&self, changes: Vec<TokenChange>, now: Duration) {
+        let mut tokens = self.0.lock();
+        for change in changes {
+            match change {
+                TokenChange::Assigned { token, user, password } => {
+                    if tokens.len() >= TOKENS_MAX {
+                        forget_half(&mut tokens);
+                    }
+                    tokens.insert(token, Token { user, password, used: now });
+                }
+                TokenChange::Dropped(user) => tokens.retain(|_, token| token.user != user),
+                TokenChange::Cleared => tokens.clear(),
+            }
+        }
+    }
+
+    /// The user of a token, if it was used within its time to live, and the hash of the
+    /// password with which the user logged in.
+    pub(super) fn login(
+        &self,
+        token: &str,
+        now: Duration,
+        ttl: Duration,
+    ) -> Option<(String, Bytes)> {
+        let mut tokens = self.0.lock();
+        let found = tokens.get_mut(token)?;
+        if now.saturating_sub(found.used) >= ttl {
+            tokens.remove(token);
+            return None;
+        }
+        found.used = now;
+        Some((found.user.clone(), found.password.clone()))
+    }
+}
+
+fn forget_half(tokens: &mut BTreeMap<String, Token>) {
+    let mut used: Vec<_> = tokens.values().map(|token| token.used).collect();
+    used.sort_unstable();
+    let median = used[used.len() / 2];
+    let mut left = tokens.len() / 2;
+    tokens.retain(|_, token| {
+        let goes = token.used <= median && left > 0;
+        left -= usize::from(goes);
+        !goes
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::replica::{NoPeers, found_in_memory, start_in_memory};
+    use crate::store::{AccountChange as Change, Caller, Reply, Request};
+    use kat_proto::etcdserverpb as pb;
+    use kat_proto::ids::MemberId;
+    use kat_proto::kat::log::{Accounts, Login};
+
+    const TTL: Duration = Duration::from_secs(300);
+
+    fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn assigned(token: &str, user: &str) -> TokenChange {
+        TokenChange::Assigned { token: token.into(), user: user.into(), password: Bytes::new() }
+    }
+
+    fn user(tokens: &Tokens, token: &str, now: Duration, ttl: Duration) -> Option<String> {
+        tokens.login(token, now, ttl).map(|(user, _)| user)
+    }
+
+    #[test]
+    fn being_used_keeps_a_token_alive() {
+        let tokens = Tokens::new();
+        tokens.on_applied(vec![assigned("a.1", "alice")], s(0));
+        assert_eq!(user(&tokens, "a.1", s(299), TTL).as_deref(), Some("alice"));
+        assert_eq!(user(&tokens, "a.1", s(598), TTL).as_deref(), Some("alice"));
+        assert_eq!(user(&tokens, "a.1", s(898), TTL), None);
+        assert_eq!(user(&tokens, "a.1", s(898), TTL), None);
+    }
+
+    #[test]
+    fn a_user_loses_all_tokens_at_once() {
+        let tokens = Tokens::new();
+        let given =
+            vec![assigned("a.1", "alice"), assigned("b.1", "bob"), assigned("c.2", "alice")];
+        tokens.on_applied(given, s(0));
+        tokens.on_applied(vec![TokenChange::Dropped("alice".into())], s(1));
+        assert_eq!(user(&tokens, "a.1", s(1), TTL), None);
+        assert_eq!(user(&tokens, "c.2", s(1), TTL), None);
+        assert_eq!(user(&tokens, "b.1", s(1), TTL).as_deref(), Some("bob"));
+        tokens.on_applied(vec![TokenChange::Cleared], s(2));
+        assert_eq!(user(&tokens, "b.1", s(2), TTL), None);
+    }
+
+    #[test]
+    fn the_least_recently_used_tokens_are_dropped_first() {
+        let tokens = Tokens::new();
+        for count in 0..TOKENS_MAX as u64 {
+            tokens.on_applied(vec![assigned(&format!("t.{count}"), "u")], s(count));
+        }
+        let now = s(TOKENS_MAX as u64);
+        let forever = Duration::MAX;
+        assert!(user(&tokens, "t.0", now, forever).is_some());
+        tokens.on_applied(vec![assigned("last", "u")], now);
+        assert!(user(&tokens, "t.0", now, forever).is_some());
+        assert!(user(&tokens, "t.1", now, forever).is_none());
+        assert!(user(&tokens, "last", now, forever).is_some());
+        assert_eq!(tokens.0.lock().len(), TOKENS_MAX / 2 + 1);
+    }
+
+    #[tokio::test]
+    async fn a_token_ends_with_its_password_though_it_is_not_dropped_yet() {
+        let founder = pb::Member { id: 1, ..pb::Member::default() };
+        let engines = found_in_memory(MemberId(1), vec![founder]);
+        let running = start_in_memory(engines, Arc::new(NoPeers));
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        let change = async |change| {
+            let request = Request::Accounts(Accounts { change: Some(change) });
+            replica.propose(&Caller::agent(), request).await.unwrap()
+        };
+        let (name, role, hashed_password) = ("root", "root".to_owned(), "aGFzaA==".to_owned());
+        let root = pb::AuthUserAddRequest { name: name.into(), hashed_password, ..<_>::default() };
+        change(Change::UserAdd(root)).await;
+        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role };
+        change(Change::UserGrantRole(grant)).await;
+        change(Change::Enable(pb::AuthEnableRequest {})).await;
+        let login = Login { name: name.into(), prefix: "random".into() };
+        let Reply::Token { token, .. } = change(Change::Login(login)).await else { panic!() };
+        let tokens = &replica.shared().tokens;
+        let (user, password) = tokens.login(&token, replica.shared().now(), TTL).unwrap();
+        let revision = replica.reader().auth_revision();
+        assert_eq!(replica.user_of(&token, TTL).await, Some((user.clone(), revision)));
+        let hashed_password = "b3RoZXI=".to_owned();
+        let other = pb::AuthUserChangePasswordRequest {
+            name: name.into(),
+            hashed_password,
+            ..<_>::default()
+        };
+        change(Change::UserChangePassword(other)).await;
+        // As it is after the store has changed, and before the token is dropped.
+        let assigned = TokenChange::Assigned { token: token.clone(), user, password };
+        tokens.on_applied(vec![assigned], replica.shared().now());
+        assert_eq!(replica.user_of(&token, TTL).await, None);
+        running.stop();
+    }
+}

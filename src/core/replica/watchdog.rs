@@ -1,0 +1,173 @@
+//! [`Watchdog`]: counts, with each tick of the driver, for how long each part of the member has
+//! had work and made no progress.
+//!
+//! | election timeouts without progress | consequence |
+//! |---|---|
+//! | 0.5 | the member is slow: its leader prefers another successor |
+//! | 1.5 | it is stuck: it gives up leadership (`consensus/stalls.rs`) |
+//! | 3 | it reports the stall: its health checks fail, and it logs the part |
+//!
+//! The first limit is well below the second, so that a leader hears of a pause that all members
+//! share before it acts on its own. Ticks are counted instead of time: a process that was paused
+//! as a whole has not been waiting for anything.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::replica::Replica;
+use super::shared::Shared;
+use super::stall::{Part, Stall, report_after};
+use crate::consensus::{Condition, Turn};
+
+/// The store reports no steps while it writes the batch of an entry and publishes its events.
+/// That may take this many times as long as the steps before it.
+const LAST_STEP_FACTOR: usize = 3;
+
+/// The ticks without progress of the parts that the driver hands work to.
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    writing: usize,
+    reading: usize,
+    applying: usize,
+    /// Reads of the log that have not returned.
+    fetches: usize,
+    /// The weight of all entries that were handed to the applier, and of those that it had
+    /// applied at the last tick. Both wrap around.
+    handed: usize,
+    applied: usize,
+    /// The steps of the store at the last tick, and the ticks in which its current entry has
+    /// advanced.
+    steps: u64,
+    advanced: usize,
+}
+
+impl Watchdog {
+    /// A turn has left work, with committed entries of this weight.
+    pub(super) fn on_turn(&mut self, turn: &Turn, committed: usize) {
+        self.fetches += turn.fetches.len();
+        self.handed = self.handed.wrapping_add(committed);
+    }
+
+    pub(super) fn on_persisted(&mut self) {
+        self.writing = 0;
+    }
+
+    pub(super) fn on_fetched(&mut self) {
+        (self.fetches, self.reading) = (self.fetches.saturating_sub(1), 0);
+    }
+
+    /// Counts a tick, publishes a stall, and returns the condition of the member.
+    pub(super) fn on_tick(
+        &mut self,
+        shared: &Shared,
+        is_writing: bool,
+        now: Duration,
+    ) -> Condition {
+        let vitals = &shared.progress.vitals;
+        let is_writing = is_writing && !vitals.writer_applies();
+        self.writing = if is_writing { self.writing + 1 } else { 0 };
+        self.reading = if self.fetches > 0 { self.reading + 1 } else { 0 };
+        let applying = self.count_applying(shared.progress.backlog(), shared.reader.steps());
+        let mut worst = (Part::Store, applying);
+        let mut compare = |part: Part, ticks: usize| {
+            if ticks / part.leniency() > worst.1 / worst.0.leniency() {
+                worst = (part, ticks);
+            }
+        };
+        compare(Part::LogWrites, self.writing);
+        compare(Part::LogReads, self.reading);
+        vitals.count_silence(compare);
+        let ((part, ticks), timings) = (worst, &shared.timings);
+        let time = |ticks| timings.heartbeat * u32::try_from(ticks).unwrap_or(u32::MAX);
+        let counted = ticks / part.leniency();
+        let stall =
+            (time(counted) >= report_after(timings)).then(|| Stall { part, lasts: time(ticks) });
+        log_change(vitals.publish(now, stall), stall);
+        match 2 * counted / timings.election_ticks {
+            0 => Condition::Well,
+            1 | 2 => Condition::Slow,
+            _ => Condition::Stuck,
+        }
+    }
+
+    /// Returns the ticks for which the store has stood still, beyond what its entry may take.
+    fn count_applying(&mut self, backlog: usize, steps: u64) -> usize {
+        let applied = self.handed.wrapping_sub(backlog);
+        if backlog == 0 || applied != self.applied {
+            (self.applying, self.advanced) = (0, 0);
+        } else if steps != self.steps {
+            (self.applying, self.advanced) = (0, self.advanced + 1);
+        } else {
+            self.applying += 1;
+        }
+        (self.applied, self.steps) = (applied, steps);
+        // The first tick that finds steps may have come right after the entry began.
+        self.applying.saturating_sub(LAST_STEP_FACTOR * self.advanced.saturating_sub(1))
+    }
+}
+
+fn log_change(before: Option<Stall>, now: Option<Stall>) {
+    match (before, now) {
+        (None, Some(stall)) => {
+            let hint = "check the disk and the kernel log; the member resumes by itself";
+            tracing::error!(event = "member_stuck", hint, "this member is stuck: {stall}");
+        }
+        (Some(stall), None) => {
+            let lasted = format!("{}s", stall.lasts.as_secs());
+            tracing::info!(event = "member_resumed", lasted, "this member makes progress again");
+        }
+        _ => {}
+    }
+}
+
+impl Replica {
+    /// The part of the member that has stood still for seconds, if there is one.
+    #[doc(hidden)]
+    pub fn stall(&self) -> Option<Stall> {
+        let shared = self.shared();
+        let stall = shared.progress.vitals.stall(shared.now(), &shared.timings);
+        stall.filter(|_| !shared.inbox.has_ended())
+    }
+
+    /// Returns a task that shows that the runtime which polls it runs. The part is watched until
+    /// the task is dropped.
+    #[doc(hidden)]
+    pub fn pulse(&self, part: Part) -> impl Future<Output = ()> + Send + use<> {
+        let shared = self.shared();
+        let pulse = shared.progress.vitals.watch(part);
+        let interval = shared.timings.election_timeout() / 3;
+        async move {
+            loop {
+                pulse.beat();
+                sleep(interval).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The longest standstill over ticks with this backlog and these steps.
+    fn longest(ticks: impl Iterator<Item = (usize, u64)>) -> Option<usize> {
+        let mut watchdog = Watchdog { handed: 1000, ..Watchdog::default() };
+        ticks.map(|(backlog, steps)| watchdog.count_applying(backlog, steps)).max()
+    }
+
+    #[test]
+    fn a_store_that_is_idle_or_advances_does_not_stand_still() {
+        assert_eq!(longest((0..500).map(|_| (0, 7))), Some(0), "idle");
+        assert_eq!(longest((0..500).map(|tick| (1000 - tick, 7))), Some(0), "entry by entry");
+        assert_eq!(longest((1..500).map(|tick| (1000, tick))), Some(0), "one long entry");
+    }
+
+    #[test]
+    fn the_last_step_of_a_long_entry_may_be_long_but_not_endless() {
+        let stops_after = |steps: u64, ticks| (1..=ticks).map(move |at| (1000, steps.min(at)));
+        assert_eq!(longest(stops_after(1, 21)), Some(20));
+        assert_eq!(longest(stops_after(11, 41)), Some(0));
+        assert_eq!(longest(stops_after(11, 61)), Some(20));
+    }
+}

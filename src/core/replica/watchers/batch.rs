@@ -1,0 +1,157 @@
+//! [`Batch`]: the past events that a watcher gets in one response.
+//!
+//! As many revisions as in etcd go into one response, in however many slices of
+//! history they were read. That costs memory between the slices, and all streams share
+//! a bound: a batch that gets no memory is sent as it is, and the next response has the
+//! rest.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use kat_proto::mvccpb::Event;
+
+/// The revisions in one response, as in etcd.
+const REVISIONS_MAX: usize = 1000;
+/// What a batch may take while there is memory left.
+const BYTES_MAX: usize = 16 << 20;
+/// Responses from this size on keep their memory until they are sent. The others are
+/// among the unsent bytes of their connection alone, as other small responses are.
+const LARGE_BYTES_MIN: usize = 512 << 10;
+/// What batches may take together.
+const BATCH_MEMORY_BYTES: usize = 32 << 20;
+/// The unit in which memory is counted.
+const UNIT_BYTES: usize = 1024;
+
+/// What all streams share.
+#[derive(Clone, Debug)]
+pub(super) struct BatchMemory(Arc<Semaphore>);
+
+impl Default for BatchMemory {
+    fn default() -> BatchMemory {
+        BatchMemory(Arc::new(Semaphore::new(BATCH_MEMORY_BYTES / UNIT_BYTES)))
+    }
+}
+
+/// A part of the shared memory, until it is dropped.
+#[derive(Debug, Default)]
+pub(super) struct Share(Option<OwnedSemaphorePermit>);
+
+impl Share {
+    /// Takes what another has, too.
+    pub(super) fn merge(&mut self, other: Share) {
+        match (&mut self.0, other.0) {
+            (Some(mine), Some(other)) => mine.merge(other),
+            (mine @ None, other) => *mine = other,
+            (Some(_), None) => {}
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) * UNIT_BYTES
+    }
+
+    /// Grows to so many bytes, if that much memory is left.
+    fn grow_to(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
+        let more = bytes.saturating_sub(self.bytes()).div_ceil(UNIT_BYTES);
+        let more = u32::try_from(more).unwrap_or(u32::MAX);
+        let Ok(permit) = Arc::clone(&memory.0).try_acquire_many_owned(more) else { return false };
+        self.merge(Share(Some(permit)));
+        true
+    }
+}
+
+/// Events that go out together.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    /// The events, of whole revisions.
+    events: Vec<Event>,
+    /// The memory that they take.
+    share: Share,
+    revisions: usize,
+    bytes: usize,
+}
+
+impl Batch {
+    /// Adds what the watcher wants of a revision; nothing counts as a revision,
+    /// too, if its range was concerned.
+    pub(super) fn add(&mut self, events: Vec<Event>) {
+        self.revisions += 1;
+        self.bytes += events.iter().map(Event::encoded_len).sum::<usize>();
+        self.events.extend(events);
+    }
+
+    /// Whether there is anything to tell.
+    pub(super) fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
+    /// Whether it has as many revisions as it can.
+    pub(super) fn is_full(&self) -> bool {
+        self.revisions >= REVISIONS_MAX
+    }
+
+    /// Whether another slice may be added to it; the memory for what it holds is
+    /// reserved by then.
+    pub(super) fn may_grow(&mut self, memory: &BatchMemory) -> bool {
+        self.bytes < BYTES_MAX && self.share.grow_to(self.bytes, memory)
+    }
+
+    /// The events, and the memory that they take until they are sent.
+    pub(super) fn end(self) -> (Vec<Event>, Share) {
+        let is_large = self.bytes >= LARGE_BYTES_MIN;
+        (self.events, if is_large { self.share } else { Share::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::mvccpb::KeyValue;
+
+    fn event(bytes: usize) -> Event {
+        let kv = KeyValue { value: vec![b'x'; bytes].into(), ..KeyValue::default() };
+        Event { kv: Some(kv), ..Event::default() }
+    }
+
+    const SLICE_BYTES: usize = 512 << 10;
+
+    /// Fills a batch with slices until it must go.
+    fn filled(memory: &BatchMemory) -> Batch {
+        let mut batch = Batch::default();
+        while batch.may_grow(memory) {
+            batch.add(vec![event(SLICE_BYTES)]);
+        }
+        batch
+    }
+
+    #[test]
+    fn batches_share_the_room_and_never_wait() {
+        let memory = BatchMemory::default();
+        let (first, second) = (filled(&memory), filled(&memory));
+        assert_eq!(first.events.len(), BYTES_MAX / SLICE_BYTES);
+        assert_eq!(second.events.len(), BYTES_MAX / SLICE_BYTES);
+        let third = filled(&memory);
+        assert!((1..4).contains(&third.events.len()), "{}", third.events.len());
+        drop(first);
+        assert_eq!(filled(&memory).events.len(), BYTES_MAX / SLICE_BYTES);
+        drop((second, third));
+        assert_eq!(memory.0.available_permits(), BATCH_MEMORY_BYTES / UNIT_BYTES);
+        // Without memory, each slice is sent at once.
+        let _all = Arc::clone(&memory.0).try_acquire_many_owned(32 << 10).unwrap();
+        assert_eq!(filled(&memory).events.len(), 1);
+    }
+
+    #[test]
+    fn a_batch_is_full_by_its_revisions_alone() {
+        let mut batch = Batch::default();
+        for _ in 1..REVISIONS_MAX {
+            batch.add(Vec::new());
+            assert!(!batch.is_full());
+        }
+        assert!(batch.is_empty());
+        batch.add(vec![event(1), event(2)]);
+        assert!(batch.is_full());
+    }
+}

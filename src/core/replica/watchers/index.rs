@@ -1,0 +1,327 @@
+//! [`Index`]: finds the watchers of a key.
+//!
+//! Single keys are found in hash maps, ranges in a balanced tree (`ranges.rs`).
+//! Watchers of the same key or range share one entry. All of this happens under the
+//! hub's lock, which the applier needs: no step may take longer the more watchers
+//! there are, except for the notes to those that an event concerns.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ahash::{AHashMap, RandomState};
+use bytes::Bytes;
+
+use super::mailbox::Mailbox;
+use super::published::Published;
+use super::ranges::Ranges;
+use crate::store::KeyRange;
+use kat_proto::ids::Revision;
+
+/// Hash maps among which single keys are shared out. A map that grows moves all its
+/// entries at once; with one map, that would hold up the applier.
+const KEY_MAPS: usize = 256;
+
+/// Which kinds of events a watcher wants.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Kinds {
+    /// Keys that are set.
+    pub(super) puts: bool,
+    /// Keys that are deleted.
+    pub(super) deletes: bool,
+}
+
+impl Kinds {
+    /// Whether an event of this kind is among them.
+    pub(super) fn holds(self, deleted: bool) -> bool {
+        if deleted { self.deletes } else { self.puts }
+    }
+
+    fn meets(self, other: Kinds) -> bool {
+        (self.puts && other.puts) || (self.deletes && other.deletes)
+    }
+
+    fn add(&mut self, deleted: bool) {
+        if deleted {
+            self.deletes = true;
+        } else {
+            self.puts = true;
+        }
+    }
+}
+
+/// A watcher in the index.
+#[derive(Clone, Debug)]
+pub(super) struct Registration {
+    /// The watcher's number in the hub.
+    pub(super) number: u64,
+    /// What it wants to hear of.
+    pub(super) wants: Kinds,
+    /// Where its stream looks for notes.
+    pub(super) mailbox: Arc<Mailbox>,
+}
+
+/// All synced watchers, by what they watch.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    keys: Keys,
+    ranges: Ranges<Registrations>,
+    registered: usize,
+}
+
+impl Index {
+    /// How many watchers are registered.
+    pub(super) fn registered(&self) -> u64 {
+        self.registered as u64
+    }
+
+    /// Whether there are no watchers.
+    pub(super) fn is_empty(&self) -> bool {
+        self.registered == 0
+    }
+
+    /// Registers a watcher.
+    pub(super) fn insert(&mut self, range: &KeyRange, registration: Registration) {
+        self.registered += 1;
+        match range.single() {
+            Some(key) => self.keys.map(key).entry(key.clone()).or_default().insert(registration),
+            None => self.ranges.at(range).insert(registration),
+        }
+    }
+
+    /// Removes a watcher.
+    pub(super) fn remove(&mut self, range: &KeyRange, number: u64) {
+        self.registered -= 1;
+        let Some(key) = range.single() else {
+            let registrations = self.ranges.get_mut(range).expect("the watcher had a registration");
+            registrations.remove(number);
+            if registrations.is_empty() {
+                self.ranges.remove(range);
+            }
+            return;
+        };
+        let map = self.keys.map(key);
+        let registrations = map.get_mut(key).expect("the watcher had a registration");
+        registrations.remove(number);
+        if registrations.is_empty() {
+            map.remove(key);
+            let capacity = 2 * map.len();
+            if map.capacity() > 2 * capacity {
+                map.shrink_to(capacity);
+            }
+        }
+    }
+
+    /// Leaves one note for each watcher that changes concern; whether there was
+    /// any. Adds the mailboxes whose streams are to be woken.
+    pub(super) fn post(&mut self, changes: &Arc<Published>, woken: &mut Vec<Arc<Mailbox>>) -> bool {
+        let mut wanted = false;
+        for event in &changes.events {
+            let mut post = |registrations: &mut Registrations| {
+                wanted |= registrations.post(event.deleted, changes, woken);
+            };
+            if let Some(registrations) = self.keys.map(&event.kv.key).get_mut(&event.kv.key) {
+                post(registrations);
+            }
+            self.ranges.around(&event.kv.key, &mut post);
+        }
+        wanted
+    }
+
+    /// Sends all watchers to history.
+    pub(super) fn lose(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
+        for registrations in self.keys.maps.iter().flat_map(|map| map.values()) {
+            registrations.lose(from, woken);
+        }
+        self.ranges.each(&mut |registrations| registrations.lose(from, woken));
+    }
+}
+
+/// Single keys and their watchers.
+#[derive(Debug)]
+struct Keys {
+    maps: Vec<AHashMap<Bytes, Registrations>>,
+    hasher: RandomState,
+}
+
+impl Default for Keys {
+    fn default() -> Keys {
+        let hasher = RandomState::new();
+        // One hasher for all: where a key belongs is told by bits that its map
+        // does not look at.
+        let maps = (0..KEY_MAPS).map(|_| AHashMap::with_hasher(hasher.clone()));
+        Keys { maps: maps.collect(), hasher }
+    }
+}
+
+impl Keys {
+    /// The map that a key belongs to.
+    fn map(&mut self, key: &[u8]) -> &mut AHashMap<Bytes, Registrations> {
+        let place = usize::from(self.hasher.hash_one(key).to_le_bytes()[4]);
+        &mut self.maps[place]
+    }
+}
+
+/// The watchers of one key or range, by number.
+///
+/// - Most have one watcher, for which a map of its own would be wasteful.
+#[derive(Debug, Default)]
+struct Registrations {
+    first: Option<Registration>,
+    others: BTreeMap<u64, Registration>,
+    /// The last revision of which they heard, and through which kinds of events.
+    told: (Revision, Kinds),
+}
+
+impl Registrations {
+    fn is_empty(&self) -> bool {
+        self.first.is_none() && self.others.is_empty()
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Registration> {
+        self.first.iter().chain(self.others.values())
+    }
+
+    fn insert(&mut self, registration: Registration) {
+        if self.is_empty() {
+            self.first = Some(registration);
+        } else {
+            self.others.insert(registration.number, registration);
+        }
+    }
+
+    fn remove(&mut self, number: u64) {
+        let removed = match &self.first {
+            Some(first) if first.number == number => self.first.take(),
+            _ => self.others.remove(&number),
+        };
+        assert!(removed.is_some(), "the watcher had a registration");
+    }
+
+    fn post(
+        &mut self,
+        deleted: bool,
+        changes: &Arc<Published>,
+        woken: &mut Vec<Arc<Mailbox>>,
+    ) -> bool {
+        if self.told.0 != changes.revision {
+            self.told = (changes.revision, Kinds::default());
+        }
+        let told = self.told.1;
+        if told.holds(deleted) {
+            return false;
+        }
+        self.told.1.add(deleted);
+        let mut wanted = false;
+        for registration in self.all() {
+            // A revision is noted once, however many of its events are wanted.
+            if !registration.wants.holds(deleted) || registration.wants.meets(told) {
+                continue;
+            }
+            wanted = true;
+            if registration.mailbox.post(registration.number, changes) {
+                woken.push(Arc::clone(&registration.mailbox));
+            }
+        }
+        wanted
+    }
+
+    fn lose(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
+        for registration in self.all() {
+            if registration.mailbox.lose(registration.number, from) {
+                woken.push(Arc::clone(&registration.mailbox));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use proptest::prelude::{any, prop};
+    use proptest::{prop_assert_eq, proptest};
+
+    use super::*;
+    use crate::store::{Changes, Event, Previous};
+    use kat_proto::mvccpb::KeyValue;
+
+    const BOTH: Kinds = Kinds { puts: true, deletes: true };
+
+    fn changes(revision: i64, events: &[(&[u8], bool)]) -> Arc<Published> {
+        let event = |(key, deleted): &(&[u8], bool)| Event {
+            deleted: *deleted,
+            kv: KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() },
+            previous: Previous::None,
+        };
+        let events = events.iter().map(event).collect();
+        Arc::new(Published::new(Changes { revision: Revision(revision), events }))
+    }
+
+    fn noted(mailbox: &Mailbox) -> Vec<u64> {
+        let mut notes = VecDeque::new();
+        mailbox.empty_into(&mut notes);
+        notes.into_iter().map(|note| note.number).collect()
+    }
+
+    fn range(key: &[u8], end: &[u8]) -> KeyRange {
+        KeyRange::new(&Bytes::copy_from_slice(key), &Bytes::copy_from_slice(end))
+    }
+
+    #[test]
+    fn a_revision_is_noted_once_for_each_watcher() {
+        let (mut index, mailbox) = (Index::default(), Arc::<Mailbox>::default());
+        let puts = Kinds { puts: true, deletes: false };
+        let deletes = Kinds { puts: false, deletes: true };
+        for (number, wants) in [(1, BOTH), (2, puts), (3, deletes), (4, Kinds::default())] {
+            let registration = Registration { number, wants, mailbox: Arc::clone(&mailbox) };
+            index.insert(&range(b"a", b"z"), registration);
+        }
+        let mut woken = Vec::new();
+        let events: [(&[u8], bool); 4] = [(b"b", false), (b"c", true), (b"d", false), (b"e", true)];
+        assert!(index.post(&changes(2, &events), &mut woken));
+        assert_eq!(woken.len(), 1, "one stream is woken once");
+        assert_eq!(noted(&mailbox), [1, 2, 3]);
+        assert!(index.post(&changes(3, &events[..1]), &mut woken));
+        assert_eq!(noted(&mailbox), [1, 2]);
+        index.remove(&range(b"a", b"z"), 3);
+        assert!(index.post(&changes(4, &events), &mut woken));
+        assert_eq!(noted(&mailbox), [1, 2]);
+        assert!(!index.post(&changes(5, &[(b"z", false)]), &mut woken));
+    }
+
+    proptest! {
+        /// Ranges come and go; each key finds exactly those that hold it.
+        #[test]
+        fn every_key_finds_all_who_watch_it(
+            steps in prop::collection::vec((any::<bool>(), 0..30_u8, 0..32_u8), 1..120),
+        ) {
+            let (mut index, mailbox) = (Index::default(), Arc::<Mailbox>::default());
+            let mut model = BTreeMap::new();
+            let (mut woken, mut revision) = (Vec::new(), 1);
+            for (number, (grows, from, length)) in (1..).zip(steps) {
+                if !grows && let Some((number, range)) = model.pop_first() {
+                    index.remove(&range, number);
+                } else {
+                    let end = if length > 30 { vec![0] } else { vec![from + length] };
+                    let end = if length == 0 { Vec::new() } else { end };
+                    let range = range(&[from], &end);
+                    let mailbox = Arc::clone(&mailbox);
+                    index.insert(&range, Registration { number, wants: BOTH, mailbox });
+                    model.insert(number, range);
+                }
+                prop_assert_eq!(index.is_empty(), model.is_empty());
+                for key in [from, from.saturating_sub(1), from + length, 61] {
+                    revision += 1;
+                    index.post(&changes(revision, &[(&[key], false)]), &mut woken);
+                    let mut found = noted(&mailbox);
+                    found.sort_unstable();
+                    let holds = |(number, range): (&u64, &KeyRange)| {
+                        range.holds(&[key]).then_some(*number)
+                    };
+                    let wanted: Vec<u64> = model.iter().filter_map(holds).collect();
+                    prop_assert_eq!(found, wanted);
+                }
+            }
+        }
+    }
+}

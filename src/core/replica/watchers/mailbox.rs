@@ -1,0 +1,199 @@
+//! [`Mailbox`]: the notes that the hub leaves for one stream.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::published::Published;
+use crate::store::Reduced;
+use kat_proto::ids::Revision;
+
+/// Notes that wait for one stream when a revision comes, 256 KiB of them. Beyond,
+/// the watchers that it concerns read history from that revision on. A revision
+/// that finds room is noted for all of them, so a stream's watchers, however many
+/// want the same key, need no history as long as the client keeps up.
+const NOTES_MAX: usize = 8192;
+/// The capacity that an empty mailbox keeps for the next notes.
+const NOTES_KEPT: usize = 256;
+
+/// A revision at which something happened that a watcher may want.
+#[derive(Clone, Debug)]
+pub(super) struct Note {
+    /// The watcher's number in the hub.
+    pub(super) number: u64,
+    /// The revision.
+    pub(super) revision: Revision,
+    /// The changes, while the ring buffer holds them. A note that never held
+    /// anything says that all from this revision on is to be found in history.
+    pub(super) changes: Weak<Published>,
+}
+
+/// Filled by the hub, emptied by the stream.
+///
+/// - Notes lie in the order of their revisions.
+/// - After a lost note no other follows for that watcher until the stream has
+///   emptied the mailbox.
+#[derive(Debug, Default)]
+pub(super) struct Mailbox {
+    notes: Mutex<Notes>,
+    wake_up: Notify,
+    /// Whether the hub wakes the stream at the next publication.
+    awaits: AtomicBool,
+    /// Whether its holder's rights may have been reduced.
+    must_recheck: AtomicBool,
+    /// The user who holds the stream, once that is known.
+    user: OnceLock<String>,
+}
+
+#[derive(Debug, Default)]
+struct Notes {
+    queue: VecDeque<Note>,
+    lost: BTreeSet<u64>,
+    /// The last revision that found room.
+    taken: Revision,
+}
+
+impl Mailbox {
+    /// Leaves a note; whether the stream is to be woken.
+    pub(super) fn post(&self, number: u64, changes: &Arc<Published>) -> bool {
+        let revision = changes.revision;
+        let mut notes = self.notes.lock();
+        if notes.queue.len() >= NOTES_MAX && notes.taken != revision {
+            return notes.lose(number, revision);
+        }
+        notes.taken = revision;
+        if !notes.lost.is_empty() && notes.lost.contains(&number) {
+            return false;
+        }
+        notes.queue.push_back(Note { number, revision, changes: Arc::downgrade(changes) });
+        notes.queue.len() == 1
+    }
+
+    /// Sends a watcher to history; whether the stream is to be woken.
+    pub(super) fn lose(&self, number: u64, from: Revision) -> bool {
+        self.notes.lock().lose(number, from)
+    }
+
+    /// Takes all notes into an empty queue, and leaves that one in their place.
+    pub(super) fn empty_into(&self, queue: &mut VecDeque<Note>) {
+        queue.shrink_to(NOTES_KEPT);
+        let mut notes = self.notes.lock();
+        std::mem::swap(&mut notes.queue, queue);
+        notes.lost.clear();
+    }
+
+    /// How many notes wait.
+    pub(super) fn waiting(&self) -> u64 {
+        self.notes.lock().queue.len() as u64
+    }
+
+    /// Notes whether the stream is to be woken by the next publication; whether it
+    /// was before.
+    pub(super) fn set_awaits(&self, awaits: bool) -> bool {
+        self.awaits.swap(awaits, Ordering::Relaxed)
+    }
+
+    /// Notes which user holds the stream, which never changes.
+    pub(super) fn set_user(&self, user: &str) {
+        if !user.is_empty() {
+            self.user.get_or_init(|| user.to_owned());
+        }
+    }
+
+    /// Has the stream check its holder's rights, if they may be those reduced.
+    pub(super) fn recheck(&self, reduced: &[Reduced]) {
+        let concerns = |reduced: &Reduced| match (reduced, self.user.get()) {
+            (Reduced::Of(name), Some(user)) => name == user,
+            _ => true,
+        };
+        if reduced.iter().any(concerns) {
+            self.must_recheck.store(true, Ordering::Release);
+            self.wake();
+        }
+    }
+
+    /// Whether there was a reason to check since the last time.
+    pub(super) fn take_recheck(&self) -> bool {
+        self.must_recheck.load(Ordering::Relaxed)
+            && self.must_recheck.swap(false, Ordering::Acquire)
+    }
+
+    /// Wakes the stream.
+    pub(super) fn wake(&self) {
+        self.wake_up.notify_one();
+    }
+
+    /// Returns once the stream was woken, at once if it was since the last time.
+    pub(super) async fn woken(&self) {
+        self.wake_up.notified().await;
+    }
+}
+
+impl Notes {
+    fn lose(&mut self, number: u64, revision: Revision) -> bool {
+        if !self.lost.insert(number) {
+            return false;
+        }
+        self.queue.push_back(Note { number, revision, changes: Weak::new() });
+        self.queue.len() == 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::Changes;
+
+    fn changes(revision: i64) -> Arc<Published> {
+        let (revision, events) = (Revision(revision), Vec::new());
+        Arc::new(Published::new(Changes { revision, events }))
+    }
+
+    fn taken(mailbox: &Mailbox) -> Vec<(u64, i64, bool)> {
+        let mut queue = VecDeque::new();
+        mailbox.empty_into(&mut queue);
+        let seen = |note: Note| (note.number, note.revision.0, note.changes.upgrade().is_some());
+        queue.into_iter().map(seen).collect()
+    }
+
+    #[test]
+    fn only_the_first_note_wakes_the_stream() {
+        let (mailbox, changes) = (Mailbox::default(), changes(2));
+        assert!(mailbox.post(1, &changes));
+        assert!(!mailbox.post(2, &changes));
+        assert_eq!(taken(&mailbox), [(1, 2, true), (2, 2, true)]);
+        assert!(mailbox.post(1, &changes));
+    }
+
+    #[test]
+    fn a_full_mailbox_remembers_who_must_read_history() {
+        let mailbox = Mailbox::default();
+        let first = changes(2);
+        // The revision that fills it is noted for all its watchers.
+        for number in 0..2 * NOTES_MAX as u64 {
+            mailbox.post(number, &first);
+        }
+        for revision in 3..10 {
+            assert!(!mailbox.post(7, &changes(revision)));
+        }
+        let notes = taken(&mailbox);
+        assert_eq!(notes.len(), 2 * NOTES_MAX + 1);
+        assert!(notes[..2 * NOTES_MAX].iter().all(|(_, revision, held)| *revision == 2 && *held));
+        assert_eq!(notes[2 * NOTES_MAX], (7, 3, false));
+        let later = changes(11);
+        assert!(mailbox.post(7, &later));
+        assert_eq!(taken(&mailbox), [(7, 11, true)]);
+    }
+
+    #[test]
+    fn nothing_follows_a_lost_note() {
+        let (mailbox, later) = (Mailbox::default(), changes(9));
+        assert!(mailbox.lose(1, Revision(5)));
+        assert!(!mailbox.post(1, &later));
+        assert!(!mailbox.post(2, &later));
+        assert_eq!(taken(&mailbox), [(1, 5, false), (2, 9, true)]);
+    }
+}

@@ -1,0 +1,86 @@
+//! [`Published`]: the changes of one revision, in which watchers find their events by key.
+//!
+//! One revision may delete 50,000 keys, each with a watcher of its own. If each watcher
+//! looked at all events, that would take minutes.
+
+use std::ops::Deref;
+use std::sync::OnceLock;
+
+use crate::store::{Changes, Event, KeyRange};
+
+/// Up to so many events are looked at one by one.
+const FEW: usize = 16;
+
+/// The changes of one revision.
+#[derive(Debug)]
+pub(super) struct Published {
+    changes: Changes,
+    /// The places of the events, sorted by their keys; the first search sorts them.
+    by_key: OnceLock<Vec<usize>>,
+}
+
+impl Published {
+    /// Changes that were not searched yet.
+    pub(super) fn new(changes: Changes) -> Published {
+        Published { changes, by_key: OnceLock::new() }
+    }
+
+    /// The events of a range, in the order in which they happened.
+    pub(super) fn within(&self, range: &KeyRange) -> Vec<&Event> {
+        let events = &self.changes.events;
+        if events.len() <= FEW {
+            return events.iter().filter(|event| range.holds(&event.kv.key)).collect();
+        }
+        let key = |place: usize| &events[place].kv.key;
+        let by_key = self.by_key.get_or_init(|| {
+            let mut places: Vec<usize> = (0..events.len()).collect();
+            places.sort_by(|one, other| key(*one).cmp(key(*other)));
+            places
+        });
+        let first = by_key.partition_point(|place| *key(*place) < range.from);
+        let found = by_key[first..].iter().copied();
+        let mut found: Vec<usize> = found.take_while(|place| range.holds(key(*place))).collect();
+        found.sort_unstable();
+        found.into_iter().map(|place| &events[place]).collect()
+    }
+}
+
+impl Deref for Published {
+    type Target = Changes;
+
+    fn deref(&self) -> &Changes {
+        &self.changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::Previous;
+    use kat_proto::ids::Revision;
+    use kat_proto::mvccpb::KeyValue;
+
+    #[test]
+    fn the_events_of_a_range_are_found_in_their_order() {
+        // Each key changes twice, and they come in no order.
+        let event = |number: i64| Event {
+            deleted: number < 50,
+            kv: KeyValue {
+                key: format!("{:02}", number * 37 % 50).into(),
+                version: number,
+                ..KeyValue::default()
+            },
+            previous: Previous::None,
+        };
+        for events in [0, 1, FEW, FEW + 1, 100] {
+            let events = (0..).map(event).take(events).collect();
+            let published = Published::new(Changes { revision: Revision(2), events });
+            for (key, end) in [("07", ""), ("10", "20"), ("30", "\0"), ("", "\0"), ("5", "6")] {
+                let range = KeyRange::new(&key.into(), &end.into());
+                let all = published.events.iter();
+                let expected: Vec<_> = all.filter(|event| range.holds(&event.kv.key)).collect();
+                assert_eq!(published.within(&range), expected, "{key} to {end}");
+            }
+        }
+    }
+}

@@ -1,0 +1,535 @@
+//! [`WatchStream`]: the watchers of one gRPC stream, and the queue of its
+//! responses.
+//!
+//! Requests are answered at once into the queue of responses; events join it as
+//! notes and history are worked off, one small step after another, only while
+//! that queue is empty. So few responses are made before the client can take them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::coop::consume_budget;
+
+use super::batch::Share;
+use super::fragments;
+use super::holder::{Holder, may_watch};
+use super::hub::Watchers;
+use super::index::Registration;
+use super::leaving::Leaving;
+use super::mailbox::{Mailbox, Note};
+use super::progress::Progress;
+use super::reading::{Reading, Slice};
+use super::watcher::{NO_ID, State, Watcher, response};
+use crate::store::{Caller, KeyRange, Rejection};
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use kat_proto::ids::Revision;
+use kat_proto::mvccpb::Event;
+
+/// Watchers whose rights are checked before other streams have their turn.
+const CHECKED_MAX: usize = 512;
+
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const NEGATIVE_REVISION: &str = "etcdserver: mvcc: required revision has been compacted";
+
+/// How a stream behaves.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchOptions {
+    /// How often a quiet watcher that asked for it is told of progress.
+    pub progress_every: Duration,
+    /// An encoded response from this size on is split, for watchers that asked.
+    pub fragment_bytes: usize,
+    /// How the client is told why a watcher may not go on.
+    pub reason: fn(Rejection) -> String,
+}
+
+/// The watchers of one gRPC stream, and the responses to them, in order.
+///
+/// - Between two calls of `request` the gRPC service takes what `next` has: that
+///   bounds the queue of answers.
+pub struct WatchStream {
+    hub: Arc<Watchers>,
+    number: u64,
+    mailbox: Arc<Mailbox>,
+    options: WatchOptions,
+    /// By their numbers in the hub, which are never used again.
+    watchers: BTreeMap<u64, Watcher>,
+    /// The numbers by the ids that the client knows.
+    ids: BTreeMap<i64, u64>,
+    next_id: i64,
+    /// The responses to send next.
+    responses: VecDeque<WatchResponse>,
+    /// The memory that they and the last one take.
+    share: Share,
+    /// Notes that were taken from the mailbox.
+    notes: VecDeque<Note>,
+    /// Watchers that read history.
+    behind: BTreeSet<u64>,
+    /// The next of them is the first from this number on.
+    turn: u64,
+    /// What is read for one of them.
+    reading: Option<(u64, Reading)>,
+    progress: Progress,
+    holder: Holder,
+    /// Rights must be checked of the watchers from this number on.
+    check_from: Option<u64>,
+    is_logged_out: bool,
+}
+
+/// What a step came to.
+enum Step {
+    /// There may be more to do.
+    Done,
+    /// There is nothing to do until the mailbox wakes the stream.
+    Idle,
+}
+
+impl Watchers {
+    /// A new stream.
+    pub fn stream(self: &Arc<Watchers>, options: WatchOptions) -> WatchStream {
+        WatchStream::new(Arc::clone(self), options)
+    }
+}
+
+impl WatchStream {
+    fn new(hub: Arc<Watchers>, options: WatchOptions) -> WatchStream {
+        let mailbox = Arc::<Mailbox>::default();
+        let number = hub.begin(Arc::clone(&mailbox));
+        WatchStream {
+            hub,
+            number,
+            mailbox,
+            options,
+            watchers: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            next_id: 0,
+            responses: VecDeque::new(),
+            share: Share::default(),
+            notes: VecDeque::new(),
+            behind: BTreeSet::new(),
+            turn: 0,
+            reading: None,
+            progress: Progress::default(),
+            holder: Holder::default(),
+            check_from: None,
+            is_logged_out: false,
+        }
+    }
+
+    /// Says in whose name the next requests are made; it is the same client each
+    /// time.
+    pub fn belongs_to(&mut self, holder: Holder) {
+        self.mailbox.set_user(&holder.caller.user);
+        self.holder = holder;
+    }
+
+    /// Takes a client's request.
+    pub fn request(&mut self, request: WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => self.create(request),
+            Some(RequestUnion::CancelRequest(request)) => {
+                self.cancel(request.watch_id, String::new());
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress.request(self.current(), None, &self.watchers);
+            }
+            None => {}
+        }
+    }
+
+    /// Answers a create request that the api refuses (rights): `created` and
+    /// `canceled` with this reason, in its turn.
+    pub fn refuse(&mut self, reason: String) {
+        let answer = response(NO_ID, self.current());
+        self.responses.push_back(WatchResponse {
+            created: true,
+            canceled: true,
+            cancel_reason: reason,
+            ..answer
+        });
+    }
+
+    /// Whether the stream has ended because its client must log in again.
+    pub fn is_logged_out(&self) -> bool {
+        self.is_logged_out
+    }
+
+    /// The next response, in order; headers have the revision alone. `None` when
+    /// the member stops, or the client must log in again. Cancel-safe.
+    pub async fn next(&mut self) -> Option<WatchResponse> {
+        loop {
+            if self.mailbox.take_recheck() {
+                self.recheck();
+            }
+            if self.is_logged_out || self.hub.is_closed() {
+                return None;
+            }
+            if let Some(response) = self.responses.pop_front() {
+                return Some(response);
+            }
+            // The caller has sent the last response when it asks for the next.
+            self.share = Share::default();
+            // Thousands of responses may be ready, and other tasks need the thread.
+            consume_budget().await;
+            if let Some(from) = self.check_from {
+                self.check_rights(from);
+                tokio::task::yield_now().await;
+                continue;
+            }
+            match self.step() {
+                Step::Done => {}
+                Step::Idle => self.rest().await,
+            }
+        }
+    }
+
+    fn current(&self) -> Revision {
+        Revision(self.hub.reader().revision())
+    }
+}
+
+// Requests.
+impl WatchStream {
+    fn create(&mut self, mut request: WatchCreateRequest) {
+        if request.key.is_empty() {
+            // The first key there is.
+            request.key = vec![0].into();
+        }
+        if request.start_revision < 0 {
+            return self.refuse(NEGATIVE_REVISION.into());
+        }
+        let range = KeyRange::new(&request.key, &request.range_end);
+        if range.is_empty() {
+            return self.refuse(EMPTY_RANGE.into());
+        }
+        let id = if request.watch_id == 0 { self.next_free_id() } else { request.watch_id };
+        if self.ids.contains_key(&id) {
+            return self.refuse(DUPLICATE_ID.into());
+        }
+        let number = self.hub.next_number();
+        let mut watcher = Watcher::new(id, range, &request);
+        let current = self.register(number, &mut watcher);
+        if watcher.state == State::Behind {
+            self.behind.insert(number);
+        }
+        if watcher.notify {
+            self.progress.tick_every(self.options.progress_every);
+        }
+        self.responses.push_back(WatchResponse { created: true, ..watcher.response(current) });
+        self.ids.insert(id, number);
+        self.watchers.insert(number, watcher);
+        self.hub.count(1, 0);
+        // What was reduced since the client was admitted may have missed this one.
+        if self.holder.is_outdated(self.hub.reader()) {
+            self.check_from = Some(0);
+        }
+    }
+
+    /// Ids go up from 0, around those that clients chose; none comes back.
+    fn next_free_id(&mut self) -> i64 {
+        while self.ids.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    /// Registers a new watcher if it needs no history; returns the store's revision,
+    /// which is the one below its first if it watches from now on.
+    fn register(&self, number: u64, watcher: &mut Watcher) -> Revision {
+        let from_now = watcher.start == Revision(0);
+        if !from_now && watcher.start <= self.hub.published() {
+            return self.current();
+        }
+        let entry = self.hub.register(&watcher.interest.range, self.registration(number, watcher));
+        if from_now {
+            watcher.next = Revision(entry.current.0 + 1);
+        }
+        if watcher.next > entry.published {
+            watcher.state = State::Synced;
+        } else {
+            self.hub.unregister(&watcher.interest.range, number);
+        }
+        entry.current
+    }
+
+    fn registration(&self, number: u64, watcher: &Watcher) -> Registration {
+        Registration { number, wants: watcher.interest.wants, mailbox: Arc::clone(&self.mailbox) }
+    }
+
+    fn cancel(&mut self, id: i64, cancel_reason: String) {
+        let Some(number) = self.ids.remove(&id) else { return };
+        let watcher = self.watchers.remove(&number).expect("an id names a watcher");
+        match watcher.state {
+            State::Synced => self.hub.unregister(&watcher.interest.range, number),
+            State::Behind => drop(self.behind.remove(&number)),
+            State::Compacted => {}
+        }
+        self.hub.count(0, u64::from(watcher.state != State::Compacted));
+        let answer = watcher.response(self.current());
+        self.responses.push_back(WatchResponse { canceled: true, cancel_reason, ..answer });
+    }
+}
+
+// Events.
+impl WatchStream {
+    fn step(&mut self) -> Step {
+        if let Some((number, reading)) = self.reading.take_if(|(_, reading)| reading.is_over()) {
+            self.catch_up(number, reading.take());
+            return Step::Done;
+        }
+        if self.reading.is_none()
+            && let Some(number) = self.next_behind()
+        {
+            self.turn = number + 1;
+            self.reading = Some((number, self.begin_reading(&self.watchers[&number])));
+        }
+        let Some(first) = self.notes.front() else { return self.fetch() };
+        // Notes come in order, so everything below the first was delivered.
+        if self.answer_progress(Revision(first.revision.0 - 1)) {
+            return Step::Done;
+        }
+        if let Some(note) = self.notes.pop_front() {
+            self.deliver(&note);
+        }
+        Step::Done
+    }
+
+    fn next_behind(&self) -> Option<u64> {
+        self.behind.range(self.turn..).next().or_else(|| self.behind.first()).copied()
+    }
+
+    /// Empties the mailbox; if that brings no notes, answers progress requests.
+    fn fetch(&mut self) -> Step {
+        if self.progress.is_due() {
+            self.progress.on_tick(self.current(), &mut self.watchers);
+        }
+        // In this order: what was published before is in the mailbox now.
+        let published = self.hub.published();
+        self.mailbox.empty_into(&mut self.notes);
+        if !self.notes.is_empty() || self.answer_progress(published) {
+            return Step::Done;
+        }
+        // The next publication may be what a progress request waits for.
+        let waits = self.progress.waits_for();
+        match waits.is_some_and(|at| !self.hub.awaits(at, &self.mailbox)) {
+            true => Step::Done,
+            false => Step::Idle,
+        }
+    }
+
+    /// Answers the first progress request if everything up to its revision was
+    /// delivered; whether there was one.
+    fn answer_progress(&mut self, delivered: Revision) -> bool {
+        let answered = self.progress.answer(delivered, &self.watchers);
+        self.responses.extend(answered.iter().flatten().cloned());
+        answered.is_some()
+    }
+
+    async fn rest(&mut self) {
+        let is_due = tokio::select! {
+            () = self.mailbox.woken() => false,
+            () = self.progress.due() => true,
+        };
+        if is_due {
+            self.progress.on_tick(self.current(), &mut self.watchers);
+        }
+    }
+
+    /// Delivers the events of one revision to one watcher.
+    fn deliver(&mut self, note: &Note) {
+        let Some(watcher) = self.watchers.get_mut(&note.number) else { return };
+        if watcher.state != State::Synced {
+            return;
+        }
+        let Some(changes) = note.changes.upgrade() else {
+            self.hub.unregister(&watcher.interest.range, note.number);
+            watcher.state = State::Behind;
+            watcher.next = watcher.next.max(note.revision);
+            self.behind.insert(note.number);
+            return;
+        };
+        if note.revision < watcher.next {
+            return;
+        }
+        watcher.next = Revision(note.revision.0 + 1);
+        let interest = &watcher.interest;
+        let events = changes.within(&interest.range);
+        let events = interest.told_of(events, note.revision, self.hub.reader());
+        self.send(note.number, note.revision, events);
+    }
+
+    fn send(&mut self, number: u64, revision: Revision, events: Vec<Event>) {
+        let Some(watcher) = self.watchers.get_mut(&number) else { return };
+        if events.is_empty() {
+            return;
+        }
+        watcher.quiet = false;
+        self.hub.count_told(events.len());
+        let response = WatchResponse { events, ..watcher.response(revision) };
+        if watcher.fragment {
+            self.responses.extend(fragments::split(response, self.options.fragment_bytes));
+        } else {
+            self.responses.push_back(response);
+        }
+    }
+
+    fn begin_reading(&self, watcher: &Watcher) -> Reading {
+        let (readers, reader) = (self.hub.readers(), self.hub.reader());
+        readers.begin(reader, &watcher.interest, watcher.next, &self.mailbox)
+    }
+
+    /// Takes a slice of history for a watcher, and registers it at the end. A watcher
+    /// that has begun a batch completes it first: a stream has no more than one.
+    fn catch_up(&mut self, number: u64, slice: Option<Result<Slice, Rejection>>) {
+        // The client may have canceled it meanwhile.
+        let Some(watcher) = self.watchers.get(&number) else { return };
+        let slice = slice.unwrap_or_else(|| self.read(watcher));
+        let Some(current) = self.add(number, slice) else { return };
+        let watcher = &self.watchers[&number];
+        if watcher.next <= current {
+            if !watcher.batch.is_empty() {
+                self.turn = number;
+            }
+            return;
+        }
+        // A few revisions may have been published meanwhile.
+        let registration = self.registration(number, watcher);
+        let published = self.hub.register(&watcher.interest.range, registration).published;
+        let watcher = self.watchers.get_mut(&number).expect("it has just read");
+        watcher.state = State::Synced;
+        self.behind.remove(&number);
+        while self.watchers[&number].next <= published {
+            let slice = self.read(&self.watchers[&number]);
+            if self.add(number, slice).is_none() {
+                return;
+            }
+        }
+        self.send_batch(number);
+    }
+
+    fn read(&self, watcher: &Watcher) -> Result<Slice, Rejection> {
+        Slice::read(self.hub.reader(), &watcher.interest, watcher.next)
+    }
+
+    /// Adds a slice of history to a watcher's batch; the store's revision when it was
+    /// read. `None` if the history was compacted, which ends the watcher.
+    fn add(&mut self, number: u64, slice: Result<Slice, Rejection>) -> Option<Revision> {
+        let Ok(slice) = slice else {
+            self.end_compacted(number, Revision(self.hub.reader().compact_revision()));
+            return None;
+        };
+        for events in slice.revisions {
+            let watcher = self.watchers.get_mut(&number).expect("it has just read");
+            watcher.batch.add(events);
+            if watcher.batch.is_full() {
+                self.send_batch(number);
+            }
+        }
+        let watcher = self.watchers.get_mut(&number).expect("it has just read");
+        watcher.next = slice.next;
+        if !watcher.batch.may_grow(self.hub.batch_memory()) {
+            self.send_batch(number);
+        }
+        Some(slice.current)
+    }
+
+    /// Sends the batch of a watcher, under a revision that is not below its
+    /// events.
+    fn send_batch(&mut self, number: u64) {
+        let watcher = self.watchers.get_mut(&number).expect("it has just read");
+        let (events, share) = std::mem::take(&mut watcher.batch).end();
+        self.share.merge(share);
+        self.send(number, self.current(), events);
+    }
+
+    fn end_compacted(&mut self, number: u64, compacted: Revision) {
+        self.send_batch(number);
+        let watcher = self.watchers.get_mut(&number).expect("it has just read");
+        if watcher.state == State::Synced {
+            self.hub.unregister(&watcher.interest.range, number);
+        }
+        watcher.state = State::Compacted;
+        self.behind.remove(&number);
+        self.hub.count(0, 1);
+        self.responses.push_back(WatchResponse {
+            canceled: true,
+            compact_revision: compacted.0,
+            ..watcher.response(Revision(0))
+        });
+    }
+}
+
+// Rights: when they may have been reduced, each watcher is checked again, and canceled if
+// it may not go on, before any other response is sent. If the client must log in again,
+// the whole stream ends: client libraries begin a new one with a new token, in which
+// their watchers go on where they were.
+impl WatchStream {
+    /// Begins to check. Watchers about which something is to be told are first: one
+    /// that may not be told it is canceled, so that it never goes on with a gap.
+    fn recheck(&mut self) {
+        let Some(caller) = self.renewed() else { return };
+        let mut refused = BTreeMap::new();
+        for response in self.responses.iter().filter(|response| !response.events.is_empty()) {
+            let Some(number) = self.ids.get(&response.watch_id) else { continue };
+            let range = &self.watchers[number].interest.range;
+            if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
+                refused.insert(response.watch_id, rejection);
+            }
+        }
+        self.responses.retain(|response| {
+            response.events.is_empty() || !refused.contains_key(&response.watch_id)
+        });
+        for (id, rejection) in refused {
+            self.cancel(id, (self.options.reason)(rejection));
+        }
+        self.check_from = Some(0);
+    }
+
+    /// Checks the watchers from a number on, as many as one step may.
+    fn check_rights(&mut self, from: u64) {
+        self.check_from = None;
+        let Some(caller) = self.renewed() else { return };
+        let watchers: Vec<(u64, i64)> =
+            self.watchers.range(from..).take(CHECKED_MAX).map(|(n, it)| (*n, it.id)).collect();
+        for (number, id) in &watchers {
+            let range = &self.watchers[number].interest.range;
+            if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
+                self.cancel(*id, (self.options.reason)(rejection));
+            }
+        }
+        if watchers.len() == CHECKED_MAX {
+            self.check_from = watchers.last().map(|(last, _)| last + 1);
+        }
+    }
+
+    /// The client as of now; `None` if there is nothing to check, because accounts are
+    /// not enforced or the client must log in again.
+    fn renewed(&mut self) -> Option<Caller> {
+        if !self.hub.reader().is_auth_on() {
+            return None;
+        }
+        let caller = self.holder.renewed(self.hub.reader());
+        self.is_logged_out = caller.is_none();
+        caller
+    }
+}
+
+#[cfg(test)]
+impl WatchStream {
+    /// Whether it has work that does not wait for new events.
+    pub(super) fn is_busy(&self) -> bool {
+        self.reading.is_some() || self.check_from.is_some()
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.hub.end(self.number);
+        let watchers = std::mem::take(&mut self.watchers);
+        let leaving = Leaving::new(Arc::clone(&self.hub), watchers);
+        leaving.unregister((std::mem::take(&mut self.ids), std::mem::take(&mut self.notes)));
+    }
+}

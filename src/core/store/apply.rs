@@ -1,0 +1,345 @@
+//! The store applies the entries of the log: the only place where its state
+//! changes.
+//!
+//! An entry is a batch: every command in it changes memory at once and leaves
+//! its rows in the batch, the batch is written, and then readers see all of it.
+//! What a command is refused for, it is refused for on every member.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::command::{AccountChange, Caller, Reply, Request, operation, read_entry};
+use super::compaction::Jobs;
+use super::outcome::{Answer, Applied, LeaseChange, Purged};
+use super::read::range::header;
+use super::reader::Reader;
+use super::rejection::Rejection;
+use super::schema::{META, meta, pair_row};
+use super::stock::{Limits, Rules, is_etcd_entry};
+use super::txn::{Decided, check_put};
+use super::view::{Current, Published, Shared};
+use super::work::Work;
+use super::write::Write;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{LeaseId, LogIndex, Term};
+
+/// What a member may set for itself; nothing in here changes an outcome.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The quota of this member in bytes: 0 is 2 GiB, negative is none.
+    pub quota_bytes: i64,
+    /// Live values kept in memory.
+    pub cache_bytes: usize,
+    /// Rows that a compaction looks at in one step.
+    pub compaction_rows: usize,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { quota_bytes: 0, cache_bytes: 32 << 20, compaction_rows: 1000 }
+    }
+}
+
+/// The state of one member.
+pub struct Store {
+    pub(super) shared: Arc<Shared>,
+    pub(super) jobs: Jobs,
+    pub(super) etcd_limits: Limits,
+    /// What readers look at: `shared`.
+    current: Arc<Current>,
+}
+
+impl Store {
+    /// A store with this state.
+    pub(super) fn new(shared: Arc<Shared>, jobs: Jobs) -> Store {
+        let current = Arc::new(Current::new(Arc::clone(&shared)));
+        Store { shared, jobs, etcd_limits: Limits::default(), current }
+    }
+
+    /// A view for other threads.
+    pub fn reader(&self) -> Reader {
+        Reader::new(Arc::clone(&self.current))
+    }
+
+    /// Puts another store, as of a later entry, in the place of this one. Readers see it
+    /// at once; what they had begun goes on with the old one.
+    pub fn replace(&mut self, newer: Store) {
+        let (applied, to) = (self.reader().applied(), newer.reader().applied());
+        assert!(to > applied, "a store of entry {to} would replace one of {applied}");
+        newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
+        // A snapshot in etcd's form does not name the release of the stock members.
+        let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
+        newer.follow(stock, &mut batch);
+        if !batch.is_empty() {
+            newer.shared.engine.write(batch);
+        }
+        self.current.store(Arc::clone(&newer.shared));
+        (self.shared, self.jobs) = (newer.shared, newer.jobs);
+    }
+
+    /// Carries out an entry: one engine batch. `data` is empty for the entry
+    /// with which a raft leader begins.
+    pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
+        let before = self.shared.state.read().published;
+        assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
+        let mut work = Work::default();
+        if is_etcd_entry(data) {
+            self.apply_etcd(index, data, &mut work);
+            if work.applied.membership.is_some() {
+                self.note_update(data);
+            }
+            return self.publish(index, term, before, work);
+        }
+        let commands = read_entry(data);
+        // The rows of puts are about as long as their commands.
+        work.batch.reserve(data.len() + 32 * commands.len() + 128);
+        work.applied.answers.reserve_exact(commands.len());
+        for (id, request) in commands {
+            let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));
+            let outcome = match request {
+                Some((caller, request)) => self.carry_out(index, &caller, request, &mut work),
+                None => Err(Rejection::Malformed),
+            };
+            work.applied.answers.push(Answer { id, operation, outcome });
+        }
+        self.publish(index, term, before, work)
+    }
+
+    /// Writes the batch, and lets readers see it.
+    fn publish(&self, applied: LogIndex, term: Term, before: Published, work: Work) -> Applied {
+        let Work { mut batch, applied: done, .. } = work;
+        let revision = self.shared.state.read().keyspace.revision;
+        let place = pair_row(applied.0.cast_signed(), term.0.cast_signed());
+        batch.put(META, meta::APPLIED, &place);
+        if revision != before.revision {
+            batch.put(META, meta::REVISION, &revision.to_be_bytes());
+        }
+        let (allocated, in_use) = {
+            let state = self.shared.state.read();
+            (state.allocated, state.in_use())
+        };
+        if in_use > allocated {
+            batch.put(META, meta::ALLOCATED, &in_use.to_be_bytes());
+        }
+        self.shared.engine.write(batch);
+        let mut state = self.shared.state.write();
+        state.published = Published { applied, revision, compacted: self.jobs.scheduled };
+        state.allocated = allocated.max(in_use);
+        if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
+            self.shared.is_compatible.store(false, Ordering::Release);
+        }
+        let flips = state.keyspace.settle();
+        drop(state);
+        drop(flips);
+        done
+    }
+
+    fn carry_out(
+        &mut self,
+        index: LogIndex,
+        caller: &Caller,
+        request: Request,
+        work: &mut Work,
+    ) -> Result<Reply, Rejection> {
+        self.shared.state.read().gate(Rules::OWN_LOG).admit(caller, &request)?;
+        self.execute(index, request, work)
+    }
+
+    /// Carries out a request that alarms and permissions admit.
+    pub(super) fn execute(
+        &mut self,
+        index: LogIndex,
+        request: Request,
+        work: &mut Work,
+    ) -> Result<Reply, Rejection> {
+        match request {
+            Request::Put(put) => self.put(&put, work),
+            Request::DeleteRange(delete) => {
+                let mut write = Write::begin(&self.shared, work);
+                let response = write.delete_range(&delete);
+                write.end();
+                Ok(Reply::DeleteRange(response))
+            }
+            Request::Txn(txn) => self.txn(&txn, work),
+            Request::Compact(compact) => self.compact(compact, work),
+            Request::LeaseGrant(grant) => self.grant(grant, work),
+            Request::LeaseRevoke(revoke) => self.revoke(LeaseId(revoke.id), work),
+            Request::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(&checkpoint, work)),
+            Request::LeaseExpire(expire) => {
+                for id in expire.ids {
+                    // A revocation may have come first; then the lease is gone
+                    // already.
+                    self.end_lease(LeaseId(id), work);
+                }
+                Ok(Reply::Done)
+            }
+            Request::Alarm(alarm) => self.alarm(&alarm, work),
+            Request::MemberAttributes(attributes) => {
+                let members = &mut self.shared.state.write().members;
+                members.describe(attributes, &mut work.batch).map(|()| Reply::Done)
+            }
+            Request::ClusterVersion(version) => {
+                self.shared.state.write().members.decide(version, &mut work.batch);
+                // The end of a migration ends the rules of its stock members.
+                let stock = self.shared.state.read().stock;
+                self.follow(stock, &mut work.batch);
+                Ok(Reply::Done)
+            }
+            Request::MemberAdd(_)
+            | Request::MemberRemove(_)
+            | Request::MemberPromote(_)
+            | Request::MemberUpdate(_) => self.change_members(request, work),
+            Request::Downgrade(downgrade) => {
+                self.shared.state.write().members.put_back(downgrade, &mut work.batch);
+                Ok(Reply::Done)
+            }
+            Request::Accounts(accounts) => {
+                self.account(accounts.change.ok_or(Rejection::Malformed)?, index, work)
+            }
+        }
+    }
+
+    fn revision(&self) -> i64 {
+        self.shared.state.read().keyspace.revision
+    }
+
+    fn put(&self, put: &pb::PutRequest, work: &mut Work) -> Result<Reply, Rejection> {
+        check_put(self.shared.tip(work), put)?;
+        let mut write = Write::begin(&self.shared, work);
+        let response = write.put(put);
+        write.end();
+        Ok(Reply::Put(response))
+    }
+
+    pub(super) fn txn(&self, txn: &pb::TxnRequest, work: &mut Work) -> Result<Reply, Rejection> {
+        let source = self.shared.tip(work);
+        let decided = Decided::new(source, txn)?;
+        let current = Published {
+            applied: LogIndex(0),
+            revision: self.revision(),
+            compacted: self.jobs.scheduled,
+        };
+        decided.check(source, current)?;
+        let mut write = Write::begin(&self.shared, work);
+        let response = decided.carry_out(&mut write);
+        let header = header(write.end());
+        Ok(Reply::Txn(pb::TxnResponse { header, ..response }))
+    }
+
+    fn compact(
+        &mut self,
+        compact: pb::CompactionRequest,
+        work: &mut Work,
+    ) -> Result<Reply, Rejection> {
+        let revision = self.revision();
+        self.jobs.schedule(compact.revision, revision, &mut work.batch)?;
+        work.applied.compacted = true;
+        Ok(Reply::Compact(pb::CompactionResponse { header: header(revision) }))
+    }
+
+    fn grant(&self, grant: pb::LeaseGrantRequest, work: &mut Work) -> Result<Reply, Rejection> {
+        let id = self.shared.state.write().leases.grant(grant, &mut work.batch)?;
+        work.applied.leases.push(LeaseChange::Granted(id, grant.ttl));
+        Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
+            header: header(self.revision()),
+            id: grant.id,
+            ttl: grant.ttl,
+            error: String::new(),
+        }))
+    }
+
+    fn revoke(&self, id: LeaseId, work: &mut Work) -> Result<Reply, Rejection> {
+        if !self.end_lease(id, work) {
+            return Err(Rejection::LeaseNotFound);
+        }
+        Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(self.revision()) }))
+    }
+
+    /// Ends a lease, and its keys with it, in one revision; whether there was one.
+    fn end_lease(&self, id: LeaseId, work: &mut Work) -> bool {
+        let keys: Option<Vec<_>> =
+            self.shared.state.read().leases.keys(id).map(|keys| keys.iter().cloned().collect());
+        let Some(keys) = keys else { return false };
+        let mut write = Write::begin(&self.shared, work);
+        write.delete_keys(&keys);
+        write.end();
+        self.shared.state.write().leases.end(id, &mut work.batch);
+        work.applied.leases.push(LeaseChange::Ended(id));
+        true
+    }
+
+    fn checkpoint(&self, request: &pb::LeaseCheckpointRequest, work: &mut Work) -> Reply {
+        let mut state = self.shared.state.write();
+        for checkpoint in &request.checkpoints {
+            if let Some(remaining) = state.leases.checkpoint(checkpoint, &mut work.batch) {
+                let change = LeaseChange::Checkpointed(LeaseId(checkpoint.id), remaining);
+                work.applied.leases.push(change);
+            }
+        }
+        let header = header(state.keyspace.revision);
+        Reply::LeaseCheckpoint(pb::LeaseCheckpointResponse { header })
+    }
+
+    fn alarm(&self, request: &pb::AlarmRequest, work: &mut Work) -> Result<Reply, Rejection> {
+        let mut state = self.shared.state.write();
+        let (alarms, changed) = state.alarms.carry_out(request, &mut work.batch)?;
+        work.applied.alarms |= changed;
+        let header = header(state.keyspace.revision);
+        Ok(Reply::Alarm(pb::AlarmResponse { header, alarms }))
+    }
+
+    fn change_members(&self, request: Request, work: &mut Work) -> Result<Reply, Rejection> {
+        let members = &mut self.shared.state.write().members;
+        members.change(request, &mut work.batch)?;
+        self.shared.has_learner.store(members.has_learner(), Ordering::Release);
+        work.applied.membership = Some(members.membership());
+        Ok(Reply::Members(members.all().cloned().collect()))
+    }
+
+    fn account(
+        &self,
+        change: AccountChange,
+        index: LogIndex,
+        work: &mut Work,
+    ) -> Result<Reply, Rejection> {
+        let mut state = self.shared.state.write();
+        let token = state.accounts.change(change, index, work)?;
+        self.shared.is_auth_on.store(state.accounts.is_on(), Ordering::Release);
+        let revision = state.keyspace.revision;
+        Ok(match token {
+            Some(token) => Reply::Token { token, revision },
+            None => Reply::Accounts(revision),
+        })
+    }
+
+    /// Gives back the space of a slice of what was compacted; true while there
+    /// is more to do.
+    pub fn purge(&mut self) -> bool {
+        self.jobs.purge(&self.shared)
+    }
+
+    /// Called once the committed entries of the log have been applied again: the
+    /// hashes of compactions in it are not kept. etcd makes a compaction durable
+    /// before it answers, so after a crash it knows none of them.
+    pub fn catch_up(&mut self) {
+        self.jobs.forget_hashes();
+    }
+
+    /// The compaction that was finished since the last time, if one was.
+    pub fn take_purged(&mut self) -> Option<Purged> {
+        self.jobs.take_finished()
+    }
+
+    /// Resets the high-water mark of the allocated size (defragmentation).
+    pub fn settle(&mut self) {
+        let mut state = self.shared.state.write();
+        state.allocated = state.in_use();
+        let allocated = state.allocated;
+        drop(state);
+        let mut batch = crate::engine::Batch::default();
+        batch.put(META, meta::ALLOCATED, &allocated.to_be_bytes());
+        self.shared.engine.write(batch);
+    }
+}

@@ -1,0 +1,295 @@
+//! Checks before a command is applied: alarms, and the rights of its caller. The
+//! quota is checked by the member that proposes the command, not here: a command
+//! that is in the log is applied by all members, even beyond the quota.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use super::alarm::Alarms;
+use super::auth::{Accounts, ROOT, holds};
+use super::command::{AccountChange, Caller, Request};
+use super::key_range::KeyRange;
+use super::lease::Leases;
+use super::permissions::{Access, Rights, grants};
+use super::rejection::{Denied, Rejection};
+use super::stock::{Change, Rules, intervals};
+use super::view::State;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use kat_proto::ids::LeaseId;
+use kat_proto::kat::log::LeaseExpire;
+
+/// The rights of one caller, to be checked for a request.
+pub(super) struct Check<'a> {
+    accounts: &'a Accounts,
+    leases: &'a Leases,
+    caller: &'a Caller,
+    rules: Rules,
+    /// The lease whose keys the caller was last found to be allowed to change: the
+    /// puts of a txn often have the same.
+    lease: Cell<Option<LeaseId>>,
+}
+
+type Checked = Result<(), Denied>;
+
+impl Check<'_> {
+    /// Whether users and roles do not matter for this caller.
+    fn is_exempt(&self) -> bool {
+        !self.accounts.is_on() || self.caller.is_agent
+    }
+
+    /// Whether a command other than a txn may be carried out. Commands that only members propose
+    /// always may, and so may those that the proposing member has checked.
+    fn command(&self, request: &Request) -> Checked {
+        if self.is_exempt() {
+            return Ok(());
+        }
+        match request {
+            Request::Put(put) => self.put(put),
+            Request::DeleteRange(delete) => self.delete(delete),
+            Request::LeaseRevoke(revoke) => self.lease(LeaseId(revoke.id), Access::Write),
+            Request::Accounts(accounts) => match accounts.change {
+                Some(AccountChange::Login(_)) => Ok(()),
+                _ => self.administer(),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the caller has the role `root`.
+    pub(super) fn administer(&self) -> Checked {
+        if self.is_exempt() {
+            return Ok(());
+        }
+        if self.caller.user.is_empty() {
+            return Err(Denied::UserEmpty);
+        }
+        let user = self.accounts.user(&self.caller.user)?;
+        if holds(user, ROOT) { Ok(()) } else { Err(Denied::PermissionDenied) }
+    }
+
+    /// Whether the caller may use all keys of a range.
+    pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Checked {
+        self.keys(|rights| {
+            let range = KeyRange::new(key, range_end);
+            if self.rules.is_etcd && range.is_empty() {
+                let all = self.accounts.permissions_of_user(&self.caller.user);
+                return intervals::allows_empty(
+                    all.filter(|it| grants(it, access)),
+                    &range,
+                    self.rules,
+                );
+            }
+            rights.of_access(access).holds(&range)
+        })
+    }
+
+    /// Whether the caller may use keys that its rights are compared with.
+    fn keys(&self, are_allowed: impl Fn(&Rights) -> bool) -> Checked {
+        if self.is_exempt() {
+            return Ok(());
+        }
+        // A caller that has logged in has a revision.
+        if self.caller.auth_revision == 0 {
+            return Err(Denied::UserEmpty);
+        }
+        if self.caller.auth_revision < self.accounts.revision() {
+            return Err(Denied::AuthOldRevision);
+        }
+        let name = &self.caller.user;
+        let user = self.accounts.user(name).or(Err(Denied::PermissionDenied))?;
+        let allow = |rights: &Rights| {
+            let wider = rights.with_empty_keys().filter(|_| self.rules.takes_empty_keys);
+            are_allowed(wider.unwrap_or(rights))
+        };
+        if holds(user, ROOT) || self.accounts.rights(name).is_some_and(allow) {
+            Ok(())
+        } else {
+            Err(Denied::PermissionDenied)
+        }
+    }
+
+    /// Whether the caller may use all keys of a lease; without keys, any caller
+    /// may.
+    pub(super) fn lease(&self, id: LeaseId, access: Access) -> Checked {
+        if self.rules.has(Change::RootRevokes) && self.administer().is_ok() {
+            return Ok(());
+        }
+        match self.leases.keys(id) {
+            Some(keys) if !keys.is_empty() => {
+                self.keys(|rights| rights.of_access(access).holds_all(keys))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn put(&self, put: &PutRequest) -> Checked {
+        self.range(Access::Write, &put.key, &Bytes::new())?;
+        // A caller that may not revoke the lease may not attach keys to it.
+        let lease = Some(LeaseId(put.lease));
+        if put.lease != 0 && self.lease.get() != lease {
+            self.lease(LeaseId(put.lease), Access::Write)?;
+            self.lease.set(lease);
+        }
+        if put.prev_kv { self.range(Access::Read, &put.key, &Bytes::new()) } else { Ok(()) }
+    }
+
+    /// Whether the caller may delete a range, and see what it held if it asks to.
+    pub(super) fn delete(&self, delete: &DeleteRangeRequest) -> Checked {
+        self.range(Access::Write, &delete.key, &delete.range_end)?;
+        if delete.prev_kv {
+            self.range(Access::Read, &delete.key, &delete.range_end)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the caller may do whatever a txn could come to.
+    pub(super) fn txn(&self, txn: &TxnRequest) -> Checked {
+        for compare in &txn.compare {
+            self.range(Access::Read, &compare.key, &compare.range_end)?;
+        }
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| self.op(op))
+    }
+
+    fn op(&self, op: &RequestOp) -> Checked {
+        match &op.request {
+            Some(Op::RequestRange(range)) => self.range(Access::Read, &range.key, &range.range_end),
+            Some(Op::RequestPut(put)) if self.rules.has(Change::PutPermissions) => self.put(put),
+            Some(Op::RequestPut(put)) => self.range(Access::Write, &put.key, &Bytes::new()),
+            Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
+            Some(Op::RequestTxn(txn)) if self.rules.has(Change::NestedPermissions) => self.txn(txn),
+            Some(Op::RequestTxn(_)) | None => Ok(()),
+        }
+    }
+}
+
+/// What etcd adds to a key and its value.
+const PUT_COST: u64 = 256;
+/// What etcd takes a lease to need.
+const LEASE_COST: u64 = 64;
+
+/// The state and the rules that decide whether a command may be applied.
+pub(super) struct Gate<'a> {
+    pub(super) accounts: &'a Accounts,
+    pub(super) leases: &'a Leases,
+    pub(super) alarms: &'a Alarms,
+    pub(super) rules: Rules,
+}
+
+impl State {
+    pub(super) fn gate(&self, rules: Rules) -> Gate<'_> {
+        Gate { accounts: &self.accounts, leases: &self.leases, alarms: &self.alarms, rules }
+    }
+
+    /// The rights of a caller.
+    pub(super) fn check<'a>(&'a self, caller: &'a Caller) -> Check<'a> {
+        self.gate(Rules::OWN).check(caller)
+    }
+}
+
+impl<'a> Gate<'a> {
+    /// Whether a command may be applied: first alarms, then permissions.
+    pub(super) fn admit(&self, caller: &Caller, request: &Request) -> Result<(), Rejection> {
+        if let Request::Txn(txn) = request {
+            return self.admit_txn(caller, txn);
+        }
+        self.check_alarms(caller, is_mutation(request), || cost(request) > 0)?;
+        if self.checks_auth() { Ok(self.check(caller).command(request)?) } else { Ok(()) }
+    }
+
+    /// Does the same for a txn.
+    pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
+        let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
+        self.check_alarms(caller, true, || match self.rules.has(Change::NestedPutsCost) {
+            true => txn_cost(txn) > 0,
+            false => txn.success.iter().chain(&txn.failure).any(is_put),
+        })?;
+        if self.checks_auth() { Ok(self.check(caller).txn(txn)?) } else { Ok(()) }
+    }
+
+    fn check_alarms(
+        &self,
+        caller: &Caller,
+        is_mutation: bool,
+        takes_space: impl FnOnce() -> bool,
+    ) -> Result<(), Rejection> {
+        if self.alarms.is_corrupt() && is_mutation {
+            return Err(Rejection::Corrupt);
+        }
+        // The agent writes a few small keys, without which its node cannot lead.
+        if self.alarms.is_full() && takes_space() && !caller.is_agent {
+            return Err(Rejection::NoSpace);
+        }
+        Ok(())
+    }
+
+    fn checks_auth(&self) -> bool {
+        self.accounts.is_on()
+            && (self.rules.has(Change::AlarmsKeepAuth)
+                || !self.alarms.is_corrupt() && !self.alarms.is_full())
+    }
+
+    fn check<'b>(&self, caller: &'b Caller) -> Check<'b>
+    where
+        'a: 'b,
+    {
+        let Gate { accounts, leases, rules, .. } = *self;
+        Check { accounts, leases, caller, rules, lease: Cell::new(None) }
+    }
+}
+
+/// Whether a request of a client may be proposed.
+pub(super) fn admit(state: &State, caller: &Caller, request: &Request) -> Result<(), Rejection> {
+    state.gate(Rules::OWN).admit(caller, request)
+}
+
+fn is_mutation(request: &Request) -> bool {
+    match request {
+        Request::Put(_)
+        | Request::DeleteRange(_)
+        | Request::Txn(_)
+        | Request::Compact(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseExpire(LeaseExpire { .. }) => true,
+        Request::LeaseCheckpoint(_)
+        | Request::Alarm(_)
+        | Request::MemberAttributes(_)
+        | Request::ClusterVersion(_)
+        | Request::Accounts(_)
+        | Request::MemberAdd(_)
+        | Request::MemberRemove(_)
+        | Request::MemberPromote(_)
+        | Request::MemberUpdate(_)
+        | Request::Downgrade(_) => false,
+    }
+}
+
+/// Bytes that a request may add, as etcd estimates them; what adds none is
+/// never refused for want of space.
+pub fn cost(request: &Request) -> u64 {
+    match request {
+        Request::Put(put) => put_cost(put),
+        Request::Txn(txn) => txn_cost(txn),
+        Request::LeaseGrant(_) => LEASE_COST,
+        _ => 0,
+    }
+}
+
+fn put_cost(put: &PutRequest) -> u64 {
+    PUT_COST + put.key.len() as u64 + put.value.len() as u64
+}
+
+fn txn_cost(txn: &TxnRequest) -> u64 {
+    let branch = |ops: &[RequestOp]| ops.iter().map(op_cost).sum::<u64>();
+    branch(&txn.success).max(branch(&txn.failure))
+}
+
+fn op_cost(op: &RequestOp) -> u64 {
+    match &op.request {
+        Some(Op::RequestPut(put)) => put_cost(put),
+        Some(Op::RequestTxn(txn)) => txn_cost(txn),
+        _ => 0,
+    }
+}

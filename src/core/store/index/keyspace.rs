@@ -1,0 +1,431 @@
+//! [`Keyspace`]: the index of all keys, and the newest values as far as they
+//! fit.
+//!
+//! It is the only place that knows which versions of a key there are; the rows
+//! themselves are in the engine. A reader asks for versions at a revision, and
+//! gets the bodies that happen to be in memory along with them.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::cache::Cache;
+use super::key::{Fate, KeyIndex, Trimmed};
+use super::tree::Tree;
+use crate::store::body;
+use crate::store::events::Previous;
+use crate::store::key_range::{KeyRange, successor};
+use crate::store::schema::{Version, signed};
+use kat_proto::mvccpb::KeyValue;
+
+/// Keys looked at under one lock.
+pub(crate) const SLICE_KEYS_MAX: usize = 1024;
+/// What a row takes besides its body, in etcd's file and about so in ours.
+pub(crate) const ROW_BYTES: usize = 33;
+
+/// What the cache may take in any case. Beyond, it takes a quarter of what the
+/// rows take, as far as the store's options let it.
+const CACHE_BYTES_MIN: usize = 8 << 20;
+
+/// All keys, with their versions.
+///
+/// - `flips` are the creations and deletions since the last entry that readers
+///   see, ascending, so that the tree's count can be corrected to what it was
+///   then.
+pub(crate) struct Keyspace {
+    tree: Tree<KeyIndex>,
+    /// The revision of the newest version.
+    pub(crate) revision: i64,
+    flips: Vec<Flip>,
+    cache: Cache,
+    bytes: usize,
+}
+
+/// A key that was created or deleted.
+pub(crate) struct Flip {
+    main: i64,
+    key: Bytes,
+    is_alive: bool,
+}
+
+/// What a read wants to know besides versions: each costs a look at memory that
+/// is far away.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Wants {
+    pub(crate) keys: bool,
+    pub(crate) bodies: bool,
+}
+
+/// A version that a read found, and what memory knows of it, if that is wanted.
+pub(crate) struct Pick {
+    /// Empty if it is not wanted.
+    pub(crate) key: Bytes,
+    pub(crate) version: Version,
+    pub(crate) head: Option<Head>,
+    pub(crate) body: Option<Bytes>,
+}
+
+/// What the index knows of a version that is the newest of its key.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Head {
+    pub(crate) create_revision: i64,
+    pub(crate) version: i64,
+    pub(crate) lease: i64,
+    pub(crate) row_len: u32,
+}
+
+/// What a put did.
+pub(crate) struct Written {
+    pub(crate) kv: KeyValue,
+    pub(crate) body: Bytes,
+    pub(crate) previous: Previous,
+    /// The lease that the key had.
+    pub(crate) lease: i64,
+}
+
+/// What a key was before a change.
+struct Past {
+    previous: Previous,
+    lease: i64,
+    /// Whether it was alive before or after, and not both.
+    flips: bool,
+}
+
+impl Keyspace {
+    /// A keyspace without keys.
+    pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
+        let cache = Cache::new(cache_bytes);
+        Keyspace { tree: Tree::new(), revision, flips: Vec::new(), cache, bytes: 0 }
+    }
+
+    /// Bytes of all rows.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Readers now see everything. The caller drops what was counted until here
+    /// once it has released the lock: an entry may delete any number of keys.
+    #[must_use]
+    pub(crate) fn settle(&mut self) -> Vec<Flip> {
+        std::mem::take(&mut self.flips)
+    }
+
+    /// Takes the index of the rows that the engine holds, and the bytes of those rows.
+    pub(super) fn load(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
+        (self.tree, self.bytes) = (tree, bytes);
+    }
+
+    /// Writes a key.
+    pub(crate) fn put(
+        &mut self,
+        version: Version,
+        key: &[u8],
+        value: Bytes,
+        lease: i64,
+    ) -> Written {
+        let mut kv = KeyValue {
+            key: Bytes::new(),
+            create_revision: version.main,
+            mod_revision: version.main,
+            version: 1,
+            value,
+            lease,
+        };
+        let mut body = Bytes::new();
+        let mut past = Past { previous: Previous::None, lease: 0, flips: true };
+        let limit = self.cache_bytes_max();
+        self.tree.upsert(key, |found| {
+            if let Some(index) = found.as_ref().filter(|index| index.is_alive()) {
+                kv.create_revision = index.create_revision;
+                kv.version = index.version + 1;
+            }
+            body = body::encode(&mut kv, key);
+            let mut created = None;
+            let index = match found {
+                Some(index) => {
+                    past = index.overwrite(version, &mut self.cache);
+                    index
+                }
+                None => created.insert(KeyIndex::new(version)),
+            };
+            index.fill(head(&kv, &body));
+            index.ticket = self.cache.put(version, &body, limit);
+            created
+        });
+        self.account(version, &kv.key, body.len(), &past);
+        Written { kv, body, previous: past.previous, lease: past.lease }
+    }
+
+    /// Deletes a key that lives: what it held, and its lease.
+    pub(crate) fn delete(&mut self, version: Version, key: &Bytes) -> (Previous, i64) {
+        let past = self.tree.update(key, |index| {
+            assert!(index.is_alive(), "only what lives is deleted");
+            let past = index.overwrite(version, &mut self.cache);
+            index.fill(Head::default());
+            (past, false)
+        });
+        let past = past.expect("only what lives is deleted");
+        self.account(version, key, body::tombstone_len(key), &past);
+        (past.previous, past.lease)
+    }
+
+    fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &Past) {
+        self.bytes += ROW_BYTES + row;
+        if past.flips {
+            let (main, key) = (version.main, key.clone());
+            self.flips.push(Flip { main, key, is_alive: !version.deleted });
+        }
+    }
+
+    /// Keeps a body that a reader had to fetch.
+    pub(crate) fn remember(&mut self, key: &[u8], version: Version, body: &Bytes) {
+        let limit = self.cache_bytes_max();
+        let Some(index) = self.tree.get_mut(key) else { return };
+        if index.latest() == version && self.cache.get(index.ticket, version).is_none() {
+            index.ticket = self.cache.put(version, body, limit);
+        }
+    }
+
+    /// What the cache should take.
+    pub(crate) fn cache_bytes_max(&self) -> usize {
+        (self.bytes / 4).max(CACHE_BYTES_MIN).min(self.cache.bytes_max)
+    }
+
+    /// Returns the row of the newest version of a key, if it is in the cache.
+    fn body(&self, index: &KeyIndex) -> Option<Bytes> {
+        self.cache.get(index.ticket, index.latest()).cloned()
+    }
+
+    /// What is known of a key.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
+        self.tree.get(key)
+    }
+
+    /// What a key holds at a revision, or that it holds nothing; `None` if the
+    /// engine must be asked.
+    pub(crate) fn in_memory(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
+        let Some(index) = self.tree.get(key) else { return Some(None) };
+        match index.visible(at) {
+            None => Some(None),
+            Some(version) if version == index.latest() => self.body(index).map(Some),
+            Some(_) => None,
+        }
+    }
+
+    /// One version of a key, which the caller knows by name.
+    pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<Pick> {
+        let index = self.tree.get(key)?;
+        let version = index.visible(at)?;
+        Some(Pick::new(Bytes::new(), index, version, Some(&self.cache)))
+    }
+
+    /// The keys from one on, at a revision; and where to go on.
+    pub(crate) fn slice(
+        &self,
+        (from, to): (&[u8], Option<&[u8]>),
+        at: i64,
+        max: usize,
+        wants: Wants,
+    ) -> (Vec<Pick>, Option<Bytes>) {
+        let mut picks = Vec::new();
+        let mut seen = 0;
+        for (key, index) in self.tree.range(from, to) {
+            if let Some(version) = index.visible(at) {
+                let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
+                picks.push(Pick::new(name, index, version, wants.bodies.then_some(&self.cache)));
+            }
+            seen += 1;
+            if picks.len() == max || seen == SLICE_KEYS_MAX {
+                return (picks, Some(successor(&key.to_vec())));
+            }
+        }
+        (picks, None)
+    }
+
+    /// Adds the versions that a range's keys had from revision `since` until before
+    /// `end`, key by key, and stops when there are `max`. Returns where to go on.
+    pub(crate) fn versions(
+        &self,
+        (from, to): (&[u8], Option<&[u8]>),
+        (since, end): (i64, i64),
+        max: usize,
+        versions: &mut Vec<Version>,
+    ) -> Option<Bytes> {
+        let mut seen = 0;
+        let walk = self.tree.stamped((from, to), since, &mut |key, index| {
+            let new = index.since(since).take_while(|version| version.main < end);
+            versions.extend(new.take(max - versions.len()));
+            seen += 1;
+            if versions.len() == max || seen == SLICE_KEYS_MAX {
+                return ControlFlow::Break(successor(&key.to_vec()));
+            }
+            ControlFlow::Continue(())
+        });
+        walk.break_value()
+    }
+
+    /// How many keys live in a range at a revision that is no older than what
+    /// readers see.
+    pub(crate) fn count(&self, range: &KeyRange, at: i64) -> i64 {
+        let mut count = signed(self.tree.count(&range.from, range.to.as_deref()) as u64);
+        let seen = self.flips.partition_point(|flip| flip.main <= at);
+        for flip in self.flips[seen..].iter().filter(|flip| range.holds(&flip.key)) {
+            count += if flip.is_alive { -1 } else { 1 };
+        }
+        count
+    }
+
+    /// Keys alive.
+    pub(crate) fn len(&self) -> usize {
+        self.tree.count(&[], None)
+    }
+
+    /// A row at or below a compaction: what becomes of it, while lists still read
+    /// at some older revisions. The first such row of a key that goes takes all
+    /// of them out of the index.
+    pub(crate) fn purge(
+        &mut self,
+        version: Version,
+        key: &[u8],
+        row: usize,
+        (to, listed): (i64, &[i64]),
+    ) -> Fate {
+        let Some(index) = self.tree.get_mut(key) else {
+            self.bytes -= ROW_BYTES + row;
+            return Fate::Goes;
+        };
+        if index.survivor(to) == Some(version) {
+            return Fate::Survives;
+        }
+        if index.retains(version, to, listed) {
+            return Fate::Retained;
+        }
+        self.bytes -= ROW_BYTES + row;
+        if let Trimmed::Gone = index.trim(to, listed) {
+            self.tree.remove(key);
+        }
+        Fate::Goes
+    }
+}
+
+impl Pick {
+    /// Takes the body from a cache, if it is wanted.
+    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> Pick {
+        if index.latest() != version {
+            return Pick { key, version, head: None, body: None };
+        }
+        let head = Head {
+            create_revision: index.create_revision,
+            version: index.version,
+            lease: index.lease(),
+            row_len: index.row_len,
+        };
+        let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
+        Pick { key, version, head: Some(head), body }
+    }
+
+    /// How long the row is, if that is known without reading it.
+    pub(crate) fn row_len(&self) -> Option<usize> {
+        let known = || self.head.map(|head| head.row_len as usize);
+        self.body.as_ref().map(Bytes::len).or_else(known)
+    }
+}
+
+impl KeyIndex {
+    /// Says what the newest version holds.
+    pub(crate) fn fill(&mut self, head: Head) {
+        self.row_len = head.row_len;
+        self.create_revision = head.create_revision;
+        self.version = head.version;
+        self.set_lease(head.lease);
+    }
+
+    /// Adds a version, and takes the row of the one before out of the cache.
+    fn overwrite(&mut self, version: Version, cache: &mut Cache) -> Past {
+        let (was_alive, lease) = (self.is_alive(), self.lease());
+        // What a transaction changes twice had, before it, what it had before the first time.
+        let is_first = self.latest().main < version.main;
+        let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
+        let previous = match cache.take(self.ticket, self.latest()) {
+            _ if is_creation => Previous::None,
+            Some(body) if is_first => Previous::Known(body),
+            _ => Previous::Unknown,
+        };
+        self.push(version);
+        Past { previous, lease, flips: was_alive == version.deleted }
+    }
+}
+
+fn head(kv: &KeyValue, row: &[u8]) -> Head {
+    let KeyValue { create_revision, version, lease, .. } = *kv;
+    Head { create_revision, version, lease, row_len: row_len(row) }
+}
+
+/// A row came in one message, and those are shorter than that.
+pub(crate) fn row_len(row: &[u8]) -> u32 {
+    u32::try_from(row.len()).expect("a row fits into a message")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(main: i64, deleted: bool) -> Version {
+        Version { main, sub: 0, deleted }
+    }
+
+    fn put(keyspace: &mut Keyspace, main: i64, key: &str) {
+        keyspace.put(version(main, false), key.as_bytes(), "value".into(), 0);
+    }
+
+    #[test]
+    fn a_count_is_that_of_the_entry_that_readers_see() {
+        let mut keyspace = Keyspace::new(1, 0);
+        let all = KeyRange::new(&"a".into(), &"z".into());
+        put(&mut keyspace, 2, "a");
+        put(&mut keyspace, 3, "b");
+        keyspace.delete(version(4, true), &"a".into());
+        put(&mut keyspace, 5, "a");
+        keyspace.delete(version(6, true), &"b".into());
+        let counts: Vec<_> = (1..8).map(|at| keyspace.count(&all, at)).collect();
+        assert_eq!(counts, [0, 1, 2, 1, 2, 1, 1]);
+        let other = KeyRange::new(&"b".into(), &Bytes::new());
+        assert_eq!((keyspace.count(&other, 4), keyspace.count(&other, 6)), (1, 0));
+        assert_eq!(keyspace.settle().len(), 5);
+        assert_eq!(keyspace.count(&all, 6), 1);
+    }
+
+    #[test]
+    fn the_cache_keeps_what_was_last_written_or_fetched() {
+        let mut keyspace = Keyspace::new(1, 500);
+        for main in 1..100 {
+            put(&mut keyspace, 2 * main, &format!("key {main}"));
+            put(&mut keyspace, 2 * main + 1, "hot");
+        }
+        assert!(matches!(keyspace.in_memory(b"hot", 2000), Some(Some(_))));
+        assert!(keyspace.in_memory(b"key 3", 2000).is_none());
+        keyspace.remember(b"key 3", version(6, false), &"row".into());
+        assert_eq!(keyspace.in_memory(b"key 3", 2000), Some(Some("row".into())));
+        keyspace.remember(b"hot", version(3, false), &"outdated".into());
+        assert_ne!(keyspace.in_memory(b"hot", 2000), Some(Some("outdated".into())));
+    }
+
+    #[test]
+    fn keys_that_come_and_go_leave_nothing_behind() {
+        let mut keyspace = Keyspace::new(1, 1 << 20);
+        let mut main = 2;
+        for _ in 0..100 {
+            put(&mut keyspace, main, "lock");
+            let size = keyspace.bytes() - ROW_BYTES;
+            keyspace.delete(version(main + 1, true), &"lock".into());
+            let (value, tombstone) = (version(main, false), version(main + 1, true));
+            let row = body::encode(&mut KeyValue::default(), b"lock").len();
+            assert_eq!(keyspace.purge(value, b"lock", size, (main + 2, &[])), Fate::Goes);
+            assert_eq!(keyspace.purge(tombstone, b"lock", row, (main + 2, &[])), Fate::Goes);
+            main += 2;
+        }
+        drop(keyspace.settle());
+        assert_eq!((keyspace.len(), keyspace.tree.len(), keyspace.bytes()), (0, 0, 0));
+        assert!(keyspace.flips.is_empty());
+    }
+}

@@ -1,0 +1,346 @@
+//! [`load`]: builds the index from the rows of a store that is opened.
+//!
+//! Rows are in the order of their revisions, and a search in a large index waits for memory several
+//! times. So no key is searched: the rows are sorted in chunks, and the chunks are merged.
+//!
+//! ```text
+//!  revisions ─┬─ part ── chunks, each sorted ── runs ─┬─ merge ── tree
+//!             └─ part ── …                            ┘
+//! ```
+//!
+//! The caller may run several workers, which take parts in turn. The keys and versions of the
+//! result do not depend on how many there are.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::chunk::{Chunk, Sorted};
+use super::key::KeyIndex;
+use super::keyspace::{Keyspace, ROW_BYTES};
+use super::newest::Newest;
+use super::tree::Run;
+use crate::engine::Engine;
+use crate::store::body::Body;
+use crate::store::lease::Leases;
+use crate::store::outcome::Damaged;
+use crate::store::schema::{REVISIONS, Version, revision_start};
+
+/// Runs a worker on one or more threads at once, and returns when all have ended.
+pub(crate) type Workers = fn(&(dyn Fn() + Sync));
+
+/// How the work is divided.
+#[derive(Clone, Copy)]
+struct Sizes {
+    /// Bytes on disk for each part.
+    part_bytes: u64,
+    /// Rows that are sorted at once.
+    chunk_rows: usize,
+    /// Bytes of repeated keys at which the runs are first merged. A key is in every run that has
+    /// one of its versions, so without such merges a long history would take many times the memory.
+    merge_at: usize,
+    /// Entries of each range of the last merge.
+    range_entries: usize,
+}
+
+const SIZES: Sizes =
+    Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 128 << 20, range_entries: 1 << 18 };
+/// More parts than threads, because revisions differ in their number of rows.
+const PARTS_MAX: u64 = 32;
+/// Leaves for each key of the sample that divides the last merge.
+const SAMPLE_EVERY: usize = 64;
+
+/// Reads all rows of `revisions`, and attaches their keys to the leases.
+///
+/// # Errors
+/// A row that cannot be parsed, or is newer than `revision`.
+pub(crate) fn load(
+    engine: &dyn Engine,
+    (revision, cache_bytes): (i64, usize),
+    leases: &mut Leases,
+    workers: Workers,
+) -> Result<Keyspace, Damaged> {
+    Load { engine, revision, cache_bytes, sizes: SIZES }.run(leases, workers)
+}
+
+struct Load<'a> {
+    engine: &'a dyn Engine,
+    revision: i64,
+    cache_bytes: usize,
+    sizes: Sizes,
+}
+
+/// The runs that wait for a merge, each with its first revision.
+struct Runs {
+    waiting: Vec<(i64, Run<KeyIndex>)>,
+    /// The bytes of their entries whose key may be in another run too.
+    repeats: usize,
+    merge_at: usize,
+}
+
+impl Runs {
+    /// Takes all runs, the oldest first.
+    fn take(&mut self) -> Vec<Run<KeyIndex>> {
+        self.repeats = 0;
+        self.waiting.sort_by_key(|(first, _)| *first);
+        self.waiting.drain(..).map(|(_, run)| run).collect()
+    }
+}
+
+/// What a part holds beside its keys.
+struct Part {
+    bytes: usize,
+    has_leases: bool,
+    newest: Newest,
+}
+
+impl Load<'_> {
+    fn run(&self, leases: &mut Leases, workers: Workers) -> Result<Keyspace, Damaged> {
+        let (starts, next) = (self.starts(), AtomicUsize::new(0));
+        let runs =
+            Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: self.sizes.merge_at });
+        let parts = Mutex::new(Vec::new());
+        let worker = || {
+            let mut chunk = Chunk::default();
+            loop {
+                let at = next.fetch_add(1, Ordering::Relaxed);
+                let Some(from) = starts.get(at) else { return };
+                let to = starts.get(at + 1).map(Vec::as_slice);
+                let part = self.read((from, to), &mut chunk, &runs);
+                parts.lock().push((at, part));
+            }
+        };
+        if starts.len() == 1 {
+            worker();
+        } else {
+            workers(&worker);
+        }
+        let mut parts = parts.into_inner();
+        parts.sort_by_key(|(at, _)| *at);
+        let mut all = self.empty_part();
+        for (_, part) in parts {
+            let Part { bytes, has_leases, newest } = part?;
+            (all.bytes, all.has_leases) = (all.bytes + bytes, all.has_leases || has_leases);
+            all.newest.append(newest);
+        }
+        let tree = merge_in_ranges(runs.into_inner().take(), self.sizes.range_entries, workers)
+            .into_tree();
+        if all.has_leases {
+            for (key, index) in tree.range(&[], None).filter(|(_, index)| index.lease() != 0) {
+                leases.attach(&key.to_vec(), 0, index.lease());
+            }
+        }
+        let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
+        keyspace.load(tree, all.bytes);
+        if let Some(from) = all.newest.from(keyspace.cache_bytes_max()) {
+            self.warm(from, &mut keyspace);
+        }
+        Ok(keyspace)
+    }
+
+    fn empty_part(&self) -> Part {
+        Part { bytes: 0, has_leases: false, newest: Newest::new(self.cache_bytes) }
+    }
+
+    /// Returns the first key of each part.
+    fn starts(&self) -> Vec<Vec<u8>> {
+        let parts = (self.engine.disk_bytes() / self.sizes.part_bytes).min(PARTS_MAX).cast_signed();
+        let mut starts = vec![Vec::new()];
+        if parts > 1 {
+            let mut first = 0;
+            self.engine.scan(REVISIONS, &[], None, &mut |key, _| {
+                first = Version::parse(key).map_or(0, |version| version.main.max(0));
+                ControlFlow::Break(())
+            });
+            let step = self.revision.saturating_sub(first) / parts;
+            let later = (1..parts).filter(|_| step > 0);
+            starts.extend(later.map(|part| revision_start(first + part * step).to_vec()));
+        }
+        starts
+    }
+
+    /// Turns the rows of one part into runs.
+    fn read(
+        &self,
+        (from, to): (&[u8], Option<&[u8]>),
+        chunk: &mut Chunk,
+        runs: &Mutex<Runs>,
+    ) -> Result<Part, Damaged> {
+        let (mut part, mut failure) = (self.empty_part(), None);
+        self.engine.scan_long(REVISIONS, from, to, &mut |key, row| {
+            let (Some(version), Some(body)) = (Version::parse(key), Body::parse(row)) else {
+                failure = Some(format!("bad row of a revision: {key:?}"));
+                return ControlFlow::Break(());
+            };
+            if version.main > self.revision {
+                let (main, revision) = (version.main, self.revision);
+                failure = Some(format!("revision {main} is after the current one, {revision}"));
+                return ControlFlow::Break(());
+            }
+            if chunk.is_full(self.sizes.chunk_rows) {
+                add_run(chunk, runs);
+            }
+            chunk.push(version, &body, row);
+            part.bytes += ROW_BYTES + row.len();
+            part.has_leases |= body.lease != 0;
+            part.newest.push(version.main, row.len());
+            ControlFlow::Continue(())
+        });
+        add_run(chunk, runs);
+        failure.map_or(Ok(part), |why| Err(Damaged(why)))
+    }
+
+    /// Fills the cache with the rows from a revision on.
+    fn warm(&self, from: i64, keyspace: &mut Keyspace) {
+        self.engine.scan_long(REVISIONS, &revision_start(from), None, &mut |key, row| {
+            if let Some((version, body)) = Version::parse(key).zip(Body::parse(row))
+                && !version.deleted
+            {
+                keyspace.remember(body.key, version, &Bytes::copy_from_slice(row));
+            }
+            ControlFlow::Continue(())
+        });
+    }
+}
+
+/// Sorts a chunk into a run, and merges all runs if they may repeat too many keys.
+fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
+    let Some(Sorted { first, run, repeats, entry_bytes }) = chunk.take() else { return };
+    let mut locked = runs.lock();
+    locked.waiting.push((first, run));
+    locked.repeats += repeats * entry_bytes;
+    if locked.repeats >= locked.merge_at {
+        let waiting = locked.take();
+        drop(locked);
+        let merged = merge(waiting);
+        let mut locked = runs.lock();
+        locked.merge_at = locked.merge_at.max(2 * merged.len() * entry_bytes);
+        locked.waiting.push((0, merged));
+    }
+}
+
+fn merge(runs: Vec<Run<KeyIndex>>) -> Run<KeyIndex> {
+    Run::merge(runs, |index, other| {
+        index.merge(other);
+        index.is_alive()
+    })
+}
+
+/// Merges runs in ranges of about so many entries, which the workers take in turn.
+fn merge_in_ranges(
+    mut runs: Vec<Run<KeyIndex>>,
+    entries: usize,
+    workers: Workers,
+) -> Run<KeyIndex> {
+    let count = runs.iter().map(Run::len).sum::<usize>() / entries;
+    if count < 2 {
+        return merge(runs);
+    }
+    let mut sample: Vec<_> = runs.iter().flat_map(|run| run.sample(SAMPLE_EVERY)).collect();
+    sample.sort_unstable();
+    let starts = (1..count).rev().map(|range| &sample[range * sample.len() / count]);
+    let split = |start: &Vec<u8>| runs.iter_mut().map(|run| run.split_off(start)).collect();
+    let mut ranges: Vec<Vec<_>> = starts.map(split).collect();
+    ranges.push(runs);
+    let (ranges, merged) = (Mutex::new(ranges), Mutex::new(Vec::new()));
+    workers(&|| {
+        loop {
+            let Some(range) = ranges.lock().pop() else { return };
+            let run = merge(range);
+            merged.lock().push(run);
+        }
+    });
+    // They do not overlap, so this moves whole leaves.
+    merge(merged.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{Batch, Memory};
+    use crate::store::key_range::KeyRange;
+    use crate::store::{ENGINE, body};
+    use kat_proto::mvccpb::KeyValue;
+
+    /// Keys of all lengths, each a prefix of the longer ones.
+    const KEY: &[u8] = b"a long key, all of which counts, and is longer than a leaf has entries";
+
+    /// Writes a history to an engine, and to an index one change at a time.
+    fn history() -> (Memory, Keyspace) {
+        let (mut batch, mut keyspace) = (Batch::default(), Keyspace::new(1000, 0));
+        for (main, number) in (2..1000).zip(2_usize..) {
+            let key = Bytes::from_static(&KEY[..=number * number % 67]);
+            let deleted = main % 7 == 0 && keyspace.get(&key).is_some_and(KeyIndex::is_alive);
+            let version = Version { main, sub: 0, deleted };
+            let row = if deleted {
+                keyspace.delete(version, &key);
+                body::encode(&mut KeyValue::default(), &key)
+            } else {
+                keyspace.put(version, &key, "value".into(), main % 5).body
+            };
+            batch.put(REVISIONS, &version.key(), &row);
+        }
+        let engine = Memory::new(ENGINE);
+        engine.write(batch);
+        (engine, keyspace)
+    }
+
+    fn contents(keyspace: &Keyspace) -> String {
+        let all = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));
+        let describe = |index: &KeyIndex| {
+            let versions: Vec<_> = index.since(0).collect();
+            (versions, index.lease(), index.create_revision, index.version)
+        };
+        let keys = (1..KEY.len()).map(|len| keyspace.get(&KEY[..len]).map(describe));
+        let keys: Vec<_> = keys.collect();
+        format!("{} {} {keys:?}", keyspace.count(&all, 1000), keyspace.bytes())
+    }
+
+    #[test]
+    fn the_index_is_that_of_the_changes_however_the_rows_are_divided() {
+        let (engine, written) = history();
+        let small = |part_bytes, chunk_rows, merge_at| Sizes {
+            part_bytes,
+            chunk_rows,
+            merge_at,
+            range_entries: 7,
+        };
+        for sizes in [SIZES, small(1, 1, 1), small(9000, 10, 9000), small(1, 100, usize::MAX)] {
+            let load = Load { engine: &engine, revision: 1000, cache_bytes: 0, sizes };
+            let loaded = load.run(&mut Leases::default(), |worker| worker()).unwrap();
+            assert_eq!(contents(&loaded), contents(&written));
+        }
+    }
+
+    #[test]
+    fn the_versions_of_a_long_key_do_not_each_keep_a_copy_of_it() {
+        let runs = Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: 1 << 20 });
+        let (mut keyspace, key) = (Keyspace::new(1, 0), Bytes::from(vec![b'k'; 256 << 10]));
+        let mut chunk = Chunk::default();
+        for main in 2..40 {
+            let version = Version { main, sub: 0, deleted: false };
+            let row = keyspace.put(version, &key, Bytes::new(), 0).body;
+            chunk.push(version, &Body::parse(&row).unwrap(), &row);
+            add_run(&mut chunk, &runs);
+            assert!(runs.lock().waiting.len() <= 5, "revision {main}");
+        }
+    }
+
+    #[test]
+    fn versions_merge_in_any_order() {
+        let index = |mains: [i64; 2]| {
+            let [first, second] = mains.map(|main| Version { main, sub: 0, deleted: false });
+            let mut index = KeyIndex::new(first);
+            index.push(second);
+            index.set_lease(second.main);
+            index
+        };
+        let mut merged = index([3, 8]);
+        merged.merge(index([2, 5]));
+        merged.merge(index([4, 9]));
+        let mains: Vec<_> = merged.since(0).map(|version| version.main).collect();
+        assert_eq!((mains, merged.lease()), (vec![2, 3, 4, 5, 8, 9], 9));
+    }
+}

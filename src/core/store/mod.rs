@@ -1,0 +1,108 @@
+//! The state machine: etcd's keyspace, leases, accounts, alarms and members, as a function of
+//! the log.
+//!
+//! A store changes only by applying log entries in order. It uses no clock, randomness, thread
+//! or socket, and does not depend on raft: two stores that applied the same entries are equal.
+//!
+//! ```text
+//!   entry ──▶ apply ──▶ gate ──▶ put · delete · txn · lease · compact · alarm
+//!                                  │
+//!                       index/  ◀──┴──▶  batch ──▶ engine
+//!                   (keys, cache)                    ▲
+//!                         ▲                          │
+//!                         └────────── view ──────────┘
+//!                                      ▲
+//!              reader · txn · read/ (range, history, hash) · snapshot/
+//! ```
+//!
+//! Each change of a key is one row, stored under its revision. These rows are the history, from
+//! which everything else is derived. The in-memory index (`index/`) holds all keys and the
+//! revisions at which each changed. A read looks up its row in the index, and gets recent rows
+//! from the cache and older ones from the engine.
+//!
+//! - One entry is one batch, which includes the applied index: after a crash the store is
+//!   exactly at some entry.
+//! - A reader sees whole entries. Its revision is pinned, so a long read runs in slices and
+//!   blocks neither readers nor the writer. A client that reads a list slowly does not delay a
+//!   purge either.
+//! - A rejected command changes nothing, and all members reject it alike. No command that can be
+//!   decoded makes `apply` panic; a missing row does.
+//! - A store starts empty ([`Store::found`]) or from a snapshot ([`Store::import`]). Snapshot
+//!   files are etcd databases. Another member receives the same rows as a stream
+//!   ([`Store::import_stream`]).
+//! - A compaction sets a revision and takes effect at once. The purge frees the space in slices
+//!   between entries, and resumes after a restart.
+//! - State that differs between members (purge, cache, quota) changes no response.
+
+#![deny(clippy::disallowed_types, clippy::disallowed_methods)]
+
+// Commands, their results, and the rows on disk.
+mod command;
+mod outcome;
+mod rejection;
+mod schema;
+
+// Applying an entry.
+mod apply;
+mod gate;
+mod txn;
+mod work;
+mod write;
+
+// The keys: their index, and the views through which they are read.
+mod body;
+mod index;
+mod key_range;
+mod pins;
+mod view;
+
+// Reading keys and their history.
+mod events;
+mod read;
+mod reader;
+
+// Alarms, accounts, leases and members.
+mod alarm;
+mod auth;
+mod lease;
+mod members;
+mod permissions;
+
+// Compaction, opening a store, snapshots, and migration from etcd.
+mod compaction;
+mod open;
+mod snapshot;
+pub mod stock;
+
+#[cfg(test)]
+mod tests;
+
+pub use self::events::{Changes, Event, History, Previous};
+pub use self::key_range::KeyRange;
+pub use self::permissions::Access;
+pub use self::read::prefixes::PrefixSize;
+pub use self::read::prefixes::Usage;
+pub use self::read::range_rows::RangeRows;
+pub use self::read::range_stream::RangeStream;
+pub use self::read::weight::Weight;
+pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
+pub use self::snapshot::import::{ImportAs, Imported};
+pub use self::snapshot::verify::verify_snapshot;
+pub use apply::{Options, Store};
+pub use command::{
+    AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
+};
+pub use gate::cost;
+pub(crate) use lease::Checkpoint;
+pub use members::Genesis;
+pub(crate) use open::Inspected;
+pub use open::rename_cluster;
+pub use outcome::{
+    Answer, Applied, Damaged, Hashed, ImportError, LeaseChange, LeaseView, Membership, Purged,
+    Reduced, Sizes, TokenChange,
+};
+pub use reader::Reader;
+pub use rejection::{Denied, Rejection};
+pub use schema::{ENGINE, FORMAT};
+pub use schema::{MIGRATED_FORMAT, SEGMENTS_FORMAT};
+pub use view::Pace;

@@ -1,0 +1,233 @@
+//! Creates a store, and opens one from its rows.
+//!
+//! The index is rebuilt by one scan over all rows. After a crash the rows are
+//! exactly as some entry left them, so nothing is ever repaired here: what makes
+//! no sense is refused.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::alarm::Alarms;
+use super::apply::{Options, Store};
+use super::auth::Accounts;
+use super::compaction::Jobs;
+use super::index::load::{Workers, load};
+use super::lease::Leases;
+use super::members::{self, Genesis, Members};
+use super::outcome::Damaged;
+use super::schema::{
+    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, format_number, meta, number, pair,
+    pair_row, signed,
+};
+use super::stock::Release;
+use super::view::{Published, Shared, State};
+use crate::engine::{Batch, Engine, Family};
+use kat_proto::ids::{ClusterId, LogIndex, Term};
+
+/// The revision of a keyspace in which nothing has happened.
+pub(super) const FIRST_REVISION: i64 = 1;
+/// The compact revision of a store that was never compacted, as etcd counts.
+pub(super) const NEVER: i64 = -1;
+/// etcd's default, when the operator says nothing.
+const QUOTA_DEFAULT: i64 = 2 << 30;
+
+/// etcd's file grows by these.
+const PAGE_BYTES: i64 = 4096;
+/// What etcd's file takes with nothing in it.
+const EMPTY_BYTES: i64 = 5 * PAGE_BYTES;
+/// What a lease takes.
+const LEASE_BYTES: i64 = 64;
+
+impl State {
+    /// Bytes in use, in whole pages: the same on all members once they have
+    /// purged the same.
+    pub(super) fn in_use(&self) -> i64 {
+        let rows = signed(self.keyspace.bytes() as u64);
+        let leases = signed(self.leases.len() as u64) * LEASE_BYTES;
+        let bytes = EMPTY_BYTES + rows + leases;
+        (bytes + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES
+    }
+}
+
+impl Store {
+    /// Whether the engine holds a store.
+    pub fn exists(engine: &dyn Engine) -> bool {
+        engine.get(META, meta::FORMAT).is_some()
+    }
+
+    /// The version of kat that began the format of a store, if it is too new for this one.
+    pub fn newer_writer(engine: &dyn Engine) -> Option<String> {
+        let format = engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))?;
+        let writer = engine.get(META, meta::WRITER).unwrap_or_default();
+        (format > FORMAT).then(|| String::from_utf8_lossy(&writer).into_owned())
+    }
+
+    /// Writes the rows of a new store, and makes them durable.
+    pub fn found(engine: &dyn Engine, genesis: &Genesis) {
+        assert!(!Store::exists(engine), "a store is founded once");
+        let mut batch = Batch::default();
+        begin(genesis, FIRST_REVISION, &mut batch);
+        engine.write(batch);
+        engine.flush();
+    }
+
+    /// Opens a store, and reads its index into memory.
+    ///
+    /// # Errors
+    /// Rows that are missing or make no sense.
+    pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, Damaged> {
+        Store::open_with(engine, options, |worker| worker())
+    }
+
+    /// Does the same as [`Store::open`], and lets the caller's threads build the index.
+    pub(crate) fn open_with(
+        engine: Arc<dyn Engine>,
+        options: &Options,
+        workers: Workers,
+    ) -> Result<Store, Damaged> {
+        Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
+    }
+
+    /// Reads and checks all rows of a store. The engine may be read-only.
+    pub(crate) fn inspect(
+        engine: &dyn Engine,
+        options: &Options,
+        workers: Workers,
+    ) -> Result<Inspected, Damaged> {
+        let rows = Rows(engine);
+        rows.check_format()?;
+        let (applied, term) = rows.required(meta::APPLIED, pair)?;
+        let revision = rows.required(meta::REVISION, number)?;
+        let scheduled = rows.optional(meta::SCHEDULED, number)?.unwrap_or(NEVER);
+        let finished = rows.optional(meta::FINISHED, number)?.unwrap_or(NEVER);
+        let has_leftovers = rows.optional(meta::LEFTOVERS, number)?.is_some_and(|left| left != 0);
+        let allocated = rows.optional(meta::ALLOCATED, number)?.unwrap_or(0);
+        let mut leases = Leases::default();
+        rows.each(LEASES, |key, row| leases.load(key, row))?;
+        let keyspace = load(engine, (revision, options.cache_bytes), &mut leases, workers)?;
+        let applied = LogIndex(applied.cast_unsigned());
+        let mut state = State {
+            keyspace,
+            leases,
+            alarms: rows.alarms()?,
+            accounts: rows.accounts()?,
+            members: rows.members()?,
+            stock: Release::load(engine),
+            finished,
+            published: Published { applied, revision, compacted: scheduled },
+            allocated,
+        };
+        state.allocated = allocated.max(state.in_use());
+        let quota = if options.quota_bytes == 0 { QUOTA_DEFAULT } else { options.quota_bytes };
+        let jobs = Jobs::new(scheduled, finished, has_leftovers, options.compaction_rows.max(1));
+        Ok(Inspected { position: (applied, Term(term.cast_unsigned())), state, quota, jobs })
+    }
+}
+
+/// A store in memory that has no engine yet.
+pub(crate) struct Inspected {
+    /// The last applied entry.
+    pub(crate) position: (LogIndex, Term),
+    state: State,
+    quota: i64,
+    jobs: Jobs,
+}
+
+impl Inspected {
+    /// Gives it an engine with the rows that were inspected.
+    pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
+        Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)
+    }
+}
+
+/// Writes another id of the cluster into a store that is not open.
+pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) {
+    let mut batch = Batch::default();
+    batch.put(META, meta::CLUSTER, &cluster.0.to_be_bytes());
+    engine.write(batch);
+    engine.flush();
+}
+
+/// Writes the rows without which there is no store.
+pub(super) fn begin(genesis: &Genesis, revision: i64, batch: &mut Batch) {
+    batch.put(META, meta::FORMAT, &FIRST_FORMAT.to_be_bytes());
+    batch.put(META, meta::CLUSTER, &genesis.cluster.0.to_be_bytes());
+    let place = pair_row(genesis.index.0.cast_signed(), genesis.term.0.cast_signed());
+    batch.put(META, meta::APPLIED, &place);
+    batch.put(META, meta::REVISION, &revision.to_be_bytes());
+    for member in &genesis.members {
+        members::write(member, batch);
+    }
+}
+
+/// The rows of an engine.
+struct Rows<'a>(&'a dyn Engine);
+
+impl Rows<'_> {
+    fn check_format(&self) -> Result<(), Damaged> {
+        let format = self.required(meta::FORMAT, format_number)?;
+        if (FIRST_FORMAT..=FORMAT).contains(&format) {
+            return Ok(());
+        }
+        Err(Damaged(format!("format {format} is not supported")))
+    }
+
+    fn optional<T>(
+        &self,
+        name: &[u8],
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, Damaged> {
+        let Some(row) = self.0.get(META, name) else { return Ok(None) };
+        let value = read(&row);
+        let bad = || Damaged(format!("bad row {:?}", String::from_utf8_lossy(name)));
+        value.ok_or_else(bad).map(Some)
+    }
+
+    fn required<T>(&self, name: &[u8], read: impl Fn(&[u8]) -> Option<T>) -> Result<T, Damaged> {
+        let gone = || Damaged(format!("no row {:?}", String::from_utf8_lossy(name)));
+        self.optional(name, read)?.ok_or_else(gone)
+    }
+
+    /// Visits a family up to the first row that makes no sense.
+    fn each(
+        &self,
+        family: Family,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Damaged>,
+    ) -> Result<(), Damaged> {
+        let mut outcome = Ok(());
+        self.0.scan(family, &[], None, &mut |key, row| {
+            outcome = visit(key, row);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        outcome
+    }
+
+    fn alarms(&self) -> Result<Alarms, Damaged> {
+        let mut alarms = Alarms::default();
+        self.each(ALARMS, |key, _| alarms.load(key))?;
+        Ok(alarms)
+    }
+
+    fn accounts(&self) -> Result<Accounts, Damaged> {
+        let mut accounts = Accounts::default();
+        self.each(AUTH, |key, row| accounts.load(key, row))?;
+        accounts.refresh();
+        Ok(accounts)
+    }
+
+    fn members(&self) -> Result<Members, Damaged> {
+        let mut members = Members::default();
+        self.each(MEMBERS, |key, row| members.load(key, row))?;
+        if let Some(version) = self.0.get(META, meta::VERSION) {
+            members.load_version(&version);
+        }
+        if let Some(format) = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row)) {
+            members.load_format(format);
+        }
+        if let Some(target) = self.0.get(META, meta::DOWNGRADE) {
+            members.load_downgrade(&target);
+        }
+        members.is_compatible = self.0.get(META, meta::COMPATIBLE).is_some();
+        Ok(members)
+    }
+}

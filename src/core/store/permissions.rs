@@ -1,0 +1,187 @@
+//! The rights of users on ranges of keys.
+//!
+//! A user may what its roles may, all of them taken together: ranges of several
+//! roles that overlap or touch count as one. A user with the role `root` may do
+//! everything (`gate.rs`).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::key_range::KeyRange;
+use kat_proto::authpb::Permission;
+use kat_proto::authpb::permission::Type;
+
+/// What a caller wants to do with a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// To see it.
+    Read,
+    /// To change it.
+    Write,
+}
+
+/// Whether a permission has a key, and an end after it. etcd stores others up to 3.5.7, and they
+/// allow nothing in any release.
+pub(super) fn is_valid(permission: &Permission) -> bool {
+    !permission.key.is_empty() && !KeyRange::new(&permission.key, &permission.range_end).is_empty()
+}
+
+/// Whether the type of a permission includes an access. An unknown type includes none.
+pub(super) fn grants(permission: &Permission, access: Access) -> bool {
+    matches!(
+        (Type::try_from(permission.perm_type), access),
+        (Ok(Type::Readwrite), _)
+            | (Ok(Type::Read), Access::Read)
+            | (Ok(Type::Write), Access::Write)
+    )
+}
+
+/// What a user may do.
+#[derive(Default)]
+pub(super) struct Rights {
+    read: Cover,
+    write: Cover,
+    /// The same with the permissions whose key is empty, if the user has any.
+    with_empty_keys: Option<Box<Rights>>,
+}
+
+impl Rights {
+    /// All permissions together.
+    pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Rights {
+        let all: Vec<_> = permissions.collect();
+        let valid: Vec<_> = all.iter().copied().filter(|permission| is_valid(permission)).collect();
+        let has_empty_key = all.iter().any(|permission| permission.key.is_empty());
+        let with_empty_keys = has_empty_key.then(|| Box::new(Rights::merge(&all)));
+        Rights { with_empty_keys, ..Rights::merge(&valid) }
+    }
+
+    fn merge(permissions: &[&Permission]) -> Rights {
+        let cover = |access| {
+            let granted = permissions.iter().filter(|permission| grants(permission, access));
+            Cover::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
+        };
+        Rights { read: cover(Access::Read), write: cover(Access::Write), with_empty_keys: None }
+    }
+
+    /// The permissions in release 0.2.0, if they differ: it takes an empty key for the first.
+    pub(super) fn with_empty_keys(&self) -> Option<&Rights> {
+        self.with_empty_keys.as_deref()
+    }
+
+    /// The keys that may be read, or written.
+    pub(super) fn of_access(&self, access: Access) -> &Cover {
+        match access {
+            Access::Read => &self.read,
+            Access::Write => &self.write,
+        }
+    }
+}
+
+/// Keys, as ranges in order of which no two overlap or touch.
+#[derive(Default)]
+pub(super) struct Cover(Vec<KeyRange>);
+
+impl Cover {
+    fn of(mut ranges: Vec<KeyRange>) -> Cover {
+        ranges.sort();
+        let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            match merged.last_mut() {
+                Some(last) if last.to.as_ref().is_none_or(|to| range.from <= *to) => {
+                    let reaches_on = match (&last.to, &range.to) {
+                        (None, _) => false,
+                        (Some(_), None) => true,
+                        (Some(end), Some(further)) => further > end,
+                    };
+                    if reaches_on {
+                        last.to = range.to;
+                    }
+                }
+                _ => merged.push(range),
+            }
+        }
+        Cover(merged)
+    }
+
+    /// The range in here that a key is in.
+    fn find(&self, key: &Bytes) -> Option<&KeyRange> {
+        let behind = self.0.partition_point(|held| held.from <= *key);
+        self.0[..behind].last().filter(|held| held.holds(key))
+    }
+
+    /// Whether all keys of a range are in here.
+    pub(super) fn holds(&self, range: &KeyRange) -> bool {
+        let Some(held) = self.find(&range.from) else { return false };
+        match (&held.to, &range.to) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(end), Some(wanted)) => wanted <= end,
+        }
+    }
+
+    /// Whether all of these keys are in here. It takes one step for each range, and
+    /// not for each key.
+    pub(super) fn holds_all(&self, keys: &BTreeSet<Bytes>) -> bool {
+        let mut next = keys.first();
+        while let Some(key) = next {
+            let Some(held) = self.find(key) else { return false };
+            next = held.to.as_ref().and_then(|to| keys.range(to.clone()..).next());
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(key: &'static str, end: &'static str) -> KeyRange {
+        KeyRange::new(&key.into(), &end.into())
+    }
+
+    fn cover(ranges: &[(&'static str, &'static str)]) -> Cover {
+        Cover::of(ranges.iter().map(|(key, end)| range(key, end)).collect())
+    }
+
+    #[test]
+    fn ranges_that_overlap_or_touch_count_as_one() {
+        let cover = cover(&[("m", "p"), ("a", "c"), ("c", "e"), ("b", "d"), ("e", "")]);
+        assert!(cover.holds(&range("a", "e\0")) && cover.holds(&range("e", "")));
+        assert!(!cover.holds(&range("a", "f")) && !cover.holds(&range("e\0", "")));
+        assert!(cover.holds(&range("m", "p")) && !cover.holds(&range("m", "p\0")));
+        assert!(!cover.holds(&range("d", "n")) && !cover.holds(&range("a", "\0")));
+    }
+
+    #[test]
+    fn keys_are_all_covered_or_one_is_not() {
+        let cover = cover(&[("a", "c"), ("f", "h"), ("m", "")]);
+        let holds = |keys: &[&'static str]| {
+            cover.holds_all(&keys.iter().map(|key| Bytes::from(*key)).collect())
+        };
+        assert!(holds(&[]) && holds(&["a", "b", "bz", "f", "m"]) && holds(&["g"]));
+        for other in ["A", "c", "d", "h", "l", "n"] {
+            assert!(!holds(&["a", "b", "f", "g", "m", other]), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_range_within_another_does_not_shorten_it() {
+        let cover = cover(&[("a", "z"), ("b", "c"), ("a", "m")]);
+        assert!(cover.holds(&range("a", "z")) && !cover.holds(&range("z", "")));
+    }
+
+    #[test]
+    fn what_has_no_end_covers_everything_behind_it() {
+        let cover = cover(&[("k", "\0"), ("x", "y")]);
+        assert!(cover.holds(&range("k", "\0")) && cover.holds(&range("z", "")));
+        assert!(!cover.holds(&range("j", "\0")) && !cover.holds(&range("j", "k")));
+    }
+
+    #[test]
+    fn an_empty_range_is_covered_only_where_it_lies() {
+        let cover = cover(&[("a", "c")]);
+        assert!(!cover.holds(&range("z", "b")) && cover.holds(&range("b", "b")));
+        assert!(!Cover::default().holds(&range("a", "")));
+    }
+}

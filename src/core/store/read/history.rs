@@ -1,0 +1,211 @@
+//! Past events for watchers, read from the rows of `revisions`.
+//!
+//! There are two ways to find those of a range. The index knows which keys changed
+//! since a revision, and where their versions are; that costs little if they are few,
+//! however much else was written, so 1,000 watchers of quiet ranges do not read the
+//! whole history 1,000 times. If they are many, all rows are read in their order.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::hash::parse;
+use crate::store::body;
+use crate::store::events::{Changes, Event, History, Previous};
+use crate::store::key_range::KeyRange;
+use crate::store::rejection::Rejection;
+use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::view::{Shared, View};
+use kat_proto::ids::Revision;
+use kat_proto::mvccpb::KeyValue;
+
+/// Rows looked at in one call, up to the end of a revision: a millisecond of work, and no
+/// more revisions than a watcher gets in one response.
+const ROWS_MAX: usize = 1000;
+/// Rows that the index names and that are read in one call, likewise.
+const VERSIONS_MAX: usize = 500;
+/// Versions of a range that are gathered from the index, 256 KiB of them, to be sorted
+/// by revision.
+const GATHERED_MAX: usize = 16 << 10;
+/// To read a row that the index names takes about as long as to read so many in order.
+const ROWS_PER_LOOKUP: i64 = 8;
+
+/// A history in the making.
+///
+/// - It ends only between revisions.
+struct Piece {
+    changes: Vec<Changes>,
+    bytes: usize,
+    bytes_max: usize,
+    rows: usize,
+    rows_max: usize,
+    last: i64,
+}
+
+impl Piece {
+    fn new(bytes_max: usize, rows_max: usize) -> Piece {
+        Piece { changes: Vec::new(), bytes: 0, bytes_max, rows: 0, rows_max, last: 0 }
+    }
+
+    /// Whether there is room for a row of this revision.
+    fn takes(&mut self, version: Version) -> bool {
+        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max;
+        if is_full && version.main != self.last {
+            return false;
+        }
+        self.last = version.main;
+        self.rows += 1;
+        true
+    }
+
+    fn push(&mut self, version: Version, row: Bytes) {
+        self.bytes += row.len();
+        let mut kv = body::decode(row);
+        let is_creation = !version.deleted && kv.create_revision == kv.mod_revision;
+        let previous = if is_creation { Previous::None } else { Previous::Unknown };
+        if version.deleted {
+            kv.mod_revision = version.main;
+        }
+        let event = Event { deleted: version.deleted, kv, previous };
+        match self.changes.last_mut() {
+            Some(last) if last.revision.0 == version.main => last.events.push(event),
+            _ => {
+                let revision = Revision(version.main);
+                self.changes.push(Changes { revision, events: vec![event] });
+            }
+        }
+    }
+
+    fn end(self, next: i64) -> History {
+        History { changes: self.changes, next: Revision(next) }
+    }
+}
+
+/// Events of a range from a revision on.
+pub(crate) fn history(
+    shared: &Arc<Shared>,
+    range: &KeyRange,
+    from: Revision,
+    bytes_max: usize,
+) -> Result<History, Rejection> {
+    let Some(view) = view_from(shared, from.0)? else {
+        return Ok(Piece::new(0, 0).end(from.0));
+    };
+    match range.single() {
+        Some(key) => Ok(of_key(shared, &view, key, from.0, bytes_max)),
+        None => Ok(of_range(shared, &view, range, from.0, bytes_max)),
+    }
+}
+
+/// A view that keeps everything from a revision on; `None` if nothing has
+/// happened there yet.
+fn view_from(shared: &Arc<Shared>, from: i64) -> Result<Option<View>, Rejection> {
+    let state = shared.state.read();
+    let published = state.published;
+    if from < published.compacted {
+        return Err(Rejection::Compacted { oldest: published.compacted });
+    }
+    Ok((from <= published.revision).then(|| shared.pin(published, from)))
+}
+
+fn of_range(
+    shared: &Shared,
+    view: &View,
+    range: &KeyRange,
+    from: i64,
+    bytes_max: usize,
+) -> History {
+    match gather(shared, view, range, from) {
+        Some(versions) => read(shared, view, &versions, bytes_max),
+        None => scan(shared, view, range, from, bytes_max),
+    }
+}
+
+/// The versions of a range's keys from a revision on, by revision; `None` if they are
+/// so many that all rows should be read instead.
+fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<Vec<Version>> {
+    let end = view.published.revision + 1;
+    let max = usize::try_from((end - since) / ROWS_PER_LOOKUP).unwrap_or(usize::MAX);
+    let max = max.clamp(VERSIONS_MAX, GATHERED_MAX);
+    let mut versions = Vec::new();
+    let mut next = Some(range.from.clone());
+    while let Some(from) = next {
+        if versions.len() == max {
+            return None;
+        }
+        // The lock is released between slices: what is written meanwhile lies behind
+        // the end.
+        let state = shared.state.read();
+        let keys = (&*from, range.to.as_deref());
+        next = state.keyspace.versions(keys, (since, end), max, &mut versions);
+    }
+    versions.sort_unstable();
+    Some(versions)
+}
+
+/// Reads the rows of all versions that a range has from a revision on.
+fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: usize) -> History {
+    let mut piece = Piece::new(bytes_max, VERSIONS_MAX);
+    for version in versions {
+        if !piece.takes(*version) {
+            return piece.end(version.main);
+        }
+        let Some(row) = shared.engine.get(REVISIONS, &version.key()) else {
+            // A purge up to this very revision leaves only the last change of a key.
+            assert!(version.main == view.at, "the row of {version:?} is missing");
+            continue;
+        };
+        piece.push(*version, row);
+    }
+    piece.end(view.published.revision + 1)
+}
+
+/// Reads all rows, and keeps those of a range.
+fn scan(shared: &Shared, view: &View, range: &KeyRange, from: i64, bytes_max: usize) -> History {
+    let mut piece = Piece::new(bytes_max, ROWS_MAX);
+    let newest = view.published.revision;
+    let (start, end) = (revision_start(from), revision_start(newest + 1));
+    let mut next = newest + 1;
+    shared.engine.scan(REVISIONS, &start, Some(&end), &mut |key, row| {
+        let (version, body) = parse(key, row);
+        if !piece.takes(version) {
+            next = version.main;
+            return ControlFlow::Break(());
+        }
+        if range.holds(body.key) {
+            piece.push(version, Bytes::copy_from_slice(row));
+        }
+        ControlFlow::Continue(())
+    });
+    piece.end(next)
+}
+
+/// The index knows where the versions of a key are: the rows between are none
+/// of its history.
+fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: usize) -> History {
+    let newest = view.published.revision;
+    let mut next = newest + 1;
+    let mut versions = Vec::new();
+    let mut bound = Piece::new(usize::MAX, VERSIONS_MAX);
+    let state = shared.state.read();
+    for version in state.keyspace.get(key).into_iter().flat_map(|index| index.since(from)) {
+        if version.main > newest {
+            break;
+        }
+        if !bound.takes(version) {
+            next = version.main;
+            break;
+        }
+        versions.push(version);
+    }
+    drop(state);
+    let history = read(shared, view, &versions, bytes_max);
+    History { next: history.next.min(Revision(next)), ..history }
+}
+
+/// What a key held before a revision.
+pub(crate) fn before(shared: &Arc<Shared>, key: &[u8], revision: Revision) -> Option<KeyValue> {
+    let view = shared.view(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
+    view.source().get(key)
+}

@@ -1,0 +1,102 @@
+//! Reads a snapshot without making a store of it: whether it can be imported, and what it
+//! holds.
+//!
+//! All checks are those of the import, whose rows are looked at here and then dropped, so that
+//! memory does not grow with the file. What the caller collects is its own matter.
+
+use std::io::{Read, Seek};
+
+use super::import::{ImportAs, read_rows};
+use crate::engine::{Batch, Change, bolt};
+use crate::store::auth::{self, USER};
+use crate::store::body::Body;
+use crate::store::members::Genesis;
+use crate::store::outcome::ImportError;
+use crate::store::schema::{AUTH, REVISIONS, Version, number};
+use kat_proto::ids::{ClusterId, LogIndex, Term};
+
+/// What a snapshot holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Examined {
+    /// The revision of the keyspace.
+    pub revision: i64,
+    /// The versions of all keys, deletions included.
+    pub versions: u64,
+    /// Whether accounts are enforced.
+    pub is_auth_on: bool,
+    /// Counts the changes of accounts.
+    pub auth_revision: u64,
+    /// The names of all users, in order.
+    pub users: Vec<String>,
+}
+
+/// A change of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyVersion<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// Its value.
+    pub value: &'a [u8],
+    /// When it was created.
+    pub create_revision: i64,
+    /// Counts its changes since then; 0 if this change deletes it.
+    pub version: i64,
+    /// Its lease, or 0.
+    pub lease: i64,
+}
+
+/// Takes the changes of keys in the order of their revisions.
+pub type VisitKey<'a> = dyn FnMut(KeyVersion<'_>) + 'a;
+
+/// Reads a snapshot as an import does, and writes nothing.
+///
+/// # Errors
+/// Those of [`Store::import`](crate::store::Store::import).
+pub fn examine_snapshot(
+    file: impl Read + Seek,
+    visit: &mut VisitKey<'_>,
+) -> Result<Examined, ImportError> {
+    let (cluster, index, term) = (ClusterId(1), LogIndex(1), Term(1));
+    let genesis = Genesis { cluster, members: Vec::new(), index, term };
+    let import_as = ImportAs::NewCluster {
+        genesis,
+        revisions_skipped: 0,
+        changes: Vec::new(),
+        keeps_alarms: false,
+    };
+    let auth_revision = auth::FIRST_REVISION;
+    let mut examined = Examined { auth_revision, ..Examined::default() };
+    let mut write = |batch| examined.take(&batch, visit);
+    let imported = read_rows(|take| bolt::read(file, take), &import_as, &mut write)?;
+    Ok(Examined { revision: imported.revision, versions: imported.versions, ..examined })
+}
+
+impl Examined {
+    fn take(&mut self, batch: &Batch, visit: &mut VisitKey<'_>) {
+        for (family, change) in batch.changes() {
+            let Change::Put(key, row) = change else { continue };
+            if family == REVISIONS {
+                let is_deletion = Version::parse(key).is_some_and(|version| version.deleted);
+                let Body { key, value, create_revision, version, lease, .. } =
+                    Body::parse(row).unwrap_or_default();
+                // A restore leaves an empty row where it has raised the revision.
+                if !key.is_empty() {
+                    let version = if is_deletion { 0 } else { version.max(1) };
+                    visit(KeyVersion { key, value, create_revision, version, lease });
+                }
+            } else if family == AUTH {
+                self.take_account(key, row);
+            }
+        }
+    }
+
+    fn take_account(&mut self, key: &[u8], row: &[u8]) {
+        if key == auth::ON {
+            self.is_auth_on = true;
+        } else if key == auth::REVISION {
+            self.auth_revision = number(row).map_or(self.auth_revision, i64::cast_unsigned);
+        } else if let Some(name) = key.strip_prefix(USER.as_bytes()) {
+            self.users.push(String::from_utf8_lossy(name).into_owned());
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! The store as a file that etcd reads: a bbolt database with etcd's buckets.
+//!
+//! ```text
+//! alarm            encoded AlarmMember           empty
+//! auth             authEnabled                   1 (1), if accounts are enforced
+//!                  authRevision                  8 BE
+//! authRoles        name                          authpb.Role
+//! authUsers        name                          authpb.User
+//! cluster          clusterVersion                as text
+//!                  downgrade                     JSON, if it is put back
+//!                  katFormat                     4 BE, if it is not the first
+//!                  katWriter                     the version of kat that began this format
+//!                  origin                        between members only: see below
+//! key              main (8 BE) · '_' · sub (8 BE), and 't' behind a deletion's
+//!                                                KeyValue
+//! lease            id (8 BE)                     leasepb.Lease
+//! members          id in hex                     JSON
+//! members_removed  id in hex                     "removed"
+//! meta             confState                     JSON of raft's
+//!                  consistent_index, term        8 BE each
+//!                  finishedCompactRev, scheduledCompactRev
+//!                                                a key of `key`
+//!                  storageVersion                as text
+//! ```
+//!
+//! All of it comes from one frozen engine, and an entry is one batch: the file is
+//! exactly as of the entry that it names, and writes go on meanwhile.
+//!
+//! etcd refuses a file of a newer version. So if the data came from an older etcd, a file has that
+//! version as those of its cluster and its storage. Newer versions upgrade it when they start.
+//!
+//! This is all that a store consists of, apart from the id of its cluster, which the
+//! reader of the file must know (`import.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::bolt::{self, Writer};
+use crate::engine::{Family, Frozen};
+use crate::store::alarm::Alarms;
+use crate::store::auth::{self, ROLE, USER};
+use crate::store::members::Members;
+use crate::store::schema::{
+    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, Version,
+    format_number, meta, number, pair,
+};
+use crate::store::stock::names;
+use crate::store::view::Shared;
+use kat_proto::etcdserverpb as pb;
+
+/// Writes a snapshot; `begin` learns its size, and makes what takes its bytes.
+pub(crate) fn write<W: Write>(shared: &Shared, begin: impl FnOnce(u64) -> W) -> io::Result<W> {
+    let frozen = shared.engine.freeze();
+    bolt::write(|file| Rows(&*frozen).fill(file, Recipient::Any), begin)
+}
+
+/// The reader of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// A restore, or a member of kat that was taken over.
+    Any,
+    /// A member of kat, which must know the format of the cluster.
+    Member,
+    /// A member of the cluster's version, which keeps the file as its database. It gets no rows
+    /// that it would not update.
+    StockMember,
+}
+
+/// Takes the rows of a snapshot in order: a bbolt file, or a stream (`stream.rs`).
+pub(crate) trait Buckets {
+    /// A bucket and all that is in it.
+    fn bucket(
+        &mut self,
+        name: &[u8],
+        fill: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()>;
+
+    /// A row of the bucket.
+    fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()>;
+}
+
+impl Buckets for Writer<'_> {
+    fn bucket(
+        &mut self,
+        name: &[u8],
+        fill: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        Writer::bucket(self, name, fill)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        Writer::put(self, key, value)
+    }
+}
+
+/// The rows of a frozen store.
+#[derive(Clone, Copy)]
+pub(crate) struct Rows<'a>(pub(crate) &'a dyn Frozen);
+
+impl Rows<'_> {
+    /// Writes all buckets. Their names ascend.
+    pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
+        let mut members = self.members()?;
+        let origin = self.0.get(META, meta::ORIGIN);
+        let origin = origin.filter(|_| self.0.get(META, meta::COMPATIBLE).is_none());
+        let version = members.version().and_then(|version| release(version.as_bytes()));
+        let is_lowered = |origin: &&[u8]| recipient == Recipient::Any && release(origin) < version;
+        if let Some(origin) = origin.as_deref().filter(is_lowered) {
+            members.load_version(origin);
+        }
+        file.bucket(b"alarm", |file| self.alarms(file))?;
+        file.bucket(b"auth", |file| self.auth(file))?;
+        file.bucket(b"authRoles", |file| self.accounts(ROLE, file))?;
+        file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
+        file.bucket(b"cluster", |file| {
+            write_versions(&members, file)?;
+            self.format(recipient, file)?;
+            let origin = origin.as_deref().filter(|_| recipient == Recipient::Member);
+            origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
+        })?;
+        file.bucket(b"key", |file| self.revisions(file))?;
+        file.bucket(b"lease", |file| self.leases(file))?;
+        file.bucket(b"members", |file| write_members(&members, file))?;
+        file.bucket(b"members_removed", |file| write_removed(&members, file))?;
+        file.bucket(b"meta", |file| self.meta(&members, recipient, file))
+    }
+
+    fn each(
+        self,
+        family: Family,
+        visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.each_from(family, &[], visit)
+    }
+
+    fn each_from(
+        self,
+        family: Family,
+        from: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut outcome = Ok(());
+        self.0.scan(family, from, None, &mut |key, row| {
+            outcome = visit(key, row);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        outcome
+    }
+
+    fn number(self, family: Family, name: &[u8]) -> Option<i64> {
+        self.0.get(family, name).and_then(|row| number(&row))
+    }
+
+    pub(in crate::store) fn members(self) -> io::Result<Members> {
+        let mut members = Members::default();
+        self.each(MEMBERS, |key, row| members.load(key, row).map_err(io::Error::other))?;
+        if let Some(version) = self.0.get(META, meta::VERSION) {
+            members.load_version(&version);
+        }
+        if let Some(target) = self.0.get(META, meta::DOWNGRADE) {
+            members.load_downgrade(&target);
+        }
+        Ok(members)
+    }
+
+    /// The format, and which version of kat reads it: a version that does not, says so.
+    fn format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
+        let format = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row));
+        let is_named = |format: &u32| match recipient {
+            Recipient::StockMember => false,
+            // A file has no raft log, so earlier releases can restore it.
+            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT),
+            Recipient::Member => *format != FIRST_FORMAT,
+        };
+        let Some(format) = format.filter(is_named) else { return Ok(()) };
+        file.put(b"katFormat", &format.to_be_bytes())?;
+        file.put(b"katWriter", &self.0.get(META, meta::WRITER).unwrap_or_default())
+    }
+
+    fn alarms(self, file: &mut impl Buckets) -> io::Result<()> {
+        let mut alarms = Alarms::default();
+        self.each(ALARMS, |key, _| alarms.load(key).map_err(io::Error::other))?;
+        let keys: BTreeSet<_> = alarms.all().iter().map(Message::encode_to_vec).collect();
+        keys.iter().try_for_each(|key| file.put(key, &[]))
+    }
+
+    fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
+        if self.0.get(AUTH, auth::ON).is_some() {
+            file.put(b"authEnabled", &[1])?;
+        }
+        let revision = self.number(AUTH, auth::REVISION);
+        let revision = revision.map_or(auth::FIRST_REVISION, i64::cast_unsigned);
+        file.put(b"authRevision", &revision.to_be_bytes())
+    }
+
+    fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
+        let mut rows = Vec::new();
+        self.each_from(AUTH, kind.as_bytes(), |key, row| {
+            rows.extend(key.strip_prefix(kind.as_bytes()).map(|it| names::export(kind, it, row)));
+            Ok(())
+        })?;
+        rows.sort();
+        rows.iter().try_for_each(|(name, row)| file.put(name, row))
+    }
+
+    fn revisions(self, file: &mut impl Buckets) -> io::Result<()> {
+        self.each(REVISIONS, |key, row| {
+            let version = Version::parse(key);
+            let version = version.unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
+            let (bytes, len) = revision_key(version);
+            file.put(&bytes[..len], row)
+        })
+    }
+
+    fn leases(self, file: &mut impl Buckets) -> io::Result<()> {
+        self.each(LEASES, |key, row| {
+            let (Some(id), Some((ttl, remaining_ttl))) = (number(key), pair(row)) else {
+                panic!("bad row of a lease: {key:?}");
+            };
+            // A negative number is a checkpoint, which only counts in this cluster's next term.
+            let remaining_ttl = remaining_ttl.max(0);
+            file.put(key, &Lease { id, ttl, remaining_ttl }.encode_to_vec())
+        })
+    }
+
+    fn meta(
+        self,
+        members: &Members,
+        recipient: Recipient,
+        file: &mut impl Buckets,
+    ) -> io::Result<()> {
+        let version = members.version().and_then(|version| release(version.as_bytes()));
+        let reads_term =
+            recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, 5));
+        let place = self.0.get(META, meta::APPLIED).and_then(|row| pair(&row));
+        let (index, term) = place.expect("every store stands somewhere");
+        if reads_term {
+            file.put(b"confState", &json(&ConfState::of(members)))?;
+        }
+        file.put(b"consistent_index", &index.to_be_bytes())?;
+        // A purge that left rows to the next one is not finished: the lists for which it
+        // left them are this member's own.
+        let has_leftovers = self.number(META, meta::LEFTOVERS).is_some_and(|left| left != 0);
+        let finished = self.number(META, meta::FINISHED).filter(|_| !has_leftovers);
+        let scheduled = self.number(META, meta::SCHEDULED);
+        for (name, main) in [("finishedCompactRev", finished), ("scheduledCompactRev", scheduled)] {
+            if let Some(main) = main {
+                let (key, len) = revision_key(Version { main, sub: 0, deleted: false });
+                file.put(name.as_bytes(), &key[..len])?;
+            }
+        }
+        // That of the cluster, from 3.6 on: so it is with etcd.
+        if let Some(version) = members.version().filter(|_| version >= Some((3, 6))) {
+            file.put(b"storageVersion", version.as_bytes())?;
+        }
+        if reads_term { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
+    }
+}
+
+/// The key of a revision, and its length.
+fn revision_key(version: Version) -> ([u8; 18], usize) {
+    let mut key = [b't'; 18];
+    key[..8].copy_from_slice(&version.main.to_be_bytes());
+    key[8] = b'_';
+    key[9..17].copy_from_slice(&u64::from(version.sub).to_be_bytes());
+    (key, if version.deleted { 18 } else { 17 })
+}
+
+/// The revision of a key, as above.
+pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
+    let (main, rest) = key.split_first_chunk::<8>()?;
+    let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
+    let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
+    let deleted = match mark {
+        [] => false,
+        b"t" => true,
+        _ => return None,
+    };
+    Some(Version { main: i64::from_be_bytes(*main), sub, deleted })
+}
+
+/// Ids of a different number of digits sort otherwise than as numbers.
+fn write_members(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
+    let rows = members.all().map(|it| (format!("{:x}", it.id), json(&Member::of(it))));
+    let rows: BTreeMap<_, _> = rows.collect();
+    rows.iter().try_for_each(|(id, row)| file.put(id.as_bytes(), row))
+}
+
+fn write_removed(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
+    let ids: BTreeSet<_> = members.removed().map(|id| format!("{:x}", id.0)).collect();
+    ids.iter().try_for_each(|id| file.put(id.as_bytes(), b"removed"))
+}
+
+fn write_versions(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
+    if let Some(version) = members.version() {
+        file.put(b"clusterVersion", version.as_bytes())?;
+    }
+    if let Some(target) = members.downgrade() {
+        let row = Downgrade { target: target.clone(), enabled: true };
+        file.put(b"downgrade", &json(&row))?;
+    }
+    Ok(())
+}
+
+fn json(row: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(row).expect("numbers, lists and text are JSON")
+}
+
+/// leasepb.Lease.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Lease {
+    #[prost(int64, tag = "1")]
+    pub(crate) id: i64,
+    #[prost(int64, tag = "2")]
+    pub(crate) ttl: i64,
+    #[prost(int64, tag = "3")]
+    pub(crate) remaining_ttl: i64,
+}
+
+/// A row of `members`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: u64,
+    /// etcd writes `null` if there are none.
+    #[serde(rename = "peerURLs", default)]
+    pub(crate) peer_urls: Option<Vec<String>>,
+    #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_learner: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) name: String,
+    #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) client_urls: Vec<String>,
+}
+
+impl Member {
+    pub(crate) fn of(member: &pb::Member) -> Member {
+        let pb::Member { id, name, peer_ur_ls, client_ur_ls, is_learner } = member.clone();
+        Member { id, peer_urls: Some(peer_ur_ls), is_learner, name, client_urls: client_ur_ls }
+    }
+
+    pub(crate) fn into_member(self) -> pb::Member {
+        let Member { id, peer_urls, is_learner, name, client_urls } = self;
+        let peer_ur_ls = peer_urls.unwrap_or_default();
+        pb::Member { id, name, peer_ur_ls, client_ur_ls: client_urls, is_learner }
+    }
+}
+
+/// The release that a version belongs to: 3.7 of "3.7.0".
+pub(crate) fn release(version: &[u8]) -> Option<(u32, u32)> {
+    let mut numbers = std::str::from_utf8(version).ok()?.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// The row `downgrade` of `cluster`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Downgrade {
+    #[serde(rename = "target-version")]
+    pub(crate) target: String,
+    pub(crate) enabled: bool,
+}
+
+/// The voters, in the form of raft's messages.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConfState {
+    #[serde(default)]
+    pub(crate) voters: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) learners: Vec<u64>,
+    #[serde(default)]
+    auto_leave: bool,
+}
+
+impl ConfState {
+    fn of(members: &Members) -> ConfState {
+        let ids = |is_learner| {
+            let those = members.all().filter(|member| member.is_learner == is_learner);
+            those.map(|member| member.id).collect()
+        };
+        ConfState { voters: ids(false), learners: ids(true), auto_leave: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{Batch, Engine as _, Memory};
+    use crate::store::ENGINE;
+    use kat_proto::etcdserverpb as pb;
+
+    fn members() -> Members {
+        let mut members = Members::default();
+        for (id, is_learner) in [(0x9, true), (0x10, false)] {
+            let peer_ur_ls = vec!["http://h:1".to_owned()];
+            let row = pb::Member { id, is_learner, peer_ur_ls, ..pb::Member::default() };
+            members.load(&id.to_be_bytes(), &row.encode_to_vec()).unwrap();
+        }
+        members
+    }
+
+    #[test]
+    fn members_stand_in_the_order_of_their_names() {
+        let members = members();
+        let fill = |file: &mut Writer<'_>| write_members(&members, file);
+        let file = bolt::write(fill, |_| Vec::new()).unwrap();
+        let text = String::from_utf8_lossy(&file);
+        let first = r#"10{"id":16,"peerURLs":["http://h:1"]}"#;
+        let second = r#"9{"id":9,"peerURLs":["http://h:1"],"isLearner":true}"#;
+        assert!(text.contains(&format!("{first}{second}")), "{text}");
+    }
+
+    #[test]
+    fn learners_are_told_from_voters() {
+        let told = String::from_utf8(json(&ConfState::of(&members()))).unwrap();
+        assert_eq!(told, r#"{"voters":[16],"learners":[9],"auto_leave":false}"#);
+    }
+
+    #[test]
+    fn accounts_are_parted_into_users_and_roles() {
+        let engine = Memory::new(ENGINE);
+        let mut batch = Batch::default();
+        let accounts: [(&[u8], &[u8]); 5] = [
+            (b"on", &[1]),
+            (b"revision", &[0, 0, 0, 0, 0, 0, 0, 9]),
+            (b"role/r", b"ROLE"),
+            (b"user/a", b"FIRST"),
+            (b"user/b", b"SECOND"),
+        ];
+        for (key, row) in accounts {
+            batch.put(AUTH, key, row);
+        }
+        engine.write(batch);
+        let frozen = engine.freeze();
+        let fill = |file: &mut Writer<'_>| {
+            let rows = Rows(&*frozen);
+            file.bucket(b"auth", |file| rows.auth(file))?;
+            file.bucket(b"authRoles", |file| rows.accounts(ROLE, file))?;
+            file.bucket(b"authUsers", |file| rows.accounts(USER, file))
+        };
+        let file = bolt::write(fill, |_| Vec::new()).unwrap();
+        // A leaf each, behind the head of the file.
+        let leaves = file.chunks(4096).skip(3).map(|page| {
+            String::from_utf8_lossy(&page[16..]).replace(|c: char| !c.is_alphanumeric(), "")
+        });
+        let leaves: Vec<_> = leaves.collect();
+        assert!(leaves[0].ends_with("authEnabledauthRevision"), "{leaves:?}");
+        assert!(leaves[1].ends_with("rROLE"), "{leaves:?}");
+        assert!(leaves[2].ends_with("aFIRSTbSECOND"), "{leaves:?}");
+    }
+
+    #[test]
+    fn alarms_are_keys_in_the_order_of_their_bytes() {
+        let engine = Memory::new(ENGINE);
+        let mut batch = Batch::default();
+        // Corrupt sorts before no space among ours, and behind it in bytes.
+        for key in [[2, 0, 0, 0, 0, 0, 0, 0, 7], [1, 0, 0, 0, 0, 0, 0, 0, 7]] {
+            batch.put(ALARMS, &key, &[]);
+        }
+        engine.write(batch);
+        let frozen = engine.freeze();
+        let file = bolt::write(|file| Rows(&*frozen).alarms(file), |_| Vec::new()).unwrap();
+        let keys = [8, 7, 16, 1, 8, 7, 16, 2];
+        assert!(file.windows(keys.len()).any(|bytes| bytes == keys));
+    }
+}

@@ -1,0 +1,139 @@
+//! Checks a request before it is proposed to a cluster that may have stock members.
+//!
+//! kat rejects some requests when it applies them. Stock etcd crashes on them, or its members
+//! get different results, so they must not enter the log.
+
+use std::sync::atomic::Ordering;
+
+use super::apply::splits_on_ranges;
+use super::names;
+use super::releases::{Change, Release, Rules};
+use crate::store::command::{AccountChange, Caller, Request};
+use crate::store::key_range::KeyRange;
+use crate::store::reader::Reader;
+use crate::store::rejection::Rejection;
+use crate::store::txn::Decided;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{AlarmType, RequestOp};
+use kat_proto::ids::MemberId;
+
+/// The longest key of bbolt. etcd exits when it stores a user or role with a longer name.
+const NAME_BYTES_MAX: usize = 32_768;
+
+impl Reader {
+    /// Tells whether the cluster was taken over from etcd, and the migration is not finished.
+    #[doc(hidden)]
+    pub fn is_compatible(&self) -> bool {
+        self.shared().is_compatible.load(Ordering::Acquire)
+    }
+
+    /// Tells whether the rules for etcd's entries are those of a release; of the newest for `None`.
+    #[doc(hidden)]
+    pub fn follows(&self, release: Option<Release>) -> bool {
+        let shared = self.shared();
+        let state = shared.state.read();
+        state.rules() == Rules::of_cluster(state.members.version(), release)
+    }
+
+    /// Rejects a request that would crash or split stock members if it were applied now.
+    pub(crate) fn check_for_etcd(
+        &self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<(), Rejection> {
+        let shared = self.shared();
+        let rules = {
+            let state = shared.state.read();
+            let rules = Rules::of_cluster(state.members.version(), None);
+            // The clients of kat get the newest checks, whichever release applies their entries.
+            if rules != state.rules()
+                || matches!(request, Request::Txn(_) | Request::DeleteRange(_))
+            {
+                state.gate(rules).admit(caller, request)?;
+            }
+            rules
+        };
+        check_names(caller, request)?;
+        match request {
+            Request::Alarm(alarm)
+                if AlarmAction::try_from(alarm.action).is_err()
+                    || !rules.has(Change::UnknownAlarms)
+                        && AlarmType::try_from(alarm.alarm).is_err() =>
+            {
+                Err(Rejection::Malformed)
+            }
+            Request::MemberRemove(remove) if self.voters() == [MemberId(remove.member)] => {
+                Err(Rejection::LastVoter)
+            }
+            Request::Txn(txn) => {
+                check_kept(&txn.success, &mut Vec::new())?;
+                check_kept(&txn.failure, &mut Vec::new())?;
+                let has_revisions = txn.success.iter().chain(&txn.failure).any(names_revision);
+                if !has_revisions || !splits_on_ranges(rules, txn) {
+                    return Ok(());
+                }
+                let view = self.view(0)?;
+                Decided::new(view.source(), txn)?.check(view.source(), view.published)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Rejects a name that stock etcd cannot store, or whose bytes 3.7 cannot decode.
+fn check_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
+    let change = match request {
+        Request::Accounts(accounts) => accounts.change.as_ref(),
+        _ => None,
+    };
+    let [first, second]: [&str; 2] = match change {
+        Some(AccountChange::UserAdd(add)) => [&add.name, ""],
+        Some(AccountChange::UserChangePassword(change)) => [&change.name, ""],
+        Some(AccountChange::UserDelete(delete)) => [&delete.name, ""],
+        Some(AccountChange::UserGrantRole(grant)) => [&grant.user, &grant.role],
+        Some(AccountChange::UserRevokeRole(revoke)) => [&revoke.name, &revoke.role],
+        Some(AccountChange::RoleAdd(add)) => [&add.name, ""],
+        Some(AccountChange::RoleDelete(delete)) => [&delete.role, ""],
+        Some(AccountChange::RoleGrantPermission(grant)) => [&grant.name, ""],
+        Some(AccountChange::RoleRevokePermission(revoke)) => [&revoke.role, ""],
+        Some(AccountChange::Login(login)) => [&login.name, ""],
+        Some(AccountChange::Enable(_) | AccountChange::Disable(_)) | None => ["", ""],
+    };
+    let is_unfit = |name: &str| name.len() > NAME_BYTES_MAX || names::is_escaped(name);
+    match [first, second, &caller.user].into_iter().any(is_unfit) {
+        true => Err(Rejection::Malformed),
+        false => Ok(()),
+    }
+}
+
+fn names_revision(op: &RequestOp) -> bool {
+    matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0)
+}
+
+/// Rejects a put that keeps the value or the lease of a key which the txn may have deleted before.
+/// Adds the deletions of these operations to `deleted`.
+fn check_kept(ops: &[RequestOp], deleted: &mut Vec<KeyRange>) -> Result<(), Rejection> {
+    for op in ops {
+        match &op.request {
+            Some(Op::RequestDeleteRange(delete)) => {
+                deleted.push(KeyRange::new(&delete.key, &delete.range_end));
+            }
+            Some(Op::RequestPut(put))
+                if (put.ignore_value || put.ignore_lease)
+                    && deleted.iter().any(|range| range.holds(&put.key)) =>
+            {
+                return Err(Rejection::KeyNotFound);
+            }
+            Some(Op::RequestTxn(txn)) => {
+                let before = deleted.len();
+                check_kept(&txn.success, deleted)?;
+                let on_success = deleted.split_off(before);
+                check_kept(&txn.failure, deleted)?;
+                deleted.extend(on_success);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

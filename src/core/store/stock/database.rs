@@ -1,0 +1,215 @@
+//! Inspects, imports and exports the bbolt database of a member that continues with its log.
+
+use std::io::{self, Read, Seek, Write};
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::decode::{Command, decode};
+use super::roster::Roster;
+use super::votes::Votes;
+use crate::engine::bolt::{self, Item};
+use crate::engine::{Batch, Engine, Frozen};
+use crate::store::command::{AccountChange, Request};
+use crate::store::outcome::{ImportError, Membership};
+use crate::store::reader::Reader;
+use crate::store::schema::{META, MIGRATED_FORMAT, meta, number, pair};
+use crate::store::snapshot::export::{self as file, Downgrade, Recipient, Rows, release};
+use crate::store::snapshot::import::{self as rows, Imported, MEMBERS_MAX};
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::{AlarmMember, Member};
+use kat_proto::ids::{ClusterId, LogIndex, Term};
+
+/// The state of a database, without its keys and leases.
+#[derive(Debug, Default)]
+pub struct Facts {
+    /// The last applied entry. 3.4 does not record its term.
+    pub index: LogIndex,
+    pub term: Term,
+    /// The release whose layout the database has; `None` before 3.6.
+    pub storage: Option<(u32, u32)>,
+    pub cluster_version: Option<String>,
+    pub(crate) members: Vec<Member>,
+    /// Raft's configuration after the last change, from 3.5 on. A restore leaves the old one.
+    pub(crate) votes: Option<Votes>,
+    pub is_auth_on: bool,
+    pub alarms: Vec<AlarmMember>,
+    pub is_downgrading: bool,
+}
+
+impl Facts {
+    /// Tells whether the members of the database may be outdated: the v2 store has the right ones.
+    pub fn needs_roster(&self) -> bool {
+        self.storage < Some((3, 6))
+    }
+
+    /// Forgets the rows that the cluster's version does not update. A restore by 3.4 leaves those
+    /// of a newer release in the database.
+    pub fn forget_outdated(&mut self) {
+        let Some(version) = self.cluster_version.as_ref().and_then(|it| release(it.as_bytes()))
+        else {
+            return;
+        };
+        if version < (3, 6) {
+            self.storage = None;
+        }
+        if version == (3, 4) {
+            (self.term, self.votes) = (Term(0), None);
+        }
+    }
+
+    /// Follows an entry that the database lacks, if it changes alarms, a downgrade or whether
+    /// authentication is on.
+    pub(crate) fn follow(&mut self, data: &Bytes) {
+        let Ok(Some(Command { request, .. })) = decode(data) else { return };
+        match request {
+            Request::Alarm(request) if request.alarm != 0 => {
+                let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
+                match request.action() {
+                    AlarmAction::Activate => self.alarms.push(alarm),
+                    AlarmAction::Deactivate => self.alarms.retain(|it| *it != alarm),
+                    AlarmAction::Get => {}
+                }
+            }
+            Request::Downgrade(downgrade) => self.is_downgrading = !downgrade.target.is_empty(),
+            Request::Accounts(accounts) => match accounts.change {
+                Some(AccountChange::Enable(_)) => self.is_auth_on = true,
+                Some(AccountChange::Disable(_)) => self.is_auth_on = false,
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+
+    /// Takes a row. The import reports one that makes no sense.
+    fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
+        let count = || number(row).unwrap_or_default().cast_unsigned();
+        match (bucket, key) {
+            (b"alarm", _) if self.alarms.len() < MEMBERS_MAX => {
+                self.alarms.extend(AlarmMember::decode(key));
+            }
+            (b"auth", b"authEnabled") => self.is_auth_on = *row == [1],
+            (b"cluster", b"clusterVersion") => {
+                self.cluster_version = Some(String::from_utf8_lossy(row).into_owned());
+            }
+            (b"cluster", b"downgrade") => {
+                let downgrade = serde_json::from_slice::<Downgrade>(row);
+                self.is_downgrading = downgrade.is_ok_and(|downgrade| downgrade.enabled);
+            }
+            (b"members", _) if self.members.len() < MEMBERS_MAX => {
+                self.members.extend(serde_json::from_slice(row).map(file::Member::into_member));
+            }
+            (b"meta", b"consistent_index") => self.index = LogIndex(count()),
+            (b"meta", b"confState") => {
+                let raft = serde_json::from_slice::<file::ConfState>(row).ok();
+                self.votes = raft.and_then(|raft| Votes::new(&raft.voters, &raft.learners));
+            }
+            (b"meta", b"term") => self.term = Term(count()),
+            (b"meta", b"storageVersion") => self.storage = release(row),
+            _ => {}
+        }
+    }
+}
+
+/// Reads the facts of a database, in a time that does not depend on its size.
+pub fn inspect(database: impl Read + Seek) -> io::Result<Facts> {
+    let (mut facts, mut bucket) = (Facts::default(), Vec::new());
+    bolt::read_except(database, &[b"key", b"lease"], |item| {
+        match item {
+            Item::Bucket(name) => name.clone_into(&mut bucket),
+            Item::Row(key, row) => facts.take(&bucket, key, row),
+            Item::End => bucket.clear(),
+        }
+        Ok(())
+    })?;
+    Ok(facts)
+}
+
+/// The facts that an import takes from the log, and not from the database.
+pub struct Source {
+    pub(crate) cluster: ClusterId,
+    pub(crate) position: (LogIndex, Term),
+    /// The members at that position, if those of the database may be outdated.
+    pub(crate) roster: Option<Roster>,
+    /// The raft configuration there. The store gets no other members.
+    pub(crate) votes: Votes,
+}
+
+/// Writes the rows of a database into an empty engine, and makes them durable.
+pub fn import(
+    engine: &dyn Engine,
+    database: impl Read + Seek,
+    source: &Source,
+) -> Result<Imported, ImportError> {
+    let imported = rows::read_member(database, source, &mut |batch| engine.write(batch))?;
+    engine.flush();
+    Ok(imported)
+}
+
+/// Reads a database as [`import`] does, and returns the bytes of its rows too.
+pub fn measure(
+    database: impl Read + Seek,
+    source: &Source,
+) -> Result<(Imported, u64), ImportError> {
+    let mut bytes = 0;
+    let imported = rows::read_member(database, source, &mut |batch| bytes += batch.bytes() as u64)?;
+    Ok((imported, bytes))
+}
+
+/// Makes a new store compatible, durably. Its format keeps out the releases that cannot read
+/// etcd's entries.
+pub fn begin_compatible(engine: &dyn Engine) {
+    let mut batch = Batch::default();
+    batch.put(META, meta::COMPATIBLE, &[]);
+    batch.put(META, meta::FORMAT, &MIGRATED_FORMAT.to_be_bytes());
+    batch.put(META, meta::WRITER, env!("CARGO_PKG_VERSION").as_bytes());
+    engine.write(batch);
+    engine.flush();
+}
+
+/// The position and the members of a store that is exported.
+pub struct View {
+    pub(crate) position: (LogIndex, Term),
+    pub(crate) roster: Roster,
+    pub(crate) is_compatible: bool,
+}
+
+impl View {
+    fn of(rows: &dyn Frozen) -> io::Result<View> {
+        let applied = rows.get(META, meta::APPLIED).and_then(|row| pair(&row));
+        let (index, term) = applied.ok_or_else(|| io::Error::other("no applied index"))?;
+        Ok(View {
+            position: (LogIndex(index.cast_unsigned()), Term(term.cast_unsigned())),
+            roster: Roster(Rows(rows).members()?),
+            is_compatible: rows.get(META, meta::COMPATIBLE).is_some(),
+        })
+    }
+
+    pub(crate) fn membership(&self) -> Membership {
+        self.roster.0.membership()
+    }
+}
+
+/// Reads the view of a store that is not open.
+pub fn view(engine: &dyn Engine) -> io::Result<View> {
+    View::of(&*engine.freeze())
+}
+
+/// Writes a compatible store as the database of a stock member. `begin` is called after the pages
+/// are counted, and makes the sink.
+pub fn export<W: Write>(engine: &dyn Engine, begin: impl FnOnce(&View) -> W) -> io::Result<W> {
+    let frozen = engine.freeze();
+    let view = View::of(&*frozen)?;
+    if !view.is_compatible {
+        return Err(io::Error::other("the migration is finished"));
+    }
+    bolt::write(|file| Rows(&*frozen).fill(file, Recipient::StockMember), |_bytes| begin(&view))
+}
+
+impl Reader {
+    /// Does the same as [`export`] for an open store; writes continue meanwhile.
+    #[doc(hidden)]
+    pub fn export_for_etcd<W: Write>(&self, begin: impl FnOnce(&View) -> W) -> io::Result<W> {
+        export(&*self.shared().engine, begin)
+    }
+}

@@ -1,0 +1,347 @@
+//! Decodes an entry of stock etcd into a command.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
+use bytes::Bytes;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+use super::nested::{self, Nested};
+use super::releases::Release;
+use super::{lenient, names};
+use crate::store::command::{AccountChange, Caller, Request};
+use crate::store::snapshot::export;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use kat_proto::kat::CONF_CHANGE_TAG;
+use kat_proto::kat::etcd_log::conf_change::Kind;
+use kat_proto::kat::etcd_log::entry::Request as Etcd;
+use kat_proto::kat::etcd_log::{self as etcd};
+use kat_proto::kat::log;
+
+/// The first byte of field 1. In kat's entries that is the format, a number of one byte. In
+/// etcd's it is the long id of a v2 request.
+const FIRST_FIELD: u8 = 0x08;
+
+/// The field of a txn in an entry.
+const TXN_FIELD: u64 = 6;
+
+/// The key of the range that announces a release. The end of the range is the release, or empty.
+pub(super) const RELEASE_KEY: &str = "kat/stock-release";
+
+/// The content of an entry.
+pub(super) enum Content {
+    Command(Box<Command>),
+    /// The release of the stock members, with the request id.
+    Release(u64, Option<Release>),
+    /// A request that changes at most the keys of the v2 API.
+    V2Write {
+        may_add: bool,
+    },
+    Nothing,
+}
+
+/// The request of an entry, with etcd's request id.
+#[derive(Debug, PartialEq)]
+pub(super) struct Command {
+    pub(super) id: u64,
+    pub(super) caller: Caller,
+    pub(super) request: Request,
+    /// A txn that prost cannot decode. `request` has it as if all nested compares held.
+    pub(super) nested: Option<Nested>,
+    /// Whether a member of kat may wait for the results of the ranges in a txn.
+    pub(super) wants_ranges: bool,
+}
+
+/// The reason why kat cannot apply something that etcd has written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unreadable {
+    #[error("it has v2 data")]
+    V2Data,
+    #[error("{0}")]
+    Malformed(String),
+}
+
+impl From<lenient::Invalid> for Unreadable {
+    fn from(why: lenient::Invalid) -> Unreadable {
+        malformed(why.0)
+    }
+}
+
+/// The subject of an entry, as far as a migration depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The members or the cluster version, in a form that every version reads.
+    Members,
+    /// The same, in a form that 3.4 does not read.
+    MembersSince35,
+    /// An alarm, a downgrade, or whether authentication is on.
+    Condition,
+    /// A hashed password, which 3.4 does not read.
+    PasswordHash,
+    Other,
+}
+
+/// The name and the client URLs of a member, as the v2 store and its requests have them.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Attributes {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) name: String,
+    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    pub(super) client_urls: Vec<String>,
+}
+
+/// Tells whether an entry is in etcd's form.
+pub fn is_etcd_entry(data: &[u8]) -> bool {
+    match data {
+        [] | [FIRST_FIELD] => false,
+        [FIRST_FIELD, next, ..] => *next >= 0x80,
+        _ => true,
+    }
+}
+
+/// Tells whether kat can apply an entry of etcd.
+pub fn is_readable(data: &Bytes) -> bool {
+    read(data).is_ok()
+}
+
+/// Reads an entry of etcd, and returns its subject. A takeover would lose what a v2 write adds.
+pub fn subject(data: &Bytes) -> Result<Subject, Unreadable> {
+    let request = match read(data)? {
+        Content::Command(command) => command.request,
+        Content::V2Write { may_add: true } => return Err(Unreadable::V2Data),
+        _ => return Ok(Subject::Other),
+    };
+    let hash =
+        |hashed: &str| if hashed.is_empty() { Subject::Other } else { Subject::PasswordHash };
+    Ok(match request {
+        _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD) => Subject::Members,
+        Request::MemberAttributes(_) | Request::ClusterVersion(_) => Subject::MembersSince35,
+        Request::Alarm(_) | Request::Downgrade(_) => Subject::Condition,
+        Request::Accounts(log::Accounts { change: Some(change) }) => match change {
+            AccountChange::Enable(_) | AccountChange::Disable(_) => Subject::Condition,
+            AccountChange::UserAdd(add) => hash(&add.hashed_password),
+            AccountChange::UserChangePassword(change) => hash(&change.hashed_password),
+            _ => Subject::Other,
+        },
+        _ => Subject::Other,
+    })
+}
+
+/// Decodes the command of an entry; `None` if it has none.
+pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, Unreadable> {
+    Ok(match read(data)? {
+        Content::Command(command) => Some(*command),
+        _ => None,
+    })
+}
+
+/// Decodes an entry.
+pub(super) fn read(data: &Bytes) -> Result<Content, Unreadable> {
+    match data.first() {
+        None => Ok(Content::Nothing),
+        Some(&CONF_CHANGE_TAG) => {
+            let change = etcd::ConfChange::decode(data.slice(1..)).map_err(malformed)?;
+            Ok(of_member(change.id, conf_change(&change)?))
+        }
+        Some(&FIRST_FIELD) => v2(&lenient::decode("kat.etcd_log.V2Request", data)?),
+        Some(_) => normal(data),
+    }
+}
+
+/// Returns a command that has no caller.
+fn of_member(id: u64, request: Request) -> Content {
+    let caller = Caller::default();
+    Content::Command(Box::new(Command { id, caller, request, nested: None, wants_ranges: false }))
+}
+
+fn normal(data: &Bytes) -> Result<Content, Unreadable> {
+    let (entry, nested) = match etcd::Entry::decode(data.clone()) {
+        Ok(entry) if has_plain_names(&entry) => (entry, None),
+        _ => {
+            let mut entry: etcd::Entry = lenient::decode("kat.etcd_log.Entry", data)?;
+            let mut all = None;
+            if let Some(Etcd::Txn(txn)) = &mut entry.request {
+                *txn =
+                    all.insert(Nested::decode(nested::field(data, TXN_FIELD)?)?).flatten(|_| true);
+            }
+            (entry, all)
+        }
+    };
+    let etcd::Header { id, user, auth_revision, wants_ranges } = entry.header.unwrap_or_default();
+    let request = match entry.request.ok_or_else(|| malformed("its request is unknown"))? {
+        Etcd::V2(request) => return v2(&request),
+        Etcd::Range(range) if range.key == RELEASE_KEY => {
+            let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
+            return Ok(Content::Release(id, release));
+        }
+        request => v3(request),
+    };
+    let Some(request) = request else { return Ok(Content::Nothing) };
+    let caller = Caller { user, auth_revision, is_agent: false };
+    Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
+}
+
+/// Tells whether an entry is a login, or a write of keys or leases, without a name to escape.
+fn has_plain_names(entry: &etcd::Entry) -> bool {
+    let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
+    match &entry.request {
+        Some(Etcd::Login(login)) => !is_escaped && !names::is_escaped(&login.name),
+        Some(
+            Etcd::Put(_)
+            | Etcd::DeleteRange(_)
+            | Etcd::Txn(_)
+            | Etcd::LeaseGrant(_)
+            | Etcd::LeaseRevoke(_)
+            | Etcd::LeaseCheckpoint(_),
+        ) => !is_escaped,
+        _ => false,
+    }
+}
+
+/// Reduces the ranges of a txn to what decides its result: their keys and their revisions. Their
+/// responses could fill the memory, and up to 3.5 their sort options may be unknown.
+pub(super) fn skip_ranges(txn: &mut TxnRequest) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Op::RequestRange(range)) => {
+                let RangeRequest { key, range_end, revision, .. } = std::mem::take(range);
+                let count_only = true;
+                *range =
+                    RangeRequest { key, range_end, revision, count_only, ..Default::default() };
+            }
+            Some(Op::RequestTxn(nested)) => skip_ranges(nested),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the strict form of a hash that a client has given. Go's base64 skips line breaks, and
+/// ignores the bits that are left over.
+pub(super) fn strict_base64(text: String) -> String {
+    const GO: GeneralPurpose =
+        GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+    GO.decode(text.replace(['\r', '\n'], "")).map_or(text, |bytes| STANDARD.encode(bytes))
+}
+
+fn v3(request: Etcd) -> Option<Request> {
+    let auth = |change| Request::Accounts(log::Accounts { change: Some(change) });
+    Some(match request {
+        Etcd::Put(put) => Request::Put(put),
+        Etcd::DeleteRange(delete) => Request::DeleteRange(delete),
+        Etcd::Txn(txn) => Request::Txn(txn),
+        Etcd::Compact(compact) => Request::Compact(compact),
+        Etcd::LeaseGrant(grant) => Request::LeaseGrant(grant),
+        Etcd::LeaseRevoke(revoke) => Request::LeaseRevoke(revoke),
+        Etcd::Alarm(alarm) => Request::Alarm(alarm),
+        Etcd::LeaseCheckpoint(checkpoint) => Request::LeaseCheckpoint(checkpoint),
+        Etcd::AuthEnable(enable) => auth(AccountChange::Enable(enable)),
+        Etcd::AuthDisable(disable) => auth(AccountChange::Disable(disable)),
+        Etcd::Login(etcd::Login { name, token_prefix: prefix }) => {
+            auth(AccountChange::Login(log::Login { name, prefix }))
+        }
+        Etcd::UserAdd(add) => auth(AccountChange::UserAdd(add)),
+        Etcd::UserChangePassword(mut change) => {
+            change.hashed_password = strict_base64(change.hashed_password);
+            auth(AccountChange::UserChangePassword(change))
+        }
+        Etcd::UserDelete(delete) => auth(AccountChange::UserDelete(delete)),
+        Etcd::UserGrantRole(grant) => auth(AccountChange::UserGrantRole(grant)),
+        Etcd::UserRevokeRole(revoke) => auth(AccountChange::UserRevokeRole(revoke)),
+        Etcd::RoleAdd(add) => auth(AccountChange::RoleAdd(add)),
+        Etcd::RoleDelete(delete) => auth(AccountChange::RoleDelete(delete)),
+        Etcd::RoleGrantPermission(grant) => auth(AccountChange::RoleGrantPermission(grant)),
+        Etcd::RoleRevokePermission(revoke) => auth(AccountChange::RoleRevokePermission(revoke)),
+        Etcd::ClusterVersion(set) => cluster_version(set.version),
+        Etcd::MemberAttributes(etcd::MemberAttributes { member, attributes }) => {
+            let etcd::Attributes { name, client_urls } = attributes.unwrap_or_default();
+            Request::MemberAttributes(log::MemberAttributes { member, name, client_urls })
+        }
+        Etcd::Downgrade(etcd::Downgrade { enabled, version }) => {
+            let target = if enabled { version } else { String::new() };
+            Request::Downgrade(log::Downgrade { target })
+        }
+        Etcd::V2(_)
+        | Etcd::Range(_)
+        | Etcd::AuthStatus(_)
+        | Etcd::UserGet(_)
+        | Etcd::UserList(_)
+        | Etcd::RoleList(_)
+        | Etcd::RoleGet(_)
+        | Etcd::DowngradeTest(_) => return None,
+    })
+}
+
+fn cluster_version(version: String) -> Request {
+    Request::ClusterVersion(log::ClusterVersion { version, format: 0, writer: String::new() })
+}
+
+fn v2(request: &etcd::V2Request) -> Result<Content, Unreadable> {
+    let path = String::from_utf8_lossy(&request.path);
+    let is_set = request.method == "PUT"
+        && request.previous_value.is_empty()
+        && request.previous_index == 0
+        && request.previous_exists.is_none();
+    if is_set && path == "/0/version" {
+        let version = String::from_utf8(request.value.to_vec()).map_err(malformed)?;
+        return Ok(of_member(request.id, cluster_version(version)));
+    }
+    if let Some(member) = member_of_attributes(&path).filter(|_| is_set)
+        && let Ok(Attributes { name, client_urls }) = serde_json::from_slice(&request.value)
+    {
+        let attributes = log::MemberAttributes { member, name, client_urls };
+        return Ok(of_member(request.id, Request::MemberAttributes(attributes)));
+    }
+    Ok(match request.method.as_str() {
+        "PUT" | "POST" => Content::V2Write { may_add: true },
+        "DELETE" => Content::V2Write { may_add: false },
+        _ => Content::Nothing,
+    })
+}
+
+/// Returns the member whose attributes a path names. As in etcd, the path may be below a key.
+fn member_of_attributes(path: &str) -> Option<u64> {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        [.., "0", "members", id, last] if last.starts_with("attributes") => {
+            u64::from_str_radix(id, 16).ok()
+        }
+        _ => None,
+    }
+}
+
+/// The part of a change's JSON that is no part of the member.
+#[derive(Deserialize)]
+struct Promotion {
+    #[serde(rename = "isPromote", default)]
+    is_promotion: bool,
+}
+
+fn conf_change(change: &etcd::ConfChange) -> Result<Request, Unreadable> {
+    let member = change.member;
+    let kind = Kind::try_from(change.kind.unwrap_or_default()).map_err(malformed)?;
+    if kind == Kind::Remove {
+        return Ok(Request::MemberRemove(log::MemberRemove { member }));
+    }
+    let Promotion { is_promotion } = serde_json::from_slice(&change.context).map_err(malformed)?;
+    let row: export::Member = serde_json::from_slice(&change.context).map_err(malformed)?;
+    if row.id != member {
+        return Err(malformed("it names two members"));
+    }
+    let mut row = row.into_member();
+    Ok(match kind {
+        Kind::Update => {
+            Request::MemberUpdate(log::MemberUpdate { member, peer_urls: row.peer_ur_ls })
+        }
+        Kind::AddVoter if is_promotion => Request::MemberPromote(log::MemberPromote { member }),
+        _ => {
+            // The store and raft must agree on this.
+            row.is_learner = kind == Kind::AddLearner;
+            Request::MemberAdd(log::MemberAdd { member: Some(row), learners_max: 0, replaces: 0 })
+        }
+    })
+}
+
+pub(super) fn malformed(why: impl std::fmt::Display) -> Unreadable {
+    Unreadable::Malformed(why.to_string())
+}

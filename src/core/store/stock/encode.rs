@@ -1,0 +1,134 @@
+//! Encodes a command as an entry of stock etcd.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::decode::{RELEASE_KEY, strict_base64};
+use super::releases::Release;
+use crate::store::auth::ROOT;
+use crate::store::command::{AccountChange, Caller, Request};
+use crate::store::reader::Reader;
+use crate::store::rejection::Rejection;
+use crate::store::snapshot::export;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{Member, RangeRequest, TxnRequest};
+use kat_proto::kat::CONF_CHANGE_TAG;
+use kat_proto::kat::etcd_log::conf_change::Kind;
+use kat_proto::kat::etcd_log::entry::Request as Etcd;
+use kat_proto::kat::etcd_log::{self as etcd};
+use kat_proto::kat::log;
+
+/// The deepest nesting that can be decoded again. prost allows 100 levels of messages: one for the
+/// txn, two for each nested one, and two for an operation.
+const NESTED_TXNS_MAX: usize = 48;
+
+/// Returns the entry of a command, with etcd's request id. etcd knows no agent: its commands are
+/// those of the user `root`.
+///
+/// # Errors
+/// etcd has no such entry, or kat does not propose it to a compatible cluster.
+pub fn encode(
+    reader: &Reader,
+    id: u64,
+    caller: &Caller,
+    request: Request,
+) -> Result<Vec<u8>, Rejection> {
+    let request = match request {
+        Request::Put(put) => Etcd::Put(put),
+        Request::DeleteRange(delete) => Etcd::DeleteRange(delete),
+        Request::Txn(txn) if depth(&txn) > NESTED_TXNS_MAX => return Err(Rejection::Malformed),
+        Request::Txn(txn) => Etcd::Txn(txn),
+        Request::Compact(compact) => Etcd::Compact(compact),
+        Request::LeaseGrant(grant) => Etcd::LeaseGrant(grant),
+        Request::LeaseRevoke(revoke) => Etcd::LeaseRevoke(revoke),
+        Request::LeaseCheckpoint(checkpoint) => Etcd::LeaseCheckpoint(checkpoint),
+        Request::Alarm(alarm) => Etcd::Alarm(alarm),
+        Request::Accounts(accounts) => auth(accounts.change.ok_or(Rejection::Malformed)?),
+        Request::MemberAttributes(log::MemberAttributes { member, name, client_urls }) => {
+            let attributes = Some(etcd::Attributes { name, client_urls });
+            Etcd::MemberAttributes(etcd::MemberAttributes { member, attributes })
+        }
+        Request::ClusterVersion(log::ClusterVersion { version, .. }) => {
+            Etcd::ClusterVersion(etcd::ClusterVersion { version })
+        }
+        Request::LeaseExpire(_) | Request::Downgrade(_) => return Err(Rejection::Malformed),
+        Request::MemberAdd(_)
+        | Request::MemberRemove(_)
+        | Request::MemberPromote(_)
+        | Request::MemberUpdate(_) => return conf_change(reader, id, request),
+    };
+    let (user, auth_revision) = match caller.is_agent {
+        true => (ROOT.to_owned(), reader.auth_revision()),
+        false => (caller.user.clone(), caller.auth_revision),
+    };
+    let wants_ranges = matches!(request, Etcd::Txn(_));
+    let header = Some(etcd::Header { id, user, auth_revision, wants_ranges });
+    Ok(etcd::Entry { id: 0, header, request: Some(request) }.encode_to_vec())
+}
+
+/// Returns the entry that announces the release of the stock members, or that there are none.
+pub(crate) fn encode_release(id: u64, release: Option<Release>) -> Vec<u8> {
+    let range_end = release.map(|it| it.to_string()).unwrap_or_default().into();
+    let range = RangeRequest { key: RELEASE_KEY.into(), range_end, ..Default::default() };
+    let header = Some(etcd::Header { id, ..Default::default() });
+    etcd::Entry { id: 0, header, request: Some(Etcd::Range(range)) }.encode_to_vec()
+}
+
+/// Returns how deeply txns are nested in one.
+fn depth(txn: &TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+        Some(Op::RequestTxn(nested)) => 1 + depth(nested),
+        _ => 0,
+    });
+    nested.max().unwrap_or(0)
+}
+
+fn auth(change: AccountChange) -> Etcd {
+    match change {
+        AccountChange::Enable(enable) => Etcd::AuthEnable(enable),
+        AccountChange::Disable(disable) => Etcd::AuthDisable(disable),
+        AccountChange::Login(log::Login { name, prefix: token_prefix }) => {
+            Etcd::Login(etcd::Login { name, token_prefix })
+        }
+        AccountChange::UserAdd(add) => Etcd::UserAdd(add),
+        AccountChange::UserChangePassword(mut change) => {
+            change.hashed_password = strict_base64(change.hashed_password);
+            Etcd::UserChangePassword(change)
+        }
+        AccountChange::UserDelete(delete) => Etcd::UserDelete(delete),
+        AccountChange::UserGrantRole(grant) => Etcd::UserGrantRole(grant),
+        AccountChange::UserRevokeRole(revoke) => Etcd::UserRevokeRole(revoke),
+        AccountChange::RoleAdd(add) => Etcd::RoleAdd(add),
+        AccountChange::RoleDelete(delete) => Etcd::RoleDelete(delete),
+        AccountChange::RoleGrantPermission(grant) => Etcd::RoleGrantPermission(grant),
+        AccountChange::RoleRevokePermission(revoke) => Etcd::RoleRevokePermission(revoke),
+    }
+}
+
+fn conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<u8>, Rejection> {
+    let json = |member: &Member, is_promotion: bool| {
+        let mut json = serde_json::json!(export::Member::of(member));
+        json["isPromote"] = is_promotion.into();
+        Bytes::from(json.to_string())
+    };
+    let (kind, member, context) = match request {
+        Request::MemberAdd(log::MemberAdd { member: Some(member), .. }) => {
+            let kind = if member.is_learner { Kind::AddLearner } else { Kind::AddVoter };
+            (kind, member.id, json(&member, false))
+        }
+        Request::MemberPromote(log::MemberPromote { member: id }) => {
+            (Kind::AddVoter, id, json(&Member { id, ..Member::default() }, true))
+        }
+        Request::MemberUpdate(log::MemberUpdate { member: id, peer_urls: peer_ur_ls }) => {
+            // etcd overwrites this flag together with the URLs.
+            let is_learner = reader.members().iter().any(|it| it.id == id && it.is_learner)
+                || reader.mislisted_members().iter().any(|it| it.0 == id);
+            let member = Member { id, peer_ur_ls, is_learner, ..Member::default() };
+            (Kind::Update, id, json(&member, false))
+        }
+        Request::MemberRemove(remove) => (Kind::Remove, remove.member, Bytes::new()),
+        _ => return Err(Rejection::Malformed),
+    };
+    let change = etcd::ConfChange { id, kind: Some(kind.into()), member, context };
+    Ok([&[CONF_CHANGE_TAG], &change.encode_to_vec()[..]].concat())
+}

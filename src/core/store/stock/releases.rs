@@ -1,0 +1,181 @@
+//! The changes of etcd's apply path from 3.4 to 3.7, and the [`Rules`] of each release.
+//!
+//! An entry does not name the release that wrote it, and each stock member applies it by its own
+//! rules. kat gets the same result in three ways:
+//!
+//! 1. Beside stock members it follows their release. An entry that etcd skips announces it, so all
+//!    kat members change their rules at one index, and again at that index in a replay.
+//! 2. A takeover cannot know which release has applied the WAL's tail elsewhere. It refuses a tail
+//!    whose result depends on that, and sends no such entry to a member that lags (`review.rs`).
+//! 3. kat does not mix with a release that it cannot follow (`transport/stock.rs`).
+//!
+//! [`TABLE`] has the changes of results. The changes of form need no rule, because `decode.rs`
+//! reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names that are not UTF-8
+//! and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire type (from 3.7).
+
+use std::fmt;
+
+use crate::engine::{Batch, Engine};
+use crate::store::schema::{META, meta};
+
+/// A release of etcd: major, minor and patch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release(pub [u32; 3]);
+
+/// A change of what an entry does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Change {
+    /// A change to an empty password ends logins; before, the empty password was valid.
+    EmptyPasswordLocks,
+    /// A permission with an empty key, or an end before its key, is refused instead of stored.
+    ValidPermissions,
+    /// `root` revokes a lease with keys even with an outdated auth revision.
+    RootRevokes,
+    /// The operations of nested txns need permissions.
+    NestedPermissions,
+    /// A put in a txn needs permissions for its lease and for `prev_kv`.
+    PutPermissions,
+    /// An update of its URLs no longer lists a learner as a voter. kat does not follow the older
+    /// rule, but corrects the lists of those members (`transport/roles.rs`).
+    UpdateKeepsRole,
+    /// NOSPACE refuses a txn whose only puts are in nested txns.
+    NestedPutsCost,
+    /// Permissions are still checked after an alarm is raised. Before, a member checked none until
+    /// it was restarted or the alarm was disarmed.
+    AlarmsKeepAuth,
+    /// `--max-learners` replaces the limit of one learner.
+    MaxLearners,
+    /// An alarm of an unknown type is stored; before, it crashed every member.
+    UnknownAlarms,
+    /// Every member checks the ranges at the top of a txn; before, only the one that was asked.
+    RangesEverywhere,
+    /// Permissions with one key are ordered by their ends (`intervals.rs`).
+    OrderedIntervals,
+}
+
+/// Each change, with the first release of each minor version that has it. Minor versions after the
+/// last one have it from the start. 3.4 counts as having none, although its last patches have some.
+const TABLE: [(Change, &[[u32; 3]]); 12] = [
+    (Change::EmptyPasswordLocks, &[[3, 5, 0]]),
+    (Change::ValidPermissions, &[[3, 5, 8]]),
+    (Change::RootRevokes, &[[3, 5, 10]]),
+    (Change::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
+    (Change::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
+    (Change::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
+    (Change::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
+    (Change::AlarmsKeepAuth, &[[3, 5, 36]]),
+    (Change::MaxLearners, &[[3, 6, 0]]),
+    (Change::UnknownAlarms, &[[3, 6, 0]]),
+    (Change::RangesEverywhere, &[[3, 7, 0]]),
+    (Change::OrderedIntervals, &[[3, 7, 0]]),
+];
+
+/// The changes that decide whether a caller has a permission.
+const OF_AUTH: [Change; 3] =
+    [Change::NestedPermissions, Change::PutPermissions, Change::AlarmsKeepAuth];
+
+impl Release {
+    /// Reads a version such as `3.5.16` or `3.7.0-rc.1`.
+    pub fn parse(version: &str) -> Option<Release> {
+        let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse().ok());
+        Some(Release([numbers.next()??, numbers.next()??, numbers.next()??]))
+    }
+
+    /// Returns the first release of this minor version that checks permissions as the newest does.
+    pub fn first_with_all_auth_checks(self) -> Release {
+        let rows = TABLE.iter().filter(|(change, _)| OF_AUTH.contains(change));
+        let firsts = rows.flat_map(|(_, firsts)| firsts.iter().copied().map(Release));
+        let own = firsts.filter(|first| first.with_patch(0) == self.with_patch(0));
+        own.max().unwrap_or(self.with_patch(0))
+    }
+
+    /// Tells whether this release lists a member with the role that its last update names.
+    pub fn overwrites_role(self) -> bool {
+        !Rules::of(self).has(Change::UpdateKeepsRole)
+    }
+
+    fn with_patch(self, patch: u32) -> Release {
+        Release([self.0[0], self.0[1], patch])
+    }
+
+    /// Reads the release that a store follows.
+    pub(in crate::store) fn load(engine: &dyn Engine) -> Option<Release> {
+        Release::parse(std::str::from_utf8(&engine.get(META, meta::STOCK)?).ok()?)
+    }
+
+    /// Makes a store that is not open follow this release, durably.
+    pub fn save(self, engine: &dyn Engine) {
+        let mut batch = Batch::default();
+        write(Some(self), &mut batch);
+        engine.write(batch);
+        engine.flush();
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [major, minor, patch] = self.0;
+        write!(to, "{major}.{minor}.{patch}")
+    }
+}
+
+/// Writes the row of the release that a store follows.
+pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
+    match release {
+        Some(release) => batch.put(META, meta::STOCK, release.to_string().as_bytes()),
+        None => batch.delete(META, meta::STOCK),
+    }
+}
+
+/// The changes with which an entry is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) struct Rules {
+    /// One bit for each [`Change`].
+    changes: u16,
+    /// Whether the entry is in etcd's form.
+    pub(in crate::store) is_etcd: bool,
+    /// Whether a permission with an empty key allows the keys before its end.
+    pub(in crate::store) takes_empty_keys: bool,
+}
+
+impl Rules {
+    /// The rules for kat's clients.
+    pub(in crate::store) const OWN: Rules =
+        Rules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
+
+    /// The rules for kat's own entries. Release 0.2.0 may have proposed and applied them, so they
+    /// keep its result. A newer member refuses such a write before it proposes.
+    pub(in crate::store) const OWN_LOG: Rules = Rules { takes_empty_keys: true, ..Rules::OWN };
+
+    fn of(release: Release) -> Rules {
+        let has = |firsts: &[[u32; 3]]| {
+            let is_first = |first: &[u32; 3]| first[..2] == release.0[..2] && *first <= release.0;
+            firsts.iter().any(is_first) || firsts.last().is_some_and(|last| *last <= release.0)
+        };
+        let rows = TABLE.iter().filter(|(_, firsts)| has(firsts));
+        let changes = rows.fold(0, |changes, (change, _)| changes | (1 << *change as u16));
+        Rules { changes, is_etcd: true, takes_empty_keys: false }
+    }
+
+    /// Returns the rules of a cluster whose stock members run a release. Without one, or with one
+    /// that the cluster version has outdated, they are the newest of that version, or of 3.5.
+    pub(super) fn of_cluster(version: Option<&String>, stock: Option<Release>) -> Rules {
+        let first = first_release(version);
+        let newest = first.max(Release([3, 5, 0])).with_patch(u32::MAX);
+        Rules::of(stock.filter(|stock| *stock >= first).unwrap_or(newest))
+    }
+
+    /// Returns the rules of the oldest release that a cluster version allows.
+    pub(super) fn oldest(version: Option<&String>) -> Rules {
+        Rules::of(first_release(version))
+    }
+
+    pub(in crate::store) fn has(self, change: Change) -> bool {
+        self.changes & (1 << change as u16) != 0
+    }
+}
+
+fn first_release(version: Option<&String>) -> Release {
+    let release = version.and_then(|version| Release::parse(version));
+    release.map_or(Release([3, 0, 0]), |release| release.with_patch(0))
+}

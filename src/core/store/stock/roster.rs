@@ -1,0 +1,260 @@
+//! [`Roster`]: the members and the cluster version, as etcd's v2 store holds them.
+//!
+//! 3.4 and 3.5 take their members from the v2 store, and their database may list outdated ones.
+//! The v2 store is a tree in JSON, in a `.snap` file or in the message of a snapshot:
+//!
+//! ```text
+//! /0/members/ID/raftAttributes   peer URLs, learner: JSON in a string
+//! /0/members/ID/attributes       name, client URLs: the same
+//! /0/removed_members/ID          empty
+//! /0/version                     the cluster version
+//! /1/…                           keys of the v2 API, which kat does not serve
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::apply::Limits;
+use super::decode::{Attributes, Unreadable, decode, malformed};
+use super::votes::{Step, Votes};
+use crate::engine::Batch;
+use crate::store::command::Request;
+use crate::store::members::Members;
+use crate::store::snapshot::export::release;
+use crate::store::snapshot::import::{MEMBERS_MAX, member_id};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::peer;
+
+/// The members of a cluster at some entry.
+#[derive(Clone, Default)]
+pub struct Roster(pub Members);
+
+/// The effect that an update of a member's URLs has on its role in the list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Updates {
+    /// As in kat, and from etcd 3.5.31 and 3.6.12 on.
+    KeepRole,
+    OverwriteRole,
+}
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Tree<R> {
+    root: R,
+    #[serde(default)]
+    current_version: u32,
+}
+
+/// A directory, with as much of its children as is read.
+#[derive(Default, Deserialize)]
+struct Directory<T> {
+    #[serde(rename = "Children")]
+    children: Option<T>,
+}
+
+/// The children of the root. Keys of clients are skipped unread: they may nest without limit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Top {
+    #[serde(rename = "0")]
+    cluster: Node,
+    #[serde(rename = "1")]
+    keys: Directory<BTreeMap<String, IgnoredAny>>,
+}
+
+impl Top {
+    fn read(json: &[u8]) -> Result<Top, Unreadable> {
+        let tree: Tree<Directory<Top>> = serde_json::from_slice(json).map_err(malformed)?;
+        Ok(tree.root.children.unwrap_or_default())
+    }
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Node {
+    path: String,
+    value: String,
+    /// `null` in a leaf.
+    children: Option<BTreeMap<String, Node>>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RaftAttributes {
+    #[serde(rename = "peerURLs")]
+    peer_urls: Option<Vec<String>>,
+    is_learner: bool,
+}
+
+impl Node {
+    fn find(&self, path: &[&str]) -> Option<&Node> {
+        path.iter().try_fold(self, |node, name| node.children.as_ref()?.get(*name))
+    }
+
+    fn list(&self, path: &[&str]) -> impl Iterator<Item = (&String, &Node)> {
+        self.find(path).and_then(|node| node.children.as_ref()).into_iter().flatten()
+    }
+
+    fn parse<T: Default + for<'a> Deserialize<'a>>(&self, name: &str) -> Result<T, Unreadable> {
+        let Some(leaf) = self.find(&[name]) else { return Ok(T::default()) };
+        serde_json::from_str(&leaf.value).map_err(malformed)
+    }
+
+    /// Returns the node at a path, and creates it as a leaf if it does not exist.
+    fn create(&mut self, path: &[&str]) -> &mut Node {
+        path.iter().fold(self, |node, name| {
+            let path = format!("{}/{name}", node.path.trim_end_matches('/'));
+            let child = node.children.get_or_insert_default().entry((*name).to_owned());
+            child.or_insert(Node { path, ..Node::default() })
+        })
+    }
+}
+
+impl Roster {
+    pub fn new(all: Vec<Member>, version: Option<&String>) -> Roster {
+        let mut members = Members::default();
+        all.into_iter().for_each(|member| members.insert(member));
+        let mut roster = Roster(members);
+        roster.set_version(version);
+        roster
+    }
+
+    /// Reads the v2 store of a leader's snapshot, with the voters and learners of raft. Keys of the
+    /// v2 API are ignored.
+    pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, Unreadable> {
+        let mut roster = Roster::from_node(&Top::read(&snapshot.data)?.cluster)?;
+        if let Some(votes) = Votes::of_snapshot(snapshot) {
+            votes.assign(roster.members()).into_iter().for_each(|member| roster.set(member));
+        }
+        Ok(roster)
+    }
+
+    /// Reads a v2 store.
+    pub fn from_json(json: &[u8]) -> Result<Roster, Unreadable> {
+        let Top { cluster, keys } = Top::read(json)?;
+        if keys.children.is_some_and(|keys| !keys.is_empty()) {
+            return Err(Unreadable::V2Data);
+        }
+        Roster::from_node(&cluster)
+    }
+
+    /// Reads the directory `/0`.
+    fn from_node(cluster: &Node) -> Result<Roster, Unreadable> {
+        if cluster.list(&["members"]).count() > MEMBERS_MAX {
+            return Err(malformed("it has too many members"));
+        }
+        let id = |name: &str| member_id(name.as_bytes()).ok_or_else(|| malformed("bad member id"));
+        let mut members = Members::default();
+        for (name, node) in cluster.list(&["members"]) {
+            let RaftAttributes { peer_urls, is_learner } = node.parse("raftAttributes")?;
+            let (id, peer_ur_ls) = (id(name)?, peer_urls.unwrap_or_default());
+            let Attributes { name, client_urls: client_ur_ls } = node.parse("attributes")?;
+            members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });
+        }
+        for (name, _) in cluster.list(&["removed_members"]) {
+            members.insert_removed(MemberId(id(name)?));
+        }
+        if let Some(Node { value, .. }) = cluster.find(&["version"]) {
+            release(value.as_bytes()).ok_or_else(|| malformed("bad cluster version"))?;
+            members.load_version(value.as_bytes());
+        }
+        Ok(Roster(members))
+    }
+
+    /// Writes a v2 store.
+    pub fn to_json(&self) -> Vec<u8> {
+        fn json(value: &impl Serialize) -> String {
+            serde_json::to_string(value).expect("text and lists are JSON")
+        }
+        let mut root = Node { path: "/".to_owned(), ..Node::default() };
+        for directory in [&["0"][..], &["0", "members"], &["1"]] {
+            root.create(directory).children.get_or_insert_default();
+        }
+        for Member { id, name, peer_ur_ls, client_ur_ls, is_learner } in self.members() {
+            let node = root.create(&["0", "members", &format!("{id:x}")]);
+            let raft = RaftAttributes { peer_urls: Some(peer_ur_ls), is_learner };
+            node.create(&["raftAttributes"]).value = json(&raft);
+            let attributes = Attributes { name, client_urls: client_ur_ls };
+            node.create(&["attributes"]).value = json(&attributes);
+        }
+        for id in self.0.removed() {
+            root.create(&["0", "removed_members", &format!("{:x}", id.0)]);
+        }
+        if let Some(version) = self.0.version() {
+            version.clone_into(&mut root.create(&["0", "version"]).value);
+        }
+        json(&Tree { root, current_version: 2 }).into_bytes()
+    }
+
+    /// Applies an entry to the list and to raft's configuration, if it changes the members or the
+    /// version. One that the list rejects changes nothing.
+    pub(crate) fn follow(
+        &mut self,
+        votes: &mut Votes,
+        data: &Bytes,
+        limits: Limits,
+        updates: Updates,
+    ) -> Result<(), Unreadable> {
+        let is_accepted = self.apply(data, limits)?;
+        let Some((id, step)) = Step::read(data).filter(|_| is_accepted) else { return Ok(()) };
+        votes.follow(id, step);
+        if let (Step::Update { is_learner }, Updates::OverwriteRole) = (step, updates)
+            && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
+        {
+            self.set(Member { is_learner, ..member });
+        }
+        Ok(())
+    }
+
+    /// Applies an entry to the list, and tells whether that has accepted it.
+    pub(crate) fn apply(&mut self, data: &Bytes, limits: Limits) -> Result<bool, Unreadable> {
+        let Some(mut command) = decode(data)? else { return Ok(false) };
+        limits.settle(&self.0, &mut command.request);
+        let unused = &mut Batch::default();
+        Ok(match command.request {
+            Request::ClusterVersion(version) => {
+                self.0.decide(version, unused);
+                true
+            }
+            Request::MemberAttributes(attributes) => self.0.describe(attributes, unused).is_ok(),
+            request => self.0.change(request, unused).is_ok(),
+        })
+    }
+
+    /// Takes a cluster version, if there is one.
+    pub(crate) fn set_version(&mut self, version: Option<&String>) {
+        version.into_iter().for_each(|version| self.0.load_version(version.as_bytes()));
+    }
+
+    /// Replaces the row of a member.
+    pub(crate) fn set(&mut self, member: Member) {
+        self.0.insert(member);
+    }
+
+    pub fn members(&self) -> Vec<Member> {
+        self.0.all().cloned().collect()
+    }
+
+    pub fn version(&self) -> Option<&String> {
+        self.0.version()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_of_any_depth_are_found_and_skipped() {
+        let keys = format!("{}null{}", r#"{"Children":{"a":"#.repeat(5000), "}}".repeat(5000));
+        let cluster = r#"{"Children":{"members":{"Children":{"ab":{}}}}}"#;
+        let json = format!(r#"{{"Root":{{"Children":{{"0":{cluster},"1":{keys},"2":{keys}}}}}}}"#);
+        assert!(matches!(Roster::from_json(json.as_bytes()), Err(Unreadable::V2Data)));
+        let snapshot = peer::Snapshot { data: json.into(), metadata: None };
+        assert_eq!(Roster::from_snapshot(&snapshot).unwrap().members()[0].id, 0xab);
+    }
+}

@@ -1,0 +1,221 @@
+//! [`Votes`]: the voters and learners in the raft configuration of stock etcd.
+//!
+//! kat's member list is its raft configuration. etcd keeps the two apart, and they can differ:
+//!
+//! - A restore by 3.4 leaves the members of the old cluster in the database. 3.6 lists them.
+//! - 3.5.1 to 3.5.19 leave a promoted learner a learner in the database.
+//! - Before 3.5.31 and 3.6.12, an update of a learner's URLs lists it as a voter. etcd then
+//!   rejects its promotion, because it checks a change against the list.
+//!
+//! Raft decides who votes. 3.7 builds its configuration from the list at each start.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message as _;
+use serde::Deserialize;
+
+use crate::store::apply::Store;
+use crate::store::reader::Reader;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::CONF_CHANGE_TAG;
+use kat_proto::kat::etcd_log::ConfChange;
+use kat_proto::kat::etcd_log::conf_change::Kind;
+use kat_proto::kat::peer;
+
+/// The members of a raft configuration, and whether each has a vote.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Votes(BTreeMap<MemberId, bool>);
+
+/// The effect of a change of members that etcd accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Add {
+        has_vote: bool,
+    },
+    Promote,
+    Remove,
+    /// New URLs. Older releases also copy the flag into their list.
+    Update {
+        is_learner: bool,
+    },
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Flags {
+    is_promote: bool,
+    is_learner: bool,
+}
+
+impl Step {
+    /// Reads an entry of etcd; `None` if it is no change of members.
+    pub(super) fn read(data: &Bytes) -> Option<(MemberId, Step)> {
+        let change = ConfChange::decode(data.strip_prefix(&[CONF_CHANGE_TAG])?).ok()?;
+        let Flags { is_promote, is_learner } =
+            serde_json::from_slice(&change.context).unwrap_or_default();
+        let step = match Kind::try_from(change.kind.unwrap_or_default()).ok()? {
+            Kind::AddVoter if is_promote => Step::Promote,
+            Kind::AddVoter => Step::Add { has_vote: true },
+            Kind::AddLearner => Step::Add { has_vote: false },
+            Kind::Remove => Step::Remove,
+            Kind::Update => Step::Update { is_learner },
+        };
+        Some((MemberId(change.member), step))
+    }
+}
+
+impl Votes {
+    /// Returns a configuration; `None` if it has no voter, and so says nothing.
+    pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<Votes> {
+        let learners = learners.iter().map(|id| (MemberId(*id), false));
+        let all = learners.chain(voters.iter().map(|id| (MemberId(*id), true)));
+        (!voters.is_empty()).then(|| Votes(all.collect()))
+    }
+
+    /// Returns the configuration of a raft snapshot.
+    pub(crate) fn of_snapshot(snapshot: &peer::Snapshot) -> Option<Votes> {
+        let raft = snapshot.metadata.as_ref()?.conf_state.as_ref()?;
+        Votes::new(&raft.voters, &raft.learners)
+    }
+
+    /// Returns the configuration that a member list claims.
+    pub(crate) fn of_list(members: &[Member]) -> Votes {
+        Votes(members.iter().map(|member| (MemberId(member.id), !member.is_learner)).collect())
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = MemberId> {
+        self.0.iter().filter(|(_, has_vote)| **has_vote).map(|(id, _)| *id)
+    }
+
+    pub(super) fn follow(&mut self, id: MemberId, step: Step) {
+        match step {
+            Step::Add { has_vote } => drop(self.0.entry(id).or_insert(has_vote)),
+            Step::Promote => drop(self.0.insert(id, true)),
+            Step::Remove => drop(self.0.remove(&id)),
+            Step::Update { .. } => {}
+        }
+    }
+
+    /// Follows an entry that a database holds already. Its list shows whether an addition was
+    /// accepted, and `recorded`, its copy of the configuration, whether a promotion was.
+    pub(crate) fn follow_applied(&mut self, data: &Bytes, list: &[Member], recorded: &Votes) {
+        let Some((id, step)) = Step::read(data) else { return };
+        let is_accepted = match step {
+            Step::Add { .. } => list.iter().any(|member| member.id == id.0),
+            Step::Promote => self.0.contains_key(&id) && recorded.0.get(&id) != Some(&false),
+            Step::Remove | Step::Update { .. } => true,
+        };
+        if is_accepted {
+            self.follow(id, step);
+        }
+    }
+
+    /// Stands in for changes that the log lacks: listed members get their place in `recorded`,
+    /// and members that are no longer listed count as removed.
+    pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &Votes) {
+        self.0.extend(&recorded.0);
+        self.0.retain(|id, _| list.iter().any(|member| member.id == id.0));
+        if self.0.is_empty() {
+            *self = Votes::of_list(list);
+        }
+    }
+
+    /// Returns the listed members that raft does not know.
+    pub(crate) fn strangers(&self, list: &[Member]) -> Vec<MemberId> {
+        let ids = list.iter().map(|member| MemberId(member.id));
+        ids.filter(|id| !self.0.contains_key(id)).collect()
+    }
+
+    /// Returns a voter that is not listed.
+    pub(crate) fn unlisted_voter(&self, list: &[Member]) -> Option<MemberId> {
+        self.voters().find(|id| list.iter().all(|member| member.id != id.0))
+    }
+
+    /// Returns the listed members that raft knows, as voters and learners of raft.
+    pub(crate) fn assign(&self, list: Vec<Member>) -> Vec<Member> {
+        let assign = |member: Member| {
+            Some(Member { is_learner: !*self.0.get(&MemberId(member.id))?, ..member })
+        };
+        list.into_iter().filter_map(assign).collect()
+    }
+}
+
+impl Store {
+    /// Notes an applied entry of etcd that updates a member, for [`Reader::mislisted_members`].
+    pub(in crate::store) fn note_update(&self, data: &Bytes) {
+        if let Some((id, Step::Update { is_learner })) = Step::read(data) {
+            self.shared.state.write().members.note_update(id, is_learner);
+        }
+    }
+}
+
+impl Reader {
+    /// Returns the members whose last update as learners has made older releases of etcd list
+    /// them as voters. Only updates since this member's start count.
+    #[doc(hidden)]
+    pub fn mislisted_members(&self) -> Vec<MemberId> {
+        self.shared().state.read().members.mislisted().collect()
+    }
+
+    /// Returns the URLs of a member's last update through stock etcd since this member's start.
+    #[doc(hidden)]
+    pub fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
+        self.shared().state.read().members.requested_urls(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::{begin_compatible, encode};
+    use super::*;
+    use crate::engine::Memory;
+    use crate::store::{Caller, ENGINE, Genesis, Options, Request};
+    use kat_proto::ids::{ClusterId, LogIndex, Term};
+    use kat_proto::kat::log::{MemberPromote, MemberUpdate};
+
+    fn apply(store: &mut Store, entry: &Bytes) {
+        store.apply(LogIndex(store.reader().applied().0 + 1), Term(1), entry);
+    }
+
+    fn own(store: &Store, request: Request) -> Bytes {
+        encode(&store.reader(), 9, &Caller::default(), request).unwrap().into()
+    }
+
+    /// Returns an update as stock etcd proposes it: without the role.
+    fn stock_update(member: u64) -> Bytes {
+        let context = format!(r#"{{"id":{member},"peerURLs":["{member}"]}}"#).into();
+        let change = ConfChange { id: 9, kind: Some(Kind::Update.into()), member, context };
+        [&[CONF_CHANGE_TAG], &change.encode_to_vec()[..]].concat().into()
+    }
+
+    #[test]
+    fn the_next_update_of_kat_lists_a_mislisted_member_as_a_learner() {
+        for is_promoted in [false, true] {
+            let member = |id| Member { id, is_learner: id == 2, ..Member::default() };
+            let (engine, members) = (Arc::new(Memory::new(ENGINE)), vec![member(1), member(2)]);
+            let (cluster, index, term) = (ClusterId(7), LogIndex(1), Term(1));
+            Store::found(&*engine, &Genesis { cluster, members, index, term });
+            begin_compatible(&*engine);
+            let mut store = Store::open(engine, &Options::default()).unwrap();
+            apply(&mut store, &stock_update(1));
+            apply(&mut store, &stock_update(2));
+            if is_promoted {
+                let promotion = own(&store, Request::MemberPromote(MemberPromote { member: 2 }));
+                apply(&mut store, &promotion);
+            }
+            assert_eq!(store.reader().mislisted_members(), [MemberId(2)]);
+
+            let update = MemberUpdate { member: 2, peer_urls: vec!["older".to_owned()] };
+            let update = own(&store, Request::MemberUpdate(update));
+            assert_eq!(Step::read(&update), Some((MemberId(2), Step::Update { is_learner: true })));
+            apply(&mut store, &update);
+            assert!(store.reader().mislisted_members().is_empty());
+            assert_eq!(store.reader().requested_urls(MemberId(2)), Some(vec!["2".to_owned()]));
+            assert_eq!(store.reader().is_learner(MemberId(2)), !is_promoted);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Certificate revocation and CA rotation, including the revocation of removed nodes.
+//!
+//! ```text
+//!   commands/cert.rs ═══ wire.rs ═══▶ routes.rs ─┬─ rotate.rs ─┬─ replicate.rs ─ removed.rs
+//!                                                └─ revoke.rs ─┴─ others.rs
+//! ```
+//!
+//! `restored.rs` is the part of `snapshot restore` that concerns access.
+//!
+//! Each node keeps the ledger of `crate::pki` in a file, and enforces that copy. Nodes
+//! replicate it through one key, which clients cannot write. If the key lacks entries, because a
+//! client has deleted it or a snapshot was restored, the nodes write it again.
+//!
+//! The ledger also holds the state of a CA rotation. Every node performs and reports its own steps,
+//! and a phase completes when all members have reported. Any node can therefore resume a rotation,
+//! and a member that is down only delays it. Nodes push the new CA key to each other's join port
+//! over TLS; no route returns it.
+
+mod others;
+mod removed;
+mod replicate;
+mod restored;
+mod revoke;
+mod rotate;
+mod routes;
+pub(super) mod wire;
+
+pub(super) use others::{is_current, laggards};
+pub(super) use replicate::{prepare, run, sync};
+pub(super) use restored::SnapshotAccess;
+pub(super) use routes::{SUCCESSORS, for_admin, for_join_port, for_members};
+pub(crate) use wire::{Goal, RotationState};

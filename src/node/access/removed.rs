@@ -1,0 +1,100 @@
+//! Revokes the certificates of members that were removed, by whatever command or node.
+//!
+//! The store forgets the name of a removed member, so each node keeps the names in its file. After
+//! `recover` or a restore the list begins anew: the former members must still be able to ask what
+//! has become of their cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+use super::others::id;
+use crate::context::node::NodeContext;
+use crate::pki::{KnownNode, Pki, RemovedNode, Saved};
+use kat_proto::ids::MemberId;
+use kat_server::errors::Report;
+
+/// Notes the names of the members. Returns whether a member has come, was renamed, or has gone.
+pub(super) fn note_members(local: &NodeContext) -> bool {
+    let cluster = local.replica.identity().cluster.to_string();
+    let (members, mut has_changed) = (local.replica.reader().members(), false);
+    let noted = local.access.update(|saved| {
+        let before = saved.members.clone();
+        if saved.cluster != cluster {
+            (saved.cluster, saved.members) = (cluster, BTreeMap::new());
+        }
+        for member in &members {
+            let known = saved.members.entry(id(member)).or_default();
+            if !member.name.is_empty() {
+                known.name.clone_from(&member.name);
+            }
+        }
+        has_changed = saved.members != before || before.keys().any(|id| was_removed(local, id));
+    });
+    // The next update repeats the write, and reports its failure.
+    noted.ok();
+    has_changed
+}
+
+fn was_removed(local: &NodeContext, id: &str) -> bool {
+    u64::from_str_radix(id, 16).is_ok_and(|id| local.replica.reader().was_removed(MemberId(id)))
+}
+
+/// Revokes the removed members. `joined` has the nodes that tokens have admitted, by member id,
+/// and was read after `now`: no node is missing that had a certificate by then.
+pub(super) fn revoke(
+    local: &NodeContext,
+    joined: BTreeMap<String, KnownNode>,
+    now: Timestamp,
+) -> Result<(), Report> {
+    let own_id = format!("{:x}", local.replica.identity().member.0);
+    let own_key = Pki::open(&local.paths.pki_dir).ok().map(|pki| pki.node_key());
+    local.access.update(|saved| {
+        for (id, known) in &mut saved.members {
+            let rotated = saved.ledger.node_keys.iter().find(|(_, member)| member == id);
+            let admitted = joined.get(id);
+            let key = admitted.and_then(|it| it.key.clone()).or(rotated.map(|it| it.0.clone()));
+            let key = if *id == own_id { own_key.clone() } else { key };
+            known.key = key.or(known.key.take());
+            if let Some(admitted) = admitted.filter(|_| known.name.is_empty()) {
+                known.name.clone_from(&admitted.name);
+            }
+        }
+        let mut nodes = joined;
+        nodes.extend(saved.members.clone());
+        let (gone, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            nodes.into_iter().partition(|(id, _)| was_removed(local, id));
+        for (id, node) in gone {
+            if saved.members.remove(&id).is_some() && !node.name.is_empty() {
+                add_revocation(saved, id, node.name, &staying, now);
+            }
+        }
+    })
+}
+
+fn add_revocation(
+    saved: &mut Saved,
+    id: String,
+    name: String,
+    staying: &BTreeMap<String, KnownNode>,
+    now: Timestamp,
+) {
+    if saved.ledger.removed.contains_key(&id) {
+        return;
+    }
+    let namesakes = staying.values().filter(|node| node.name == name);
+    let keys: Option<BTreeSet<_>> = namesakes.map(|node| node.key.clone()).collect();
+    let is_ambiguous = keys.is_none();
+    let keys = keys.into_iter().flatten();
+    let spared = keys.flat_map(|key| saved.ledger.with_later_keys(key)).collect();
+    let (event, member) = ("node_revoked", id.as_str());
+    if is_ambiguous {
+        let hint = "kat-agent cert rotate-ca   revokes its access";
+        let text = "a removed node's certificate cannot be distinguished from its successor's";
+        tracing::warn!(event, name, member, hint, "{text}");
+    } else {
+        tracing::info!(event, name, member, "revoked the certificate of a removed node");
+    }
+    let at = saved.ledger.issue_time(&name, now.as_second());
+    saved.ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous });
+}

@@ -1,0 +1,232 @@
+//! Keeps the ledger of this node and that in the store the same, and acts on it.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::others::id;
+use super::removed;
+use crate::certificates::{self, subject};
+use crate::context::node::NodeContext;
+use crate::join;
+use crate::pki::{Ledger, Pki, Step};
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::ids::Revision;
+use kat_server::errors::{Kind, Report, store};
+use kat_wire::api::AgentClient;
+use kat_wire::state::StateStore as _;
+
+/// The key of the ledger. It is below the prefix that no version lets clients write.
+pub(super) const KEY: &str = "/kat/join/access";
+
+/// The route of the join port that receives the key of a new CA.
+pub(super) const NEW_KEY: &str = "/join/new-authority";
+
+/// How often the node acts without a change: it repeats what has failed.
+const RETRY_EVERY: Duration = Duration::from_secs(3);
+/// The pause after each round, so that a client which keeps deleting the key causes little work.
+const PAUSE: Duration = Duration::from_millis(20);
+/// The pause before the key is watched again, which needs a raft leader.
+const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
+const SEND_WITHIN: Duration = Duration::from_secs(5);
+
+/// The value of the key.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stored {
+    /// The UID of the cluster, and the key of the writer's CA. A snapshot of another cluster brings
+    /// its ledger along only together with its CA.
+    uid: String,
+    #[serde(default)]
+    authority: String,
+    pub(super) ledger: Ledger,
+}
+
+/// Puts the ledger of the store in force, before the node serves. A restored node with an outdated
+/// copy of its files gets its new CA here, so that no command sees the retired one.
+pub(crate) fn prepare(local: &NodeContext) {
+    merge_applied(local);
+    let own = format!("{:x}", local.replica.identity().member.0);
+    if member_ids(local) == [own.as_str()] {
+        // `sync` repeats what fails, and reports it.
+        take_steps(local, &own).ok();
+    }
+}
+
+/// Follows the store and the members. It never returns.
+pub(crate) async fn run(local: NodeContext) {
+    tokio::join!(watch(&local), act(&local));
+}
+
+/// Merges every value that the key has had, also one that was deleted at once.
+async fn watch(local: &NodeContext) {
+    loop {
+        let next = Revision(local.replica.reader().revision() + 1);
+        merge_applied(local);
+        if local.replica.status().leader.is_some()
+            && let Ok(mut events) = local.state.watch_key(KEY, next).await
+        {
+            while let Some(Ok(event)) = events.next().await {
+                merge(local, &event.kv.value);
+                local.access.changed.notify_one();
+            }
+        }
+        sleep(WATCH_AGAIN_AFTER).await;
+    }
+}
+
+async fn act(local: &NodeContext) {
+    let mut last_failure = None;
+    loop {
+        let members = local.replica.reader().members();
+        let synced = sync(local).await;
+        let sent = send_key(local).await;
+        certificates::publish_facts(local);
+        let failure = synced.and(sent).err();
+        if let Some(Report { what, why, .. }) = &failure
+            && last_failure.as_ref() != Some(what)
+        {
+            tracing::warn!(event = "ledger_failed", why, "{what}; trying again");
+        }
+        last_failure = failure.map(|report| report.what);
+        sleep(PAUSE).await;
+        tokio::select! {
+            () = local.access.changed.notified() => {}
+            Some(_) = local.replica.members_changed(&members) => {}
+            () = sleep(RETRY_EVERY) => {}
+        }
+    }
+}
+
+/// Catches up with the cluster, and then does all that is due.
+pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
+    local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
+    sync(local).await
+}
+
+/// Does all that is due on this node, and writes to the store what that lacks. A step that fails
+/// does not keep the others from being done.
+pub(crate) async fn sync(local: &NodeContext) -> Result<(), Report> {
+    merge_applied(local);
+    let recorded = local.access.record_clients();
+    let revoked = revoke_removed(local).await;
+    let own = format!("{:x}", local.replica.identity().member.0);
+    if !member_ids(local).contains(&own) {
+        return recorded;
+    }
+    let renewed = local.access.renew_if_revoked(&subject(&local.location.config()));
+    let followed = follow_rotation(local, &own).await;
+    publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
+}
+
+async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
+    let step = take_steps(local, own)?;
+    // Before the report, at which the other nodes close the old connections.
+    local.access.if_keys_changed(local.peers.reconnect()).await;
+    let url = local.location.config().api_url().to_string();
+    step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
+}
+
+/// Brings the files to the state that the rotations in the ledger ask for.
+fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
+    let config = local.location.config();
+    let node = subject(&config);
+    let step = local.access.follow_rotation(&node, own)?;
+    if step.is_none() && member_ids(local).len() == 1 {
+        local.access.replace_retired_ca(&config.name, &node)?;
+    }
+    Ok(step)
+}
+
+async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
+    if !removed::note_members(local) {
+        return Ok(());
+    }
+    let now = Timestamp::now();
+    let joined = join::admitted(local).await?;
+    // After that linearizable read, the store here has the revocations of faster nodes.
+    merge_applied(local);
+    removed::revoke(local, joined, now)
+}
+
+/// Writes the ledger unless the store has all of it. Two nodes may overwrite each other's value:
+/// each then sees the other's, and writes again.
+pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
+    let mut wanted = local.access.ledger();
+    wanted.advance(&member_ids(local));
+    if merge_applied(local) == wanted {
+        return Ok(());
+    }
+    // A phase must not end by an outdated list of members.
+    let found = local.state.get(KEY).await.map_err(|why| store("read the revocations", &why))?;
+    let stored = merge(local, &found.map(|kv| kv.value).unwrap_or_default());
+    let members = member_ids(local);
+    let advanced = local.access.update(|saved| saved.ledger.advance(&members));
+    let ledger = local.access.ledger();
+    if ledger == stored {
+        return advanced;
+    }
+    let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
+    let (uid, authority) = (local.record()?.uid, authority.unwrap_or_default());
+    let value = Stored { uid, authority, ledger };
+    let value = serde_json::to_vec(&value).expect("the ledger is plain data");
+    let put = local.state.put(KEY, &value).await;
+    put.map(drop).map_err(|why| store("store the revocations", &why))
+}
+
+fn member_ids(local: &NodeContext) -> Vec<String> {
+    local.replica.reader().members().iter().map(id).collect()
+}
+
+/// Merges the value that the store of this node has, which needs no quorum.
+pub(super) fn merge_applied(local: &NodeContext) -> Ledger {
+    let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
+    let found = local.replica.reader().range(&request).ok();
+    let found = found.and_then(|found| found.kvs.into_iter().next());
+    found.map(|kv| merge(local, &kv.value)).unwrap_or_default()
+}
+
+/// Merges a value of the key. Returns its ledger, which is empty if the value has none of ours.
+fn merge(local: &NodeContext, value: &[u8]) -> Ledger {
+    let is_ours = |stored: &Stored| {
+        local.record().is_ok_and(|record| record.uid == stored.uid)
+            || local.access.shares_ca(&stored.ledger, &stored.authority)
+    };
+    let Some(stored) = serde_json::from_slice(value).ok().filter(is_ours) else {
+        return Ledger::default();
+    };
+    // `sync` repeats a write that fails, and reports it.
+    local.access.update(|saved| saved.ledger.merge(stored.ledger.clone())).ok();
+    stored.ledger
+}
+
+/// Sends the key of the new CA to the members that wait for it.
+async fn send_key(local: &NodeContext) -> Result<(), Report> {
+    let (ledger, members) = (local.access.ledger(), member_ids(local));
+    let Some(rotation) = ledger.open_rotation() else { return Ok(()) };
+    let progress = members.iter().filter_map(|id| rotation.members.get(id));
+    let waiting: Vec<_> = progress.filter(|progress| progress.step == Step::Trusts).collect();
+    let Some(key) = local.access.new_key()?.filter(|_| !waiting.is_empty()) else { return Ok(()) };
+    let client = AgentClient::new(Pki::open(&local.paths.pki_dir)?.tls()?.others);
+    let body = serde_json::to_vec(&key).expect("a key is text");
+    let sends = waiting.iter().map(|progress| send(&client, &progress.url, body.clone()));
+    join_all(sends).await.into_iter().collect()
+}
+
+async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Report> {
+    let failed = |why: &dyn std::fmt::Display| {
+        let what = format!("cannot send the key of the new CA to {url}");
+        Kind::UNREACHABLE.report(what, "let the nodes reach one another on that port").because(why)
+    };
+    if !url.starts_with("https://") {
+        return Err(failed(&"the URL does not use TLS"));
+    }
+    match client.ask(url, NEW_KEY, Some(body), SEND_WITHIN).await {
+        Ok((status, _)) if status.is_success() => Ok(()),
+        Ok((status, _)) => Err(failed(&status)),
+        Err(why) => Err(failed(&why)),
+    }
+}

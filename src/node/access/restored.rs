@@ -1,0 +1,70 @@
+//! [`SnapshotAccess`]: the join tokens and the revocations in a snapshot that is being restored.
+//!
+//! A token may have been used or deleted since the snapshot, so none is restored. A revocation
+//! survives only in the snapshot or in `pki/`. Neither can prove that it is complete, so the
+//! operator is warned.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::replicate::{KEY, Stored};
+use crate::join::TOKENS;
+use crate::pki::{Pki, read_ledger};
+use kat_core::store::KeyVersion;
+use kat_proto::mvccpb::KeyValue;
+
+/// The keys about access at the end of a snapshot.
+#[derive(Default)]
+pub(crate) struct SnapshotAccess {
+    tokens: BTreeSet<Vec<u8>>,
+    ledger: Vec<u8>,
+}
+
+impl SnapshotAccess {
+    /// Takes a change. Changes come in the order of their revisions.
+    pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
+        if row.key == KEY.as_bytes() {
+            row.value.clone_into(&mut self.ledger);
+        } else if row.key.starts_with(TOKENS.as_bytes()) {
+            match row.version {
+                0 => self.tokens.remove(row.key),
+                _ => self.tokens.insert(row.key.to_vec()),
+            };
+        }
+    }
+
+    /// Adds the deletion of the tokens to the changes with which the restored store begins.
+    pub(crate) fn delete_tokens(&self, mut changes: Vec<KeyValue>) -> Vec<KeyValue> {
+        changes.retain(|change| !self.tokens.contains(&change.key[..]));
+        let deletion = |key: &Vec<u8>| KeyValue { key: key.clone().into(), ..KeyValue::default() };
+        changes.extend(self.tokens.iter().map(deletion));
+        changes
+    }
+
+    /// The warning about certificates for a node with this `pki/`, in lines.
+    pub(crate) fn warning(&self, pki_dir: &Path) -> &'static [&'static str] {
+        let Ok(pki) = Pki::open(pki_dir) else {
+            return &[
+                "This node has no pki/, and creates a new CA. If you put back a copy instead,",
+                "certificates that were revoked after the snapshot and that copy work again.",
+            ];
+        };
+        let mut ledger = read_ledger(pki_dir).unwrap_or_default();
+        if let Ok(stored) = serde_json::from_slice::<Stored>(&self.ledger) {
+            ledger.merge(stored.ledger);
+        }
+        let trusted = pki.trusted().unwrap_or_default();
+        match trusted.iter().all(|ca| ledger.has_retired(&ca.key)) {
+            true => &[
+                "This pki/ is from before a CA rotation, and its certificates stay locked out.",
+                "The node creates a new CA at its start, unless you put back the newest copy.",
+                "With a new CA, every client needs new files: kat-agent cert issue NAME",
+            ],
+            false => &[
+                "A revocation or CA rotation that is neither in the snapshot nor in this pki/ is",
+                "undone. Compare   kat-agent cert list   after the start, and revoke again,",
+                "or lock out all old certificates and nodes: kat-agent cert rotate-ca",
+            ],
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! `kat-agent cert revoke` on the node.
+
+use jiff::Timestamp;
+
+use super::others::laggards;
+use super::replicate::{merge_applied, publish};
+use super::wire::Revoked;
+use crate::context::node::NodeContext;
+use crate::join;
+use kat_server::errors::{Kind, Report};
+
+/// The longest name, in bytes.
+const NAME_BYTES_MAX: usize = 256;
+
+/// Revokes the certificates of a name here, and then on the other nodes.
+pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, Report> {
+    let shown = name.escape_debug();
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        let what = format!("the name of a certificate has 1 to {NAME_BYTES_MAX} bytes");
+        return Err(Report::usage(what, "kat-agent cert list   shows the names"));
+    }
+    let now = Timestamp::now().as_second();
+    // Without a quorum, a node that is joining under the name cannot be ruled out.
+    let joined = join::admitted(local).await.ok();
+    merge_applied(local);
+    local.access.record_clients().ok();
+    let recorded = local.access.ledger().clients.values().filter(|it| it.name == name).count();
+    let members = local.replica.reader().members();
+    let is_member = members.iter().any(|member| member.name == name);
+    if recorded == 0 && is_member {
+        let what = format!("{shown} is a member of the cluster, and needs its certificate");
+        let fix = format!("kat-agent member remove {shown}   removes the node, and revokes it");
+        return Err(Kind::UNSAFE.report(what, fix));
+    }
+    if recorded == 0 && name == "ca" {
+        let fix = "kat-agent cert rotate-ca   replaces it";
+        return Err(Report::usage("the CA cannot be revoked", fix));
+    }
+    let is_free = joined.is_some_and(|joined| joined.values().all(|node| node.name != name));
+    let written =
+        local.access.update(|saved| saved.ledger.revoke(name, is_free && !is_member, now));
+    tracing::info!(event = "certificate_revoked", name, recorded, "revoked certificates");
+    publish(local).await.map_err(|report| Report {
+        what: format!("{shown} is revoked only on this node: {}", report.what),
+        fix: "the other nodes follow when the cluster has a quorum; run the same command to check"
+            .to_owned(),
+        ..report
+    })?;
+    written?;
+    Ok(Revoked { name: name.to_owned(), recorded, pending: laggards(local).await })
+}

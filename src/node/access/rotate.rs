@@ -1,0 +1,166 @@
+//! `kat-agent cert rotate-ca` on the node: begins a rotation, lets it go on, and reports it.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use jiff::Timestamp;
+
+use super::others::{check_rotates, id, laggard};
+use super::replicate::{merge_applied, refresh, sync};
+use super::wire::{Cause, Goal, Laggard, RotationState};
+use crate::context::node::NodeContext;
+use crate::pki::{Ca, Ledger, Phase, Pki, Rotation, Step};
+use kat_proto::etcdserverpb::Member;
+use kat_server::errors::{Kind, Report};
+
+/// Sets the goal of the rotation, and returns without waiting for other nodes.
+pub(super) async fn rotate(local: &NodeContext, goal: Goal) -> Result<RotationState, Report> {
+    if goal != Goal::Look {
+        refresh(local).await?;
+    }
+    match goal {
+        Goal::Look => drop(merge_applied(local)),
+        Goal::TrustBoth => begin(local).await?,
+        Goal::DropOld => finish(local).await?,
+        Goal::Reported => local.access.update(|saved| {
+            let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == Phase::Done);
+            done.into_iter().for_each(|rotation| rotation.is_reported = true);
+        })?,
+    }
+    if goal != Goal::Look {
+        sync(local).await?;
+    }
+    state(local).await
+}
+
+/// Begins a rotation, unless one is open that can go on.
+async fn begin(local: &NodeContext) -> Result<(), Report> {
+    let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
+    if let Some(open) = unfinished(&ledger, &members) {
+        // The nodes with its key may have been removed, or lost before a restore.
+        let has_key = |member: &Member| open.step_of(&id(member)) >= Some(Step::HasKey);
+        if members.iter().any(has_key) || local.access.new_key()?.is_some() {
+            return Ok(());
+        }
+    }
+    refuse_for(&waiting(local, None, &members).await)?;
+    local.access.begin_rotation(&local.record()?.cluster_name)?;
+    tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
+    Ok(())
+}
+
+/// Lets the nodes switch to the new CA, and notes that a command waits for that.
+async fn finish(local: &NodeContext) -> Result<(), Report> {
+    if local.access.ledger().open_rotation().is_some_and(|open| !open.finishes) {
+        let mut unable = waiting(local, None, &local.replica.reader().members()).await;
+        unable.retain(|laggard| laggard.cause == Cause::OldVersion);
+        refuse_for(&unable)?;
+    }
+    let now = Timestamp::now().as_second();
+    local.access.update(|saved| {
+        if let Some(rotation) =
+            saved.ledger.rotation.as_mut().filter(|it| it.phase >= Phase::Trusted)
+        {
+            rotation.finishes = true;
+            rotation.awaited = rotation.awaited.max(Some(now));
+        }
+    })
+}
+
+fn refuse_for(unable: &[Laggard]) -> Result<(), Report> {
+    if unable.is_empty() {
+        return Ok(());
+    }
+    let why: Vec<_> = unable.iter().map(Laggard::to_string).collect();
+    let what = "the CA cannot be rotated now: every member must take part, and replace its key";
+    let fix = "bring all nodes up with this version (kat-agent status   shows them), and run the \
+               same command again: nothing was changed";
+    Err(Kind::UNSAFE.report(what, fix).because(why.join("\n")))
+}
+
+/// The rotation, as long as a member has a step to do.
+fn unfinished<'a>(ledger: &'a Ledger, members: &[Member]) -> Option<&'a Rotation> {
+    let is_open = |rotation: &&Rotation| {
+        rotation.phase < Phase::Done || members.iter().any(|member| is_behind(rotation, member))
+    };
+    ledger.rotation.as_ref().filter(is_open)
+}
+
+fn is_behind(rotation: &Rotation, member: &Member) -> bool {
+    let step = rotation.step_of(&id(member));
+    match rotation.phase {
+        Phase::Announced | Phase::Trusted => step < Some(Step::HasKey),
+        Phase::Switching => step < Some(Step::Switched),
+        // A member without a step has joined since.
+        Phase::Done => step.is_some_and(|step| step < Step::Dropped),
+    }
+}
+
+/// The members that a rotation waits for. Without one: those that could not take part.
+async fn waiting(
+    local: &NodeContext,
+    rotation: Option<&Rotation>,
+    members: &[Member],
+) -> Vec<Laggard> {
+    let behind = members.iter().filter(|member| rotation.is_none_or(|it| is_behind(it, member)));
+    let causes = behind.map(|member| cause(local, rotation, member));
+    join_all(causes).await.into_iter().flatten().collect()
+}
+
+async fn cause(
+    local: &NodeContext,
+    rotation: Option<&Rotation>,
+    member: &Member,
+) -> Option<Laggard> {
+    let cause = match check_rotates(local, member.id).await {
+        Err(cause) => cause,
+        Ok(()) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => Cause::LacksKey,
+        Ok(()) => Cause::Slow,
+    };
+    Some(laggard(member, cause))
+}
+
+async fn state(local: &NodeContext) -> Result<RotationState, Report> {
+    let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
+    let open = unfinished(&ledger, &members);
+    let key = |pem: &str| Ca::parse(pem).map(|ca| ca.key).unwrap_or_default();
+    let (old, new) = match open {
+        Some(rotation) => (key(&rotation.old), key(&rotation.new)),
+        None => (Pki::open(&local.paths.pki_dir)?.ca().key.clone(), String::new()),
+    };
+    let clients = &clients_of(&ledger, &old) - &clients_of(&ledger, &new);
+    let ended = ledger.rotation.as_ref().filter(|it| open.is_none() && key(&it.new) == old);
+    let keeping =
+        members.iter().filter(|it| ended.is_some() && !ledger.kept_keys(&id(it)).is_empty());
+    Ok(RotationState {
+        cluster: local.record()?.cluster_name,
+        is_open: open.is_some(),
+        is_trusted: open.is_some_and(|rotation| rotation.phase >= Phase::Trusted),
+        finishes: open.is_some_and(|rotation| rotation.finishes),
+        waiting: waiting(local, open, &members).await,
+        clients: clients.into_iter().collect(),
+        exposed_to: exposed_to(&ledger, &members),
+        is_unreported: ended.is_some_and(|it| it.is_unreported(Timestamp::now().as_second())),
+        replaces_key: true,
+        kept_keys: keeping.map(|member| member.name.clone()).collect(),
+    })
+}
+
+/// The former members that have had the key of the newest CA. Those that a recovery or a restore
+/// has left behind are known only by their ids.
+fn exposed_to(ledger: &Ledger, members: &[Member]) -> Vec<String> {
+    let took_part = ledger.rotation.iter().flat_map(|rotation| rotation.members.keys());
+    let lost = took_part.filter(|it| {
+        !ledger.removed.contains_key(*it) && members.iter().all(|member| id(member) != **it)
+    });
+    ledger.exposed_to().into_iter().chain(lost.map(|id| format!("member {id}"))).collect()
+}
+
+/// The clients that have a valid certificate of a CA.
+fn clients_of(ledger: &Ledger, authority: &str) -> BTreeSet<String> {
+    let now = Timestamp::now().as_second();
+    let clients = ledger.clients.values().filter(|it| it.authority == authority);
+    let valid =
+        clients.filter(|it| it.expires > now && !ledger.revokes_client(&it.name, it.issued));
+    valid.map(|client| client.name.clone()).collect()
+}

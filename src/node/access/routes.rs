@@ -1,0 +1,61 @@
+//! The routes about certificates: of the admin socket, of the peer port, and of the join port.
+
+use std::collections::BTreeMap;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::Json;
+use axum::routing::{get, post};
+
+use super::others::{DIGEST, REPLACES_KEY, can_rotate};
+use super::replicate::{NEW_KEY, refresh};
+use super::wire::{Goal, Revoked, RotationState};
+use super::{revoke, rotate};
+use crate::admin::Refusal;
+use crate::context::node::NodeContext;
+
+/// The route of the join port that returns the endorsements of the cluster's CAs.
+pub(crate) const SUCCESSORS: &str = "/join/successors";
+
+type Answer<T> = Result<Json<T>, Refusal>;
+
+/// The routes of the admin socket.
+pub(crate) fn for_admin() -> Router<NodeContext> {
+    Router::new()
+        .route("/certs/publish", post(publish))
+        .route("/certs/revoke", post(revoke))
+        .route("/certs/rotate", post(rotate))
+}
+
+/// The routes of the peer port.
+pub(crate) fn for_members() -> Router<NodeContext> {
+    Router::new()
+        .route(DIGEST, get(async |State(local): State<NodeContext>| local.access.digest()))
+        .route(REPLACES_KEY, get(async |State(local): State<NodeContext>| can_rotate(&local)))
+}
+
+/// The routes of the join port. The caller needs no certificate: only the expected key is taken,
+/// and endorsements are public.
+pub(crate) fn for_join_port() -> Router<NodeContext> {
+    Router::new().route(NEW_KEY, post(receive_key)).route(SUCCESSORS, get(successors))
+}
+
+async fn successors(State(local): State<NodeContext>) -> Json<BTreeMap<String, String>> {
+    Json(local.access.ledger().successors)
+}
+
+async fn publish(State(local): State<NodeContext>) -> Answer<()> {
+    Ok(Json(refresh(&local).await?))
+}
+
+async fn revoke(State(local): State<NodeContext>, Json(name): Json<String>) -> Answer<Revoked> {
+    Ok(Json(revoke::revoke(&local, &name).await?))
+}
+
+async fn rotate(State(local): State<NodeContext>, Json(goal): Json<Goal>) -> Answer<RotationState> {
+    Ok(Json(rotate::rotate(&local, goal).await?))
+}
+
+async fn receive_key(State(local): State<NodeContext>, Json(key): Json<String>) -> Answer<()> {
+    Ok(Json(local.access.receive_key(&key)?))
+}

@@ -1,0 +1,117 @@
+//! The requests and responses between `kat-agent cert` and the node of its machine.
+
+use serde::{Deserialize, Serialize};
+
+use kat_server::errors::{Kind, Report};
+
+/// A member that has not done what the others have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Laggard {
+    pub(crate) name: String,
+    pub(crate) cause: Cause,
+}
+
+/// The reason why a member lags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Cause {
+    /// It does not answer.
+    Silent,
+    /// Its version cannot do it.
+    OldVersion,
+    /// It answers, and has not done it yet.
+    Slow,
+    /// It waits for the key of the new CA.
+    LacksKey,
+    /// It answers, but makes no progress.
+    Stuck,
+}
+
+impl std::fmt::Display for Laggard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cause = match self.cause {
+            Cause::Silent => "does not answer",
+            Cause::OldVersion => "runs an older version of kat",
+            Cause::Slow => "has not confirmed it; check its log",
+            Cause::LacksKey => "has not received the new key on its join port (apiPort)",
+            Cause::Stuck => "is stuck",
+        };
+        write!(f, "{} {cause}", self.name.escape_debug())
+    }
+}
+
+/// The result of `cert revoke`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Revoked {
+    pub(crate) name: String,
+    /// How many client certificates of the name are on record.
+    pub(crate) recorded: usize,
+    /// The members that do not refuse them yet.
+    pub(crate) pending: Vec<Laggard>,
+}
+
+/// How far a rotation is to go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Goal {
+    /// Nothing is changed.
+    Look,
+    /// All nodes trust the old CA and a new one. A rotation begins unless one is open.
+    TrustBoth,
+    /// All nodes have certificates of the new CA, and trust only that one.
+    DropOld,
+    /// The operator has seen the end of the rotation: the next command begins another.
+    Reported,
+}
+
+/// The state of the rotation.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RotationState {
+    /// The name of the cluster, with which the operator confirms.
+    pub(crate) cluster: String,
+    /// Whether a rotation has begun, and some node still trusts the old CA.
+    pub(crate) is_open: bool,
+    /// Whether all nodes have come as far as to trust the new CA.
+    pub(crate) is_trusted: bool,
+    /// Whether the nodes go on to drop the old CA.
+    pub(crate) finishes: bool,
+    /// The members that the rotation waits for, or would wait for.
+    pub(crate) waiting: Vec<Laggard>,
+    /// The clients whose only valid certificates on record are from the old CA.
+    pub(crate) clients: Vec<String>,
+    /// The nodes that were removed after the newest CA was made, and so have had its key.
+    pub(crate) exposed_to: Vec<String>,
+    /// Whether the last rotation has ended after its command was interrupted.
+    #[serde(default)]
+    pub(crate) is_unreported: bool,
+    /// The members that still use a key from before the last rotation, which has ended.
+    #[serde(default)]
+    pub(crate) kept_keys: Vec<String>,
+    /// Whether the node that answers replaces its key in a rotation. Release 0.2.0 does not.
+    #[serde(default)]
+    pub(crate) replaces_key: bool,
+}
+
+impl RotationState {
+    /// Refuses a node that still runs an older version than the command.
+    pub(crate) fn check_version(&self) -> Result<(), Report> {
+        if self.replaces_key {
+            return Ok(());
+        }
+        let what = "the CA cannot be rotated now: this node runs an older version of kat";
+        let fix = "restart it with this version, and run the same command again";
+        Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
+    }
+
+    /// Fails a repeated command if a former member has the key of the present CA: the operator may
+    /// have wanted a new rotation for that reason.
+    pub(crate) fn check_not_exposed(&self) -> Result<(), Report> {
+        if self.exposed_to.is_empty() {
+            return Ok(());
+        }
+        let what = "no new CA was made, and former members have had the key of the present one";
+        let fix = "unless they are under your control, the next command begins a new rotation:\n\
+                   kat-agent cert rotate-ca --keep-old   lets clients keep their access meanwhile";
+        Err(Kind::INCOMPLETE.report(what, fix))
+    }
+}

@@ -1,0 +1,168 @@
+//! [`Admin`]: the client's side of the admin socket.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use http::header::HOST;
+use http::{Method, Request, Response};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::net::UnixStream;
+
+use kat_server::errors::{Failure, Kind, Report, disk};
+use kat_server::member::SOCKET;
+use kat_server::process::start_command;
+
+/// The most bytes of a response that is read as a whole.
+const RESPONSE_MAX: usize = 64 << 20;
+/// The longest wait for a response to begin. Some requests wait for a quorum.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The running node of a data directory, for a command on the same machine.
+#[derive(Clone, Debug)]
+pub(crate) struct Admin {
+    data_dir: PathBuf,
+}
+
+impl Admin {
+    /// The node of this data directory, which may be stopped.
+    pub(crate) fn of(data_dir: &Path) -> Admin {
+        Admin { data_dir: data_dir.to_owned() }
+    }
+
+    /// Reads a page.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        self.read(self.open(Method::GET, path, Vec::new()).await?).await
+    }
+
+    /// Sends a request that may change something.
+    pub(crate) async fn post<B: Serialize, T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &B,
+    ) -> Result<T, Failure> {
+        let body = serde_json::to_vec(body).map_err(|why| self.garbled(&why))?;
+        self.read(self.open(Method::POST, path, body).await?).await
+    }
+
+    /// Sends a request, and returns the response before its body has arrived. An error is a
+    /// failure of the connection, or the reason why the node refuses.
+    pub(crate) async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let stream = self.connect().await?;
+        let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
+        let request = request.header("content-type", "application/json").body(Body::from(body));
+        let request = request.map_err(|why| self.garbled(&why))?;
+        let answered = tokio::time::timeout(TIMEOUT, async {
+            let (mut sender, connection) =
+                hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+            // The task ends with the connection, which ends when the body is read or dropped.
+            tokio::spawn(connection);
+            sender.send_request(request).await
+        });
+        let response = match answered.await {
+            Ok(Ok(response)) => response,
+            Ok(Err(why)) => return Err(self.interrupted(&why).into()),
+            Err(_) => {
+                let what = format!("the node of {} does not answer", self.data_dir.display());
+                return Err(Kind::TIMED_OUT.report(what, "read its log, and try again").into());
+            }
+        };
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let refused: Value = self.read(response).await?;
+        Err(Report::from_json(&refused).unwrap_or_else(|| self.garbled(&refused)).into())
+    }
+
+    async fn connect(&self) -> Result<UnixStream, Report> {
+        let connect = async {
+            let (_directory, short) = short(&self.data_dir)?;
+            UnixStream::connect(short).await
+        };
+        connect.await.map_err(|why| match why.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+                let what = format!("no node runs in {}", self.data_dir.display());
+                Kind::UNREACHABLE.report(what, start_command(&self.data_dir, false))
+            }
+            _ => disk("connect to the node in", &self.data_dir, &why),
+        })
+    }
+
+    async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
+        let body = to_bytes(Body::new(response.into_body()), RESPONSE_MAX).await;
+        let body = body.map_err(|why| self.interrupted(&why))?;
+        // A page without a result has an empty body.
+        let text = if body.is_empty() { &b"null"[..] } else { &body };
+        Ok(serde_json::from_slice(text).map_err(|why| self.garbled(&why))?)
+    }
+
+    fn interrupted(&self, why: &dyn std::fmt::Display) -> Report {
+        let what = format!("the node of {} has closed the connection", self.data_dir.display());
+        Kind::UNREACHABLE.report(what, "read its log, and try again").because(why)
+    }
+
+    fn garbled(&self, why: &dyn std::fmt::Display) -> Report {
+        let what = format!("the node of {} sent an unexpected response", self.data_dir.display());
+        let fix = "run the command with the same binary as the node";
+        Kind::STORE.report(what, fix).because(why)
+    }
+}
+
+/// Another path of the socket, valid while the returned file is open: the path of a Unix socket
+/// has at most 107 bytes, and a data directory may have a longer one.
+pub(super) fn short(data_dir: &Path) -> io::Result<(File, PathBuf)> {
+    let directory = File::open(data_dir)?;
+    let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());
+    Ok((directory, path.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::{get, post};
+    use axum::{Json, Router};
+    use tokio_util::sync::CancellationToken;
+
+    use super::super::server::{Refusal, listener};
+    use super::*;
+    use kat_wire::api::serve_pages;
+
+    async fn refuse() -> Result<Json<u8>, Refusal> {
+        Err(Report::usage("seven is wrong", "use eight").into())
+    }
+
+    #[tokio::test]
+    async fn a_command_talks_to_the_node_of_a_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let data_dir = folder.path().join("long".repeat(40));
+        std::fs::create_dir(&data_dir).unwrap();
+        let admin = Admin::of(&data_dir);
+        assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
+        let pages = Router::new()
+            .route("/five", get(async || Json(5)))
+            .route("/next", post(async |Json(number): Json<u8>| Json(number + 1)))
+            .route("/seven", get(refuse));
+        let stop = CancellationToken::new();
+        let serving = serve_pages(listener(&data_dir).unwrap(), pages, stop.clone());
+        let serving = tokio::spawn(serving);
+        assert_eq!(admin.get::<u8>("/five").await.unwrap(), 5);
+        assert_eq!(admin.post::<u8, u8>("/next", &7).await.unwrap(), 8);
+        let refused = admin.get::<u8>("/seven").await.unwrap_err();
+        assert_eq!(refused.exit(), 2);
+        assert!(refused.to_string().contains("seven is wrong"), "{refused}");
+        stop.cancel();
+        serving.await.unwrap();
+        assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
+    }
+}

@@ -1,0 +1,61 @@
+//! The node's side of the admin socket.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, absolute};
+
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+
+use super::client::short;
+use kat_server::errors::{Failure, Report, disk};
+use kat_server::member::SOCKET;
+use kat_wire::api::Listener;
+
+/// The response to a request that fails. The client prints the error as its own.
+pub(crate) struct Refusal(Failure);
+
+impl<T: Into<Failure>> From<T> for Refusal {
+    fn from(failure: T) -> Refusal {
+        Refusal(failure.into())
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let json = [(CONTENT_TYPE, "application/json")];
+        (StatusCode::BAD_REQUEST, json, self.0.to_json().to_string()).into_response()
+    }
+}
+
+/// Binds the socket of a data directory, whose lock this process holds. Only the user of this
+/// process can connect.
+pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
+    let path = data_dir.join(SOCKET);
+    let bind = || {
+        let (_directory, short) = short(data_dir)?;
+        let listener = Listener::unix(&short)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        Ok(listener)
+    };
+    bind().map_err(|why| disk("create", &path, &why))
+}
+
+/// Makes `path` a further name of the socket of a data directory. It is a symbolic link, so the
+/// permissions of that directory apply. Only a link through which no node answers is replaced.
+pub(crate) fn link(data_dir: &Path, path: &Path) -> io::Result<()> {
+    let socket = absolute(data_dir.join(SOCKET))?;
+    if fs::canonicalize(path).is_ok_and(|found| fs::canonicalize(&socket).ok() == Some(found)) {
+        return Ok(());
+    }
+    let is_link = fs::read_link(path).is_ok_and(|target| target.ends_with(SOCKET));
+    if is_link && UnixStream::connect(path).is_err() {
+        fs::remove_file(path)?;
+    }
+    // `/run` is empty after a reboot.
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    symlink(socket, path)
+}

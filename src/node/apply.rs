@@ -1,0 +1,106 @@
+//! `kat-agent config apply`: changes the configuration of a running cluster.
+//!
+//! The command sends the fields of a file to the node on this machine. The node compares them
+//! with the configuration in the store, and replaces it in one transaction. All agents watch
+//! that key. The agent's own writes are accepted while the alarm `NOSPACE` is active, so the
+//! quota can be raised then.
+
+use axum::Router;
+use axum::extract::{Json, State};
+use axum::routing::post;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::admin::{Admin, Refusal};
+use crate::context::node::NodeContext;
+use crate::data_dir::place;
+use crate::keys;
+use crate::options::quota;
+use kat_proto::ids::Revision;
+use kat_server::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem, Wanted, load};
+use kat_server::errors::{Failure, Kind as Reason, store};
+
+/// The route of the admin socket.
+const PAGE: &str = "/config";
+
+/// What the command sends.
+#[derive(Debug, Serialize, Deserialize)]
+struct Request {
+    wanted: Wanted,
+    /// Whether nothing is to be changed.
+    is_dry_run: bool,
+}
+
+/// Applies a file to the cluster of the node on this machine, and returns what has changed.
+/// Without a file, the one is used that `kat-agent run` finds. A dry run changes nothing.
+///
+/// # Errors
+/// The file is wrong or belongs to another cluster, the node does not run, or there is no
+/// quorum.
+pub async fn apply_config(
+    inputs: Inputs,
+    file: Option<ConfigSource>,
+    is_dry_run: bool,
+) -> Result<Changes, Failure> {
+    let parsed = load(&inputs.of_file(file.clone()))?;
+    if parsed.source.is_none() {
+        let fix = "kat-agent config example > cluster.kat   writes a file to start from";
+        let problem = Problem::new(Kind::NOTHING, "no cluster.kat was found", fix);
+        return Err(Invalid::from(problem).into());
+    }
+    // Standard input can be read once.
+    let config = file.or_else(|| inputs.config.clone());
+    let config = config.filter(|config| *config != ConfigSource::Stdin);
+    let data_dir = place::of(Inputs { config, ..inputs })?.paths.data_dir;
+    let request = Request { wanted: parsed.wanted(), is_dry_run };
+    Admin::of(&data_dir).post(PAGE, &request).await
+}
+
+/// The route that applies a configuration.
+pub(super) fn routes() -> Router<NodeContext> {
+    Router::new().route(PAGE, post(apply))
+}
+
+async fn apply(
+    State(local): State<NodeContext>,
+    Json(Request { wanted, is_dry_run }): Json<Request>,
+) -> Result<Json<Changes>, Refusal> {
+    let record = local.record()?;
+    if wanted.cluster != record.cluster_name {
+        let (theirs, ours) = (&wanted.cluster, &record.cluster_name);
+        let what = format!("the file is for cluster \"{theirs}\", not for \"{ours}\"");
+        let fix = "name the file of this cluster; the name of a cluster never changes";
+        return Err(Reason::OTHER_CLUSTER.report(what, fix).into());
+    }
+    let failed = |why| store("read or write the configuration of the cluster", &why);
+    loop {
+        let found = keys::read_config(&*local.state).await.map_err(failed)?;
+        let (cluster_json, version) =
+            found.unwrap_or_else(|| (record.cluster_config.clone(), Revision(0)));
+        let refuse = |field: &str, to: &Value| refuse(&local, field, to);
+        let (changes, spec) = wanted.compare(&cluster_json, &local.config, refuse)?;
+        let is_done = changes.changed.is_empty() || is_dry_run || {
+            let json = spec.cluster_json();
+            keys::replace_config(&*local.state, &json, version).await.map_err(failed)?
+        };
+        if is_done {
+            return Ok(Json(changes));
+        }
+    }
+}
+
+/// Returns why a field may not have a value in this cluster, if so.
+fn refuse(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
+    let reader = local.replica.reader();
+    match field {
+        "storeQuotaMiB" => {
+            let (quota, size) = (quota(to.as_u64()?, &local.paths.data_dir), reader.sizes().in_use);
+            let size_mib = size.unsigned_abs().div_ceil(1 << 20);
+            (quota <= size).then(|| format!("the store is larger than that: it has {size_mib} MiB"))
+        }
+        "etcdPeerPort" | "apiPort" if reader.members().len() > 1 => {
+            Some("the other members reach this node at its present port".to_owned())
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,89 @@
+//! Reads a snapshot, and tells whether a store can be made of it.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::path::Path;
+use std::thread;
+
+use rustix::fs::{Advice, fadvise};
+
+use super::input::shown;
+use super::progress::Progress;
+use kat_core::store::{Examined, ImportError, VisitKey, examine_snapshot, verify_snapshot};
+use kat_server::errors::{Kind, Report, newer};
+
+/// Whether a file must have a hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hash {
+    /// It must, so that all damage is found.
+    Required,
+    /// A copy of a member's database has none.
+    Optional,
+}
+
+/// Reads a file twice at the same time: for its hash, and for its rows.
+pub(crate) fn check(
+    path: &Path,
+    file: &File,
+    hash: Hash,
+    progress: &Progress,
+    visit: &mut VisitKey<'_>,
+) -> Result<Examined, Report> {
+    let bad = |why: &dyn Display| {
+        let what = format!("{} is not an intact snapshot", shown(path));
+        let fix = "use another file: kat-agent snapshot list   shows those of this node";
+        progress.or_interrupted(Kind::BAD_SNAPSHOT.report(what, fix).because(why))
+    };
+    let bytes = file.metadata().map_err(|why| bad(&why))?.len();
+    progress.begin("Verifying", 2 * bytes);
+    let (has_hash, examined) = thread::scope(|scope| {
+        let hash = scope.spawn(|| verify_snapshot(progress.reader(file)));
+        let examined = examine_snapshot(progress.reader(file), visit);
+        (hash.join().expect("a panic ends the process"), examined)
+    });
+    let examined = examined.map_err(|why| match why {
+        ImportError::Newer(version) => progress.or_interrupted(newer(shown(path), &version)),
+        ImportError::Damaged(why) => bad(&why),
+    })?;
+    let has_hash = has_hash.map_err(|why| bad(&why))?;
+    if !has_hash && hash == Hash::Required {
+        let what = format!("{} has no hash: damage to it would not be noticed", shown(path));
+        let fix = "use a file that was written by kat-agent snapshot save\n\
+                   or, for the database of a member that was stopped, add --skip-hash-check";
+        return Err(Kind::BAD_SNAPSHOT.report(what, fix));
+    }
+    Ok(examined)
+}
+
+/// Lets the kernel forget the content of a file, so that it is read from the disk, and other
+/// files stay in memory.
+pub(crate) fn drop_from_memory(file: &File) {
+    if let Err(why) = fadvise(file, 0, None, Advice::DontNeed) {
+        tracing::debug!(%why, "cannot drop a backup from the page cache");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use kat_core::engine::bolt::{self, Writer};
+
+    #[test]
+    fn a_snapshot_of_a_newer_version_is_not_called_damaged() {
+        let fill = |file: &mut Writer<'_>| {
+            file.bucket(b"cluster", |file| {
+                file.put(b"katFormat", &u32::MAX.to_be_bytes())?;
+                file.put(b"katWriter", b"9.8.7")
+            })
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("home.db");
+        fs::write(&path, bolt::write(fill, |_| Vec::new()).unwrap()).unwrap();
+        let (file, progress) = (File::open(&path).unwrap(), Progress::default());
+        let report = check(&path, &file, Hash::Required, &progress, &mut |_| {}).unwrap_err();
+        assert!(report.is_newer() && report.what.ends_with("home.db was written by kat 9.8.7"));
+        assert_eq!(report.fix, "install kat 9.8.7 or newer");
+    }
+}

@@ -1,0 +1,81 @@
+//! [`Destination`]: the directory that a restore replaces.
+//!
+//! The store stays on the disk that the operator has chosen. rename(2) moves a link and not its
+//! target, and cannot move a mount point. So links are resolved first, and where the data
+//! directory cannot be exchanged as a whole, the directory `member` in it is.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+
+use kat_server::errors::{Kind, Report, quoted};
+use kat_server::member::{MEMBER, is_mount_point};
+
+/// Links that are followed in a row, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// The directory that a restore replaces, with links resolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Destination {
+    /// The data directory.
+    Whole(PathBuf),
+    /// The directory of the member. All other files of the node stay.
+    Member(PathBuf),
+}
+
+impl Destination {
+    /// Chooses the directory, and changes nothing.
+    pub(crate) fn of(data_dir: &Path) -> Result<Destination, Report> {
+        let [whole, member] = candidates(data_dir);
+        for (path, target) in [(data_dir, &whole), (&data_dir.join(MEMBER), &member)] {
+            if path.is_symlink() && !target.parent().is_some_and(Path::is_dir) {
+                let what = format!("{} is a link into a missing directory", path.display());
+                let fix = "mount the disk that it leads to, or remove the link";
+                return Err(Kind::IO.report(what, fix).because(quoted(target)));
+            }
+        }
+        let obstacle = pinned(&member).or_else(|| is_mount_point(&member).then(|| member.clone()));
+        if let Some(path) = obstacle {
+            let what = format!("{} is a link or a mount point", path.display());
+            let why = "a restore could not keep the store on that disk; nothing was changed";
+            let fix = "restore into a directory on that disk with --data-dir, and run it there";
+            return Err(Kind::FOREIGN_FILES.report(what, fix).because(why));
+        }
+        let is_writable = |parent: &Path| access(parent, Access::WRITE_OK).is_ok();
+        let can_move = !is_mount_point(&whole) && whole.parent().is_some_and(is_writable);
+        Ok(match !whole.exists() || can_move && pinned(&whole).is_none() {
+            true => Destination::Whole(whole),
+            false => Destination::Member(member),
+        })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        let (Destination::Whole(path) | Destination::Member(path)) = self;
+        path
+    }
+}
+
+/// Returns both directories that a restore may replace, with links resolved.
+pub(crate) fn candidates(data_dir: &Path) -> [PathBuf; 2] {
+    let whole = resolve(data_dir);
+    let member = resolve(&whole.join(MEMBER));
+    [whole, member]
+}
+
+/// Follows a path that is a link, also if its target does not exist.
+fn resolve(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        let Ok(target) = fs::read_link(&path) else { break };
+        let target: PathBuf = path.with_file_name("").join(target).components().collect();
+        path = fs::canonicalize(&target).unwrap_or(target);
+    }
+    path
+}
+
+/// Returns a link or a mount point in a directory, which would leave with the directory.
+fn pinned(directory: &Path) -> Option<PathBuf> {
+    let mut paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+    paths.find(|path| path.is_symlink() || is_mount_point(path))
+}

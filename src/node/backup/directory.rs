@@ -1,0 +1,188 @@
+//! Finds the data directory that a command means, and the backups of its node.
+//!
+//! The default directory of backups depends on the user and the environment of the node, and a
+//! command may have others: root in a cron job, for example. So the node records the directory
+//! that it uses.
+//!
+//! Two directories are never written to: one whose disk is not mounted, and one with the backups
+//! of the node that this one is a copy of. Such a copy keeps its backups beside its data directory.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::claims::{self, Claim};
+use super::names::Owner;
+use crate::data_dir::lineage::predecessors;
+use crate::data_dir::mounts::{AbsentMount, Evidence, absent_mount, mount_of};
+use crate::data_dir::paths::{Paths, choose};
+use crate::data_dir::place::{self, Place};
+use crate::data_dir::state_file::{Contents, inspect};
+use kat_server::config::{Inputs, Purpose, load};
+use kat_server::errors::{Failure, Kind, Report};
+use kat_server::member::MEMBER;
+
+/// The file with [`Recorded`], in the directory of the member.
+const RECORDED: &str = "backups.json";
+
+/// The default data directory and backups of a user and of the system, below their common parent.
+const LAYOUTS: [(&str, &str); 2] = [("kat/etcd", "kat/backups"), ("kat-agent/etcd", "kat/backups")];
+
+/// The directories with which a node ran last.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Recorded {
+    /// Without links. A copy of the data directory elsewhere does not own these backups.
+    data_dir: PathBuf,
+    backup_path: PathBuf,
+    /// The mount point that `backup_path` was below.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mount_point: Option<PathBuf>,
+    /// Whether the data was restored or copied to this place, and has not claimed `backup_path`.
+    #[serde(default)]
+    is_copy: bool,
+}
+
+/// Returns the directories of the node, or else those in which `init` would make a node: an
+/// operator who has lost a machine begins on an empty one.
+pub(crate) fn find(inputs: &Inputs) -> Result<Place, Failure> {
+    match of_node(inputs.clone()) {
+        Err(Failure::Config(why)) if why.is_nothing() => {}
+        found => return found,
+    }
+    let config = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    let paths = choose(&config, Purpose::Init, &inputs.environment)?;
+    let contents = inspect(&paths.data_dir)?;
+    Ok(Place { config, paths, contents })
+}
+
+/// Returns the directories of the node. A configured `backupPath` is replaced only for a copy.
+pub(crate) fn of_node(inputs: Inputs) -> Result<Place, Failure> {
+    let mut place = place::of(inputs)?;
+    let data_dir = &place.paths.data_dir;
+    if place.config.spec.backup_path.is_none()
+        && let Some(found) = recorded(data_dir).or_else(|| by_layout(data_dir))
+    {
+        place.paths.backup_path = found;
+    }
+    place.paths.backup_path = own(&place.paths);
+    Ok(place)
+}
+
+/// Returns the directory for the backups of a node. For a copy this reads `backupPath`, whose disk
+/// may not answer.
+pub(crate) fn own(paths: &Paths) -> PathBuf {
+    let is_taken = present(paths).is_ok_and(|now| now.is_copy) && is_of_another_node(paths);
+    if is_taken { beside(&paths.data_dir) } else { paths.backup_path.clone() }
+}
+
+/// Whether another data directory of the cluster has `backupPath`. A copy that has once given way
+/// does so even after the loss of that directory: then its backups matter most.
+fn is_of_another_node(paths: &Paths) -> bool {
+    let (Ok(Contents::Node(record)), Ok(own)) =
+        (inspect(&paths.data_dir), Claim::of(&paths.data_dir))
+    else {
+        return false;
+    };
+    let owner = Owner::of(&record);
+    let mut claims = claims::of_cluster(&paths.backup_path, &owner);
+    if claims.is_empty() {
+        // Nodes of earlier versions leave no claim.
+        let usual = LAYOUTS.iter().filter(|(_, backups)| paths.backup_path.ends_with(backups));
+        let usual =
+            usual.filter_map(|(data, _)| Some(paths.backup_path.ancestors().nth(2)?.join(data)));
+        let usual = usual.filter_map(|data_dir| Claim::of(&data_dir).ok());
+        claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
+    }
+    let has_given_way = beside(&paths.data_dir).exists();
+    let is_free = |claim: &Claim| !has_given_way && claim.has_lapsed(&owner);
+    // A node that has moved keeps its place, also in a directory that other nodes share.
+    let has_moved = claims::of_node(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
+    let is_own = |claim: &Claim| claim.data_dir == own.data_dir;
+    !(has_moved || claims.iter().any(is_own) || claims.iter().all(is_free))
+}
+
+/// The directory for the backups of a copy.
+fn beside(data_dir: &Path) -> PathBuf {
+    let mut path = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.into()).into_os_string();
+    path.push("-backups");
+    path.into()
+}
+
+/// Refuses a directory of backups whose disk is not mounted.
+pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Report> {
+    let seen = read(data_dir).and_then(|recorded| recorded.mount_point);
+    let Some(AbsentMount { path, evidence }) = absent_mount(directory, data_dir, seen.as_deref())
+    else {
+        return Ok(());
+    };
+    let (why, otherwise) = match evidence {
+        Evidence::Listed(file) => {
+            (format!("{} lists it", file.display()), "remove that entry".to_owned())
+        }
+        Evidence::Seen => {
+            let file = data_dir.join(MEMBER).join(RECORDED);
+            (
+                "earlier backups went to a disk there".to_owned(),
+                format!("delete {}", file.display()),
+            )
+        }
+        Evidence::Convention => {
+            (format!("{} does not exist", directory.display()), "create the directory".to_owned())
+        }
+    };
+    let what = format!("the disk of backupPath is not mounted at {}", path.display());
+    let fix = format!("mount it, or set another backupPath; to do without that disk, {otherwise}");
+    Err(Kind::IO.report(what, fix).because(why))
+}
+
+/// Marks `backupPath` as this node's, and records its disk. It exists, and its disk is mounted.
+pub(crate) fn claim(paths: &Paths, owner: &Owner) -> io::Result<()> {
+    let mut now = present(paths)?;
+    now.mount_point = mount_of(&paths.backup_path, &paths.data_dir);
+    let claimed = Claim::of(&paths.data_dir)?.write(&paths.backup_path, owner);
+    now.is_copy &= claimed.is_err();
+    write(&now, &paths.data_dir.join(MEMBER)).and(claimed)
+}
+
+/// Records the directory of backups in the directory of a member, unless it is there already.
+pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
+    write(&present(paths)?, member)
+}
+
+/// Returns the record that fits these paths and the history of the data directory.
+fn present(paths: &Paths) -> io::Result<Recorded> {
+    let (data_dir, backup_path) = (fs::canonicalize(&paths.data_dir)?, paths.backup_path.clone());
+    let Some(earlier) = read(&data_dir) else {
+        // A restore writes no record into a directory that had no node.
+        let is_copy = !predecessors(&data_dir).is_empty();
+        return Ok(Recorded { data_dir, backup_path, mount_point: None, is_copy });
+    };
+    let is_copy = earlier.is_copy || earlier.data_dir != data_dir;
+    let has_given_way = backup_path == beside(&data_dir);
+    let backup_path = if has_given_way { earlier.backup_path } else { backup_path };
+    Ok(Recorded { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
+}
+
+fn write(recorded: &Recorded, member: &Path) -> io::Result<()> {
+    let (text, path) = (serde_json::to_vec(recorded)?, member.join(RECORDED));
+    // Not synced: a torn file is ignored, and written again at the next start.
+    if fs::read(&path).is_ok_and(|found| found == text) { Ok(()) } else { fs::write(path, text) }
+}
+
+fn read(data_dir: &Path) -> Option<Recorded> {
+    serde_json::from_slice(&fs::read(data_dir.join(MEMBER).join(RECORDED)).ok()?).ok()
+}
+
+fn recorded(data_dir: &Path) -> Option<PathBuf> {
+    let recorded = read(data_dir)?;
+    (recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
+}
+
+/// Finds the backups of a node that has recorded nothing, or has lost its data directory.
+fn by_layout(data_dir: &Path) -> Option<PathBuf> {
+    let (_, backups) = LAYOUTS.iter().find(|(data, _)| data_dir.ends_with(data))?;
+    Some(data_dir.ancestors().nth(2)?.join(backups)).filter(|backups| backups.is_dir())
+}

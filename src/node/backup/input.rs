@@ -1,0 +1,143 @@
+//! Opens the snapshot that the operator names: a file, an archive, a pipe or standard input.
+
+use std::env;
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Read as _};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+use super::form::{Foreign, Form, HEAD_BYTES};
+use super::names::{Backup, parse_copy};
+use super::progress::Progress;
+use super::unpack::{UnpackError, Unpacked, Unpacker};
+use kat_server::errors::{Kind, Report, quoted};
+use kat_server::log::printable;
+
+/// The name of standard input on the command line.
+const STDIN: &str = "-";
+
+const USE_ANOTHER: &str = "use another file: kat-agent snapshot list   shows those of this node";
+
+/// A snapshot as a seekable file. It is not verified yet.
+pub(crate) struct Input {
+    pub(crate) file: File,
+    /// The modification time of the named file. Copying sets it, so it does not date the snapshot.
+    pub(crate) modified: Option<Timestamp>,
+    /// The names that the snapshot has, from the inside out.
+    names: Vec<PathBuf>,
+}
+
+impl Input {
+    /// Opens a snapshot. A temporary copy goes near `data_dir` if there is no space elsewhere.
+    pub(crate) fn open(path: &Path, data_dir: &Path, progress: &Progress) -> Result<Input, Report> {
+        let unreadable = |why: io::Error| cannot_read(path, &why);
+        let mut file = match path == Path::new(STDIN) {
+            true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            false => File::open(path),
+        }
+        .map_err(unreadable)?;
+        let metadata = file.metadata().map_err(unreadable)?;
+        if metadata.is_dir() {
+            return Err(unreadable(io::ErrorKind::IsADirectory.into()));
+        }
+        if file.is_terminal() {
+            let fix = "name a file, or pipe one:   … | kat-agent snapshot restore - --confirm NAME";
+            return Err(Report::usage("a snapshot cannot be read from a terminal", fix));
+        }
+        let modified = metadata.modified().ok().filter(|_| metadata.is_file());
+        let modified = modified.and_then(|time| Timestamp::try_from(time).ok());
+        let names = fs::canonicalize(path).into_iter().chain([path.to_owned()]);
+        let mut head = Vec::new();
+        if metadata.is_file() {
+            let mut front = progress.reader(&file).take(HEAD_BYTES as u64);
+            front.read_to_end(&mut head).map_err(|why| progress.or_interrupted(unreadable(why)))?;
+        }
+        let directories = temporary_directories(data_dir);
+        let mut unpacker = Unpacker::new(&directories, progress);
+        let unpacked = match Form::of(&head) {
+            _ if !metadata.is_file() => unpacker.stream(&mut file, 0),
+            // A database whose first page is damaged has a second one.
+            Form::Database(_) | Form::Unknown => Ok(Unpacked { file, name: None }),
+            Form::Zip => unpacker.zip(file, 1),
+            _ => unpacker.stream(&mut progress.reader(&file), 0),
+        };
+        let refused = |why| progress.or_interrupted(refusal(path, why, &directories));
+        let Unpacked { file, name } = unpacked.map_err(refused)?;
+        let names = name.map(PathBuf::from).into_iter().chain(names).collect();
+        Ok(Input { file, modified, names })
+    }
+
+    /// Returns the node and the time in the name of a backup, unless that name belongs to a backup
+    /// of another revision.
+    pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {
+        let mut named = self.names.iter().filter_map(|name| parse_copy(name));
+        named.find(|backup| backup.revision == revision)
+    }
+}
+
+/// The directories for a temporary copy, in the order of preference. `/tmp` is often in memory.
+fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
+    let near = data_dir.ancestors().find(|directory| directory.is_dir());
+    let mut directories = vec![env::temp_dir(), "/var/tmp".into()];
+    directories.extend(near.map(Path::to_owned));
+    directories.dedup();
+    directories
+}
+
+/// The name of an input in messages.
+pub(crate) fn shown(path: &Path) -> String {
+    match path == Path::new(STDIN) {
+        true => "standard input".to_owned(),
+        false => printable(&path.to_string_lossy()).into_owned(),
+    }
+}
+
+fn cannot_read(path: &Path, why: &io::Error) -> Report {
+    let fix = match why.kind() {
+        io::ErrorKind::PermissionDenied => "run the command as the owner of the file, or as root",
+        _ => "correct the name: kat-agent snapshot list   shows the backups of this node",
+    };
+    Kind::IO.report(format!("cannot read {}", shown(path)), fix).because(why)
+}
+
+fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
+    let name = shown(path);
+    let by_hand = "extract the snapshot yourself, and name that file";
+    match why {
+        UnpackError::NoSnapshot => {
+            let why = "no bbolt database is in it; gzip, tar and zip are unpacked";
+            Kind::BAD_SNAPSHOT.report(format!("{name} holds no snapshot"), USE_ANOTHER).because(why)
+        }
+        UnpackError::Foreign(Foreign { description, decoder }) => {
+            let file = if path.is_file() { printable(&quoted(path)).into() } else { String::new() };
+            let fix = decoder.map_or("copy the original file again, as binary data".into(), |it| {
+                format!("{it} {file} | kat-agent snapshot restore - --dry-run")
+            });
+            other_form(format!("{name} is {description}"), fix)
+        }
+        UnpackError::Ambiguous(names) => {
+            let what = format!("{name} holds more than one snapshot");
+            other_form(what, by_hand).because(printable(&names.join(", ")))
+        }
+        UnpackError::Unsupported(why) => {
+            other_form(format!("{name} cannot be unpacked"), by_hand).because(why)
+        }
+        UnpackError::Read(why) => {
+            let what = format!("{name} is not an intact snapshot");
+            Kind::BAD_SNAPSHOT.report(what, USE_ANOTHER).because(printable(&why.to_string()))
+        }
+        UnpackError::Write(why) => {
+            let tried: Vec<_> = directories.iter().map(|directory| quoted(directory)).collect();
+            let what = format!("there is no space to unpack {name} in {}", tried.join(", "));
+            let fix = "free space there, or set TMPDIR to a directory on another file system";
+            Kind::NO_SPACE.report(what, fix).because(why)
+        }
+    }
+}
+
+/// Reports a file that may be intact, in a form that cannot be read here.
+fn other_form(what: String, fix: impl Into<String>) -> Report {
+    Kind::SNAPSHOT_FORM.report(what, fix)
+}

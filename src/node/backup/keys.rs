@@ -1,0 +1,129 @@
+//! The keys of a snapshot that a restore looks at: all of them to count them, and those of kat.
+//!
+//! The restored store keeps the UID, the name and the configuration of the cluster as they are
+//! now. Keys of kat that have a lease do not survive a restore: they say which node leads, or what
+//! a machine has to do, and were right only when the snapshot was made.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
+
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
+use kat_core::store::KeyVersion;
+use kat_proto::mvccpb::KeyValue;
+
+/// The beginning of all keys of kat.
+const PREFIX: &[u8] = b"/kat/";
+
+/// The keys that live at the end of a snapshot.
+#[derive(Default)]
+pub(crate) struct Keys {
+    /// A number for each key, which takes less memory than the key.
+    alive: HashSet<u64>,
+    hasher: RandomState,
+    /// The keys of the cluster, and those that have a lease.
+    kat: BTreeMap<Vec<u8>, KeyValue>,
+}
+
+impl Keys {
+    /// Takes a change. Changes come in the order of their revisions.
+    pub(crate) fn take(&mut self, row: KeyVersion<'_>) {
+        let key = self.hasher.hash_one(row.key);
+        if row.version == 0 {
+            self.alive.remove(&key);
+        } else {
+            self.alive.insert(key);
+        }
+        if !row.key.starts_with(PREFIX) {
+            return;
+        }
+        let names = [CLUSTER_UID, CLUSTER_NAME, CLUSTER_CONFIG];
+        let is_needed = row.lease != 0 || names.iter().any(|name| name.as_bytes() == row.key);
+        if row.version == 0 || !is_needed {
+            self.kat.remove(row.key);
+            return;
+        }
+        let kv = KeyValue {
+            key: row.key.to_vec().into(),
+            value: row.value.to_vec().into(),
+            create_revision: row.create_revision,
+            mod_revision: 0,
+            version: row.version,
+            lease: row.lease,
+        };
+        self.kat.insert(row.key.to_vec(), kv);
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.alive.len() as u64
+    }
+
+    /// The value of one of the keys of the cluster.
+    pub(crate) fn text(&self, key: &str) -> Option<String> {
+        let kv = self.kat.get(key.as_bytes())?;
+        Some(String::from_utf8_lossy(&kv.value).into_owned())
+    }
+
+    /// The changes with which the restored store begins, so that it belongs to this cluster.
+    pub(crate) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
+        let wanted = [
+            (CLUSTER_UID, &cluster.uid),
+            (CLUSTER_NAME, &cluster.stored.name),
+            (CLUSTER_CONFIG, &cluster.stored.cluster_json),
+        ];
+        let is_wanted = |kv: &KeyValue| wanted.iter().any(|(key, _)| key.as_bytes() == kv.key);
+        let leased = self.kat.values().filter(|kv| !is_wanted(kv));
+        let mut changes: Vec<_> = leased.map(|kv| KeyValue { version: 0, ..kv.clone() }).collect();
+        for (key, value) in wanted {
+            let held = self.kat.get(key.as_bytes()).cloned().unwrap_or_default();
+            if held.value != value.as_bytes() {
+                changes.push(KeyValue {
+                    key: key.to_owned().into(),
+                    value: value.clone().into(),
+                    version: held.version + 1,
+                    lease: 0,
+                    ..held
+                });
+            }
+        }
+        changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_server::config::Stored;
+
+    fn row<'a>(key: &'a str, value: &'a str, version: i64, lease: i64) -> KeyVersion<'a> {
+        let (key, value) = (key.as_bytes(), value.as_bytes());
+        KeyVersion { key, value, create_revision: 5, version, lease }
+    }
+
+    #[test]
+    fn the_cluster_stays_and_leased_keys_of_kat_go() {
+        let mut keys = Keys::default();
+        for row in [
+            row("a", "1", 1, 7),
+            row("b", "1", 1, 0),
+            row("b", "", 0, 0),
+            row(CLUSTER_UID, "old", 1, 0),
+            row(CLUSTER_NAME, "home", 1, 0),
+            row("/kat/leader_election/7", "node-a", 1, 7),
+            row("/kat/orders/1", "reboot", 1, 8),
+            row("/kat/orders/1", "reboot", 2, 0),
+        ] {
+            keys.take(row);
+        }
+        assert_eq!(keys.count(), 5);
+        assert_eq!(keys.text(CLUSTER_UID).as_deref(), Some("old"));
+        let stored = Stored { name: "home".into(), cluster_json: "{}".into() };
+        let changes = keys.changes(&Cluster { uid: "new".into(), stored });
+        let told: Vec<_> = changes
+            .iter()
+            .map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.version))
+            .collect();
+        let told: Vec<_> = told.iter().map(|(key, version)| (key.as_str(), *version)).collect();
+        let expected = [("/kat/leader_election/7", 0), (CLUSTER_UID, 2), (CLUSTER_CONFIG, 1)];
+        assert_eq!(told, expected);
+    }
+}

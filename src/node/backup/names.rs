@@ -1,0 +1,170 @@
+//! The names of backups: `home_7f3c2a1b_node-a_20261222T214700Z_r88102.db`.
+//!
+//! The parts are the cluster, the beginning of its UID, the node, the time and the revision. So
+//! several nodes can share a directory, and the files of an older cluster of the same name belong
+//! to that cluster. Names are compared, and files are not opened here.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+use crate::data_dir::state_file::Record;
+
+/// The ending of a backup.
+const ENDING: &str = ".db";
+/// The ending of a file that is being written.
+const PARTIAL: &str = ".part";
+/// The form of the time.
+const TIME: &str = "%Y%m%dT%H%M%SZ";
+/// How much of the UID is in the name.
+const UID_LENGTH: usize = 8;
+
+/// The node whose store a backup holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Owner {
+    pub(crate) cluster: String,
+    pub(crate) uid: String,
+    pub(crate) node: String,
+}
+
+/// A file with the name of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Backup {
+    pub(crate) path: PathBuf,
+    pub(crate) owner: Owner,
+    pub(crate) time: Timestamp,
+    pub(crate) revision: i64,
+}
+
+impl Owner {
+    /// The node of a record.
+    pub(crate) fn of(record: &Record) -> Owner {
+        let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_LENGTH);
+        Owner {
+            cluster: record.cluster_name.clone(),
+            uid: uid.collect(),
+            node: record.node_name.clone(),
+        }
+    }
+
+    fn prefix(&self) -> String {
+        let Owner { cluster, uid, node } = self;
+        format!("{cluster}_{uid}_{node}_")
+    }
+
+    /// The name of a backup that was begun at this time.
+    pub(crate) fn file(&self, time: Timestamp, revision: i64) -> String {
+        format!("{}{}_r{revision}{ENDING}", self.prefix(), time.strftime(TIME))
+    }
+
+    /// The name under which it is written.
+    pub(crate) fn partial_file(&self, time: Timestamp) -> String {
+        format!("{}{}{PARTIAL}", self.prefix(), time.strftime(TIME))
+    }
+
+    /// The unfinished files of this node in a directory.
+    pub(crate) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        let is_partial = |name: &str| {
+            let time =
+                name.strip_prefix(&self.prefix()).and_then(|rest| rest.strip_suffix(PARTIAL));
+            time.and_then(parse_time).is_some()
+        };
+        let names = names(directory)?.into_iter().filter(|name| is_partial(name));
+        Ok(names.map(|name| directory.join(name)).collect())
+    }
+
+    /// The backups of this node in a directory, the newest first.
+    pub(crate) fn backups(&self, directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
+        let mut found = all(directory, now)?;
+        found.retain(|backup| backup.owner == *self);
+        Ok(found)
+    }
+}
+
+/// All files of a directory with the name of a backup, the newest first. Those from the future come
+/// last: the clock was wrong when they were made, and nothing tells how old they are.
+pub(crate) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
+    let names = names(directory)?;
+    let mut found: Vec<_> = names.iter().filter_map(|name| parse(directory, name)).collect();
+    let rank = |backup: &Backup| (backup.time <= now, backup.time, backup.revision);
+    found.sort_by(|a, b| (rank(b), &b.path).cmp(&(rank(a), &a.path)));
+    Ok(found)
+}
+
+/// The names in a directory; none if it does not exist.
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        names.extend(entry?.file_name().into_string());
+    }
+    Ok(names)
+}
+
+/// Reads the name of a backup. Clusters and nodes have no underscore in their names.
+fn parse(directory: &Path, name: &str) -> Option<Backup> {
+    let parts: Vec<&str> = name.strip_suffix(ENDING)?.split('_').collect();
+    let [cluster, uid, node, time, revision] = parts[..] else { return None };
+    let owner = Owner { cluster: cluster.into(), uid: uid.into(), node: node.into() };
+    let revision = revision.strip_prefix('r')?.parse().ok()?;
+    Some(Backup { path: directory.join(name), owner, time: parse_time(time)?, revision })
+}
+
+/// Reads the name of a backup, or of a compressed copy of one, such as `NAME.db.gz`.
+pub(crate) fn parse_copy(path: &Path) -> Option<Backup> {
+    let (stem, _) = path.file_name()?.to_str()?.rsplit_once(ENDING)?;
+    let backup = parse(Path::new(""), &format!("{stem}{ENDING}"))?;
+    Some(Backup { path: path.to_owned(), ..backup })
+}
+
+fn parse_time(text: &str) -> Option<Timestamp> {
+    let time = DateTime::strptime(TIME, text).ok()?;
+    TimeZone::UTC.to_timestamp(time).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_are_found_by_their_names() {
+        let folder = tempfile::tempdir().unwrap();
+        let owner = |node: &str| Owner {
+            cluster: "my-home".into(),
+            uid: "7f3c2a1b".into(),
+            node: node.into(),
+        };
+        let time = |second| Timestamp::from_second(second).unwrap();
+        let first = owner("node-a").file(time(1_800_000_000), 7);
+        assert_eq!(first, "my-home_7f3c2a1b_node-a_20270115T080000Z_r7.db");
+        let names = [
+            first,
+            owner("node-a").file(time(1_800_000_060), 9),
+            owner("node-b").file(time(1_800_000_090), 8),
+            owner("node-a").partial_file(time(1_800_000_090)),
+            "manual.db".into(),
+            "a_b_c_d_e.db".into(),
+        ];
+        for name in &names {
+            fs::write(folder.path().join(name), "").unwrap();
+        }
+        let now = time(1_800_000_100);
+        let revisions = |now| {
+            let backups = owner("node-a").backups(folder.path(), now).unwrap();
+            backups.iter().map(|backup| backup.revision).collect::<Vec<_>>()
+        };
+        assert_eq!(revisions(now), [9, 7]);
+        assert_eq!(revisions(time(1_800_000_030)), [7, 9], "the newest one is not of the future");
+        assert_eq!(all(folder.path(), now).unwrap()[0].owner, owner("node-b"));
+        let partial = owner("node-a").partial_files(folder.path()).unwrap();
+        assert_eq!(partial, [folder.path().join(&names[3])]);
+        assert_eq!(all(&folder.path().join("absent"), now).unwrap(), []);
+    }
+}

@@ -1,0 +1,71 @@
+//! Gives new files to the user who runs the node.
+//!
+//! An operator often runs commands as root, while the node has a user of its own, which could
+//! neither read a backup nor open a store that belongs to root.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
+use std::path::Path;
+
+use rustix::process::geteuid;
+
+use kat_server::errors::{Report, disk};
+use kat_server::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
+
+/// The owner and the group of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct User {
+    uid: u32,
+    gid: u32,
+}
+
+impl User {
+    /// Returns the owner of a path, or of its nearest existing parent.
+    pub(crate) fn of(path: &Path) -> io::Result<User> {
+        let found = path.ancestors().find_map(|at| fs::metadata(at).ok());
+        let found = found.map_or_else(|| fs::metadata("."), Ok)?;
+        Ok(User { uid: found.uid(), gid: found.gid() })
+    }
+
+    /// Tells whether this process is root, and this user is not.
+    pub(crate) fn is_served_by_root(self) -> bool {
+        geteuid().is_root() && self.uid != 0
+    }
+
+    /// Gives root's files at and below a path to this user. Other users have nothing to give.
+    /// Links are not followed, and files with further hard links stay as they are.
+    pub(crate) fn give(self, path: &Path) -> io::Result<()> {
+        if !geteuid().is_root() {
+            return Ok(());
+        }
+        let found = fs::symlink_metadata(path)?;
+        if found.is_dir() {
+            for entry in fs::read_dir(path)? {
+                self.give(&entry?.path())?;
+            }
+        }
+        let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
+        match is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
+            true => lchown(path, Some(self.uid), Some(self.gid)),
+            false => Ok(()),
+        }
+    }
+
+    /// Creates a private directory and its missing parents, which this user then owns.
+    pub(crate) fn create(self, directory: &Path) -> io::Result<()> {
+        let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
+        let missing: Vec<_> = missing.collect();
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        missing.last().map_or(Ok(()), |outermost| self.give(outermost))
+    }
+}
+
+/// Gives the store, the record and the lock in a data directory to the owner of that directory.
+pub(crate) fn give_back(data_dir: &Path) -> Result<(), Report> {
+    let user = User::of(data_dir).map_err(|why| disk("read", data_dir, &why))?;
+    // The `.` leads through a link.
+    let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
+    let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());
+    paths.try_for_each(|path| user.give(&path).map_err(|why| disk("hand over", &path, &why)))
+}

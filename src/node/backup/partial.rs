@@ -1,0 +1,176 @@
+//! [`Partial`]: a file that gets its name when it is complete.
+//!
+//! Until then it has another name, and is locked. After a crash the lock is free, which tells
+//! such a file from one that a process is still writing.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
+use rustix::io::Errno;
+
+use super::names::Owner;
+use kat_core::engine::synced::sync_directory;
+use kat_server::errors::{Kind, Report};
+
+/// Without locks, a file that was not written for this long counts as left by a crash.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+/// How often, and after which pause, a backup tries another name.
+const NAME_ATTEMPTS_MAX: usize = 50;
+const NAME_PAUSE: Duration = Duration::from_millis(200);
+
+/// A file that is being written; it is removed with the value.
+pub(crate) struct Partial {
+    file: File,
+    path: PathBuf,
+}
+
+impl Partial {
+    /// Creates a file with mode 0600. It takes the place of one that was left by a crash.
+    pub(crate) fn create(path: PathBuf) -> io::Result<Partial> {
+        remove_abandoned(&path)?;
+        let mut options = File::options();
+        let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        let partial = Partial { file, path };
+        match flock(&partial.file, FlockOperation::NonBlockingLockExclusive) {
+            Err(why) if !is_unsupported(why) => Err(why.into()),
+            _ => Ok(partial),
+        }
+    }
+
+    /// Creates the file for a backup, and returns the time in its name. Names have whole seconds,
+    /// so this blocks until the next one if the node or a command has used the present one.
+    pub(crate) fn of_backup(directory: &Path, owner: &Owner) -> io::Result<(Partial, Timestamp)> {
+        for _ in 0..NAME_ATTEMPTS_MAX {
+            let time = Timestamp::now();
+            match Partial::create(directory.join(owner.partial_file(time))) {
+                Ok(partial) => {
+                    let backups = owner.backups(directory, time)?;
+                    if backups.iter().all(|it| it.time.as_second() != time.as_second()) {
+                        return Ok((partial, time));
+                    }
+                }
+                Err(why) if why.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(why) => return Err(why),
+            }
+            thread::sleep(NAME_PAUSE);
+        }
+        Err(io::ErrorKind::AlreadyExists.into())
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Gives the file its name, which no other file may have. It was synced before.
+    pub(crate) fn publish(self, path: &Path) -> io::Result<()> {
+        rename_new(&self.path, path)?;
+        sync_parent(path)
+    }
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        // A file that was published is not there any more.
+        fs::remove_file(&self.path).ok();
+    }
+}
+
+/// Removes an unfinished file, unless a process is still writing it.
+pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
+    // NFS gives an exclusive lock only for a file that is open for writing.
+    let file = match File::options().write(true).open(path) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => file?,
+    };
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => fs::remove_file(path),
+        Err(Errno::WOULDBLOCK) => Ok(()),
+        Err(why) if is_unsupported(why) => {
+            let idle = file.metadata()?.modified()?.elapsed().unwrap_or_default();
+            if idle > ABANDONED_AFTER { fs::remove_file(path) } else { Ok(()) }
+        }
+        Err(why) => Err(why.into()),
+    }
+}
+
+/// Tells whether a file system lacks an operation, as network shares and FUSE mounts often do.
+fn is_unsupported(why: Errno) -> bool {
+    matches!(why, Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::NOLCK)
+}
+
+/// Renames a file or a directory, unless the new name exists.
+fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // Some file systems cannot do both at once.
+        Err(why) if is_unsupported(why) => match to.try_exists()? {
+            true => Err(io::ErrorKind::AlreadyExists.into()),
+            false => fs::rename(from, to),
+        },
+        renamed => Ok(renamed?),
+    }
+}
+
+/// Makes a new name durable, if the file system can sync a directory and this user can open it.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    match sync_directory(parent.unwrap_or(Path::new("."))) {
+        Err(why) if why.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(why) if Errno::from_io_error(&why).is_some_and(is_unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Reports that a snapshot cannot be written.
+pub(crate) fn cannot_write(path: &Path, why: &io::Error) -> Report {
+    let (kind, fix) = match why.kind() {
+        io::ErrorKind::AlreadyExists => (Kind::FILE_EXISTS, "name another file, or remove it"),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+            (Kind::NO_ACCESS, "give this user write permission there, or name another file")
+        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            (Kind::NO_SPACE, "free space on that file system, or name a file on another one")
+        }
+        io::ErrorKind::NotFound => (Kind::IO, "create the directory, or name another file"),
+        _ => (Kind::IO, "check the file system, or name another file"),
+    };
+    kind.report(format!("cannot write {}", path.display()), fix).because(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn a_file_appears_when_it_is_complete() {
+        let folder = tempfile::tempdir().unwrap();
+        let [part, name] = ["a.part", "a"].map(|name| folder.path().join(name));
+        fs::write(&part, "left by a crash").unwrap();
+        let partial = Partial::create(part.clone()).unwrap();
+        partial.file().write_all(b"new").unwrap();
+        remove_abandoned(&part).unwrap();
+        assert!(part.exists(), "it is being written");
+        assert!(Partial::create(part.clone()).is_err(), "one process at a time writes it");
+        partial.publish(&name).unwrap();
+        assert_eq!(fs::read(&name).unwrap(), b"new");
+        assert!(!part.exists());
+
+        let partial = Partial::create(part.clone()).unwrap();
+        let refused = partial.publish(&name).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&name).unwrap(), b"new", "an existing file stays");
+        assert!(!part.exists(), "what is not published is removed");
+    }
+}

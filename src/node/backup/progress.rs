@@ -1,0 +1,110 @@
+//! [`Progress`]: how far a long command is, for the operator, and the request to stop it.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use kat_server::errors::{Kind, Report};
+
+/// The progress of a command; clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Progress {
+    /// What the command does now.
+    step: Arc<Mutex<&'static str>>,
+    done: Arc<AtomicU64>,
+    total: Arc<AtomicU64>,
+    stop: CancellationToken,
+}
+
+impl Progress {
+    /// What the command does now, such as `Saving`, with the bytes that are done and all bytes;
+    /// `None` before the first step.
+    pub fn now(&self) -> Option<(&'static str, u64, u64)> {
+        let step = Some(*self.step.lock()).filter(|step| !step.is_empty())?;
+        let total = self.total.load(Ordering::Relaxed);
+        Some((step, self.done.load(Ordering::Relaxed).min(total), total))
+    }
+
+    /// Asks the command to stop. It undoes what it has begun.
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+
+    /// Begins a step of so many bytes.
+    pub(crate) fn begin(&self, step: &'static str, total: u64) {
+        let mut current = self.step.lock();
+        self.done.store(0, Ordering::Relaxed);
+        self.total.store(total, Ordering::Relaxed);
+        *current = step;
+    }
+
+    /// Counts bytes. Fails if the command has to stop.
+    pub(crate) fn advance(&self, bytes: usize) -> io::Result<()> {
+        self.done.fetch_add(bytes as u64, Ordering::Relaxed);
+        // `Interrupted` would make the caller try again.
+        if self.has_stopped() { Err(io::Error::other("it was interrupted")) } else { Ok(()) }
+    }
+
+    /// Tells whether the command has to stop.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
+    /// Returns when the command has to stop.
+    pub(crate) async fn stopped(&self) {
+        self.stop.cancelled().await;
+    }
+
+    /// Stops the command when the value is dropped.
+    pub(crate) fn drop_guard(&self) -> DropGuard {
+        self.stop.clone().drop_guard()
+    }
+
+    /// Returns this report, or that the command was interrupted if that is the reason.
+    pub(crate) fn or_interrupted(&self, report: Report) -> Report {
+        if self.has_stopped() { interrupted() } else { report }
+    }
+
+    /// Reads a file from its beginning, and counts what is read. Several readers of a file do not
+    /// disturb each other.
+    pub(crate) fn reader<'a>(&self, file: &'a File) -> Counted<'a> {
+        Counted { file, position: 0, progress: self.clone() }
+    }
+}
+
+pub(crate) fn interrupted() -> Report {
+    Kind::INTERRUPTED.report("interrupted: nothing was changed", "run the same command again")
+}
+
+/// A file that counts what is read of it.
+pub(crate) struct Counted<'a> {
+    file: &'a File,
+    position: u64,
+    progress: Progress,
+}
+
+impl Read for Counted<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(bytes, self.position)?;
+        self.position += length as u64;
+        self.progress.advance(length)?;
+        Ok(length)
+    }
+}
+
+impl Seek for Counted<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let moved = match to {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::End(more) => self.file.metadata()?.len().checked_add_signed(more),
+            SeekFrom::Current(more) => self.position.checked_add_signed(more),
+        };
+        self.position = moved.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
+    }
+}

@@ -1,0 +1,187 @@
+//! Deletes old backups when their space is needed: for a new backup, for a snapshot from the raft
+//! leader, or for the store itself. The newest intact backup always stays.
+
+use std::cmp::Reverse;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use jiff::Timestamp;
+
+use super::check::{Hash, check};
+use super::directory;
+use super::names::{Backup, Owner};
+use super::progress::Progress;
+use super::retention::Retention;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::state_file::{Contents, inspect};
+use crate::space::are_on_one_disk;
+use kat_server::config::Spec;
+
+/// Deletes backups on the disk of the store, if that makes `missing` zero. Returns whether it is.
+/// This blocks: it reads a backup, on a disk that may not answer.
+pub(crate) fn reclaim(
+    paths: &Paths,
+    spec: &Spec,
+    missing: impl Fn() -> io::Result<u64>,
+    is_space_held: &mut bool,
+) -> io::Result<bool> {
+    let is_intact = |backup: &Backup| {
+        let (path, progress) = (&backup.path, Progress::default());
+        File::open(path)
+            .is_ok_and(|file| check(path, &file, Hash::Required, &progress, &mut |_| {}).is_ok())
+    };
+    let backups = beside_the_store(paths)?;
+    make_space(&backups, Retention::of(spec), missing, is_intact, is_space_held)
+}
+
+/// Returns the bytes that [`reclaim`] can free.
+pub(crate) fn reclaimable(paths: &Paths) -> u64 {
+    let backups = beside_the_store(paths).unwrap_or_default();
+    backups.iter().skip(1).map(bytes).sum()
+}
+
+/// The backups of this node, the newest first; none if they are on another disk than the store.
+fn beside_the_store(paths: &Paths) -> io::Result<Vec<Backup>> {
+    let directory = directory::own(paths);
+    match inspect(&paths.data_dir) {
+        Ok(Contents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
+            Owner::of(&record).backups(&directory, Timestamp::now())
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn bytes(backup: &Backup) -> u64 {
+    fs::metadata(&backup.path).map_or(0, |metadata| metadata.len())
+}
+
+/// Deletes backups if bytes are missing, and returns whether none are missing then.
+///
+/// Where snapshots of the file system or hard links keep the files, that frees nothing. Then no
+/// more are deleted until there is enough space: each attempt would delete some, and all history
+/// would be lost for nothing.
+pub(crate) fn make_space(
+    backups: &[Backup],
+    retention: Retention,
+    missing: impl Fn() -> io::Result<u64>,
+    is_intact: impl FnMut(&Backup) -> bool,
+    is_space_held: &mut bool,
+) -> io::Result<bool> {
+    let bytes = missing()?;
+    if bytes == 0 || *is_space_held {
+        *is_space_held = bytes > 0;
+        return Ok(bytes == 0);
+    }
+    let Some(expendable) = expendable(backups, retention, bytes, is_intact) else {
+        return Ok(false);
+    };
+    let (event, count) = ("backups_deleted", expendable.len());
+    tracing::warn!(event, count, "the disk of backups is full: deleting old ones");
+    if !expendable.into_iter().all(delete) {
+        return Ok(false);
+    }
+    *is_space_held = missing()? > 0;
+    Ok(!*is_space_held)
+}
+
+/// The backups to delete for so many bytes; `None` if all would not do. Those that retention would
+/// keep go as well, because the node cannot go on without space. Only the newest one
+/// that is intact stays in any case.
+fn expendable(
+    backups: &[Backup],
+    retention: Retention,
+    missing: u64,
+    mut is_intact: impl FnMut(&Backup) -> bool,
+) -> Option<Vec<&Path>> {
+    let sizes: Vec<u64> = backups.iter().map(bytes).collect();
+    // One stays. To find out which, files are read as a whole.
+    if sizes.iter().sum::<u64>() - sizes.iter().min()? < missing {
+        return None;
+    }
+    // By revision, which no wrong clock changes.
+    let mut newest: Vec<_> = backups.iter().collect();
+    newest.sort_by_key(|backup| Reverse(backup.revision));
+    let intact = newest.into_iter().find(|backup| is_intact(backup))?;
+    let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
+    let (mut freed, mut expendable) = (0, Vec::new());
+    for at in retention.expendable(&times) {
+        if freed < missing && backups[at].path != intact.path {
+            freed += sizes[at];
+            expendable.push(backups[at].path.as_path());
+        }
+    }
+    (freed >= missing).then_some(expendable)
+}
+
+pub(crate) fn delete(path: &Path) -> bool {
+    let (deleted, file) = (fs::remove_file(path), path.display().to_string());
+    match &deleted {
+        Ok(()) => tracing::debug!(file, "deleted an old backup"),
+        Err(why) => tracing::warn!(file, %why, "cannot delete an old backup"),
+    }
+    deleted.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RETENTION: Retention = Retention { keep: 48, daily: 7, weekly: 4 };
+
+    /// Makes six files of 1000 bytes, and returns a function that lists those that are left.
+    fn six_backups(folder: &Path) -> impl Fn() -> Vec<Backup> {
+        let owner = Owner { cluster: "home".into(), uid: "7f3c2a1b".into(), node: "a".into() };
+        let now = Timestamp::from_second(1_800_000_000).unwrap();
+        for age in 0..6 {
+            let time = Timestamp::from_second(now.as_second() - 60 * age).unwrap();
+            fs::write(folder.join(owner.file(time, 100 - age)), [0; 1000]).unwrap();
+        }
+        let folder = folder.to_owned();
+        move || owner.backups(&folder, now).unwrap()
+    }
+
+    #[test]
+    fn old_backups_make_space_for_a_new_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let list = six_backups(folder.path());
+        let make = |missing: u64, damaged: i64| {
+            let backups = list();
+            let freed = || 1000 * (backups.len() - list().len()) as u64;
+            let missing = || Ok(missing.saturating_sub(freed()));
+            let is_intact = |backup: &Backup| backup.revision != damaged;
+            let made = make_space(&backups, RETENTION, missing, is_intact, &mut false).unwrap();
+            (made, list().iter().map(|backup| backup.revision).collect::<Vec<_>>())
+        };
+        assert_eq!(make(1500, 0), (true, vec![100, 99, 98, 97]));
+        assert_eq!(make(3001, 0), (false, vec![100, 99, 98, 97]), "it would be of no use");
+        assert_eq!(make(3000, 100), (true, vec![99]), "the newest one is damaged");
+        assert_eq!(make(1, 0), (false, vec![99]));
+    }
+
+    #[test]
+    fn backups_stay_while_their_deletion_frees_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let list = six_backups(folder.path());
+        let mut is_space_held = false;
+        let mut make = |missing: u64| {
+            let missing = || Ok(missing);
+            let made = make_space(&list(), RETENTION, missing, |_| true, &mut is_space_held);
+            (made.unwrap(), list().len())
+        };
+        assert_eq!(make(1500), (false, 4));
+        assert_eq!(make(1500), (false, 4), "the next ones would be deleted for nothing, too");
+        assert_eq!(make(0), (true, 4), "the operator has freed space");
+        assert_eq!(make(1), (false, 3));
+    }
+
+    #[test]
+    fn backups_that_are_too_small_in_any_case_are_not_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let backups = six_backups(folder.path())();
+        let read = |_: &Backup| unreachable!("one of them stays, and the others are too small");
+        assert_eq!(expendable(&backups, RETENTION, 5001, read), None);
+        assert_eq!(expendable(&[], RETENTION, 1, read), None);
+        assert_eq!(expendable(&backups, RETENTION, 5000, |_| true).unwrap().len(), 5);
+    }
+}

@@ -1,0 +1,53 @@
+//! Finds the highest revision that clients may have seen before a restore.
+//!
+//! The restored store must begin above it. Otherwise a watcher that resumes waits for a revision
+//! in the future, and misses all changes up to there without an error. The snapshot alone does not
+//! tell: an earlier restore has raised the revision far above that of every older backup.
+
+use std::path::Path;
+use std::thread;
+
+use jiff::Timestamp;
+
+use super::names::{Owner, all};
+use super::routes::REVISION_PATH;
+use crate::admin::Admin;
+use crate::data_dir::state_file::Record;
+use crate::options::replica_options;
+use kat_server::config::Config;
+use kat_server::member::{Lock, StoppedMember};
+
+/// How far the revision is raised: more than a busy cluster writes between a backup and its
+/// restore. The documentation of etcd recommends the same number.
+pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+
+/// The highest revision that a restore starts from, and the most that it adds. The store needs
+/// room above their sum.
+pub(crate) const REVISION_MAX: i64 = i64::MAX / 8;
+
+/// Returns the revision of the store in a data directory, unless it cannot be read: a damaged
+/// store is a reason to restore, and must not prevent it.
+pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
+    if Lock::check_free(data_dir).is_err() {
+        return of_running_node(data_dir);
+    }
+    let member = StoppedMember::open(data_dir, &replica_options(config, data_dir)).ok()?;
+    Some(member.reader.revision())
+}
+
+/// Asks the node, for a dry run. The caller may be inside a runtime, so another thread asks.
+fn of_running_node(data_dir: &Path) -> Option<i64> {
+    let ask = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        runtime.block_on(Admin::of(data_dir).get(REVISION_PATH)).ok()
+    };
+    thread::scope(|scope| scope.spawn(ask).join().ok()?)
+}
+
+/// Returns the highest revision in the names of the cluster's backups, which outlive the store.
+pub(crate) fn of_backups(directory: &Path, record: &Record) -> Option<i64> {
+    let uid = Owner::of(record).uid;
+    let backups = all(directory, Timestamp::now()).ok()?.into_iter();
+    let revisions = backups.filter(|backup| backup.owner.uid == uid).map(|backup| backup.revision);
+    revisions.filter(|revision| *revision <= REVISION_MAX).max()
+}

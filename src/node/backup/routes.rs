@@ -1,0 +1,76 @@
+//! The admin socket route that streams a snapshot to `kat-agent snapshot save`.
+//!
+//! A thread writes the database into a short queue, and waits there for the command. Nothing is
+//! written to disk, and writes to the store go on. The command adds the hash.
+
+use std::io::{self, BufWriter, Write};
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::write::in_background;
+use crate::admin::Refusal;
+use crate::context::node::NodeContext;
+use kat_server::errors::Kind;
+
+/// The path of the route.
+pub(crate) const PATH: &str = "/snapshot";
+/// The route with the revision of the store.
+pub(crate) const REVISION_PATH: &str = "/snapshot/revision";
+/// The header with the size of the database.
+pub(crate) const SIZE: &str = "kat-snapshot-bytes";
+
+/// Bytes of a piece.
+const PIECE_BYTES: usize = 256 << 10;
+/// Pieces that wait for the command; then the thread waits.
+const PIECES_MAX: usize = 8;
+
+/// The routes of this module.
+pub(crate) fn routes() -> Router<NodeContext> {
+    let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
+    Router::new().route(PATH, get(snapshot)).route(REVISION_PATH, get(revision))
+}
+
+async fn snapshot(State(local): State<NodeContext>) -> Result<Response, Refusal> {
+    let (out, pieces) = mpsc::channel(PIECES_MAX);
+    let (size, begun) = oneshot::channel();
+    let reader = local.replica.reader().clone();
+    // The thread ends with the queue; there is no result to wait for.
+    drop(in_background("kat-snapshot", move || {
+        let begin = |bytes| {
+            size.send(bytes).ok();
+            BufWriter::with_capacity(PIECE_BYTES, Pieces(out.clone()))
+        };
+        let written = reader.snapshot(begin).and_then(|mut out| out.flush());
+        if let Err(why) = written {
+            // The command gets the reason, unless it has ended.
+            out.blocking_send(Err(why)).ok();
+        }
+    }));
+    let bytes: u64 = begun.await.map_err(|_ended| {
+        Kind::STORE.report("the node cannot read its store", "read the log of the node")
+    })?;
+    let head = [(SIZE, bytes.to_string())];
+    Ok((head, Body::from_stream(ReceiverStream::new(pieces))).into_response())
+}
+
+/// Puts what is written into the queue.
+struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = Ok(Bytes::copy_from_slice(bytes));
+        self.0.blocking_send(piece).map_err(|_ended| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

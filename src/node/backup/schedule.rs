@@ -1,0 +1,430 @@
+//! Saves the store of a voter from time to time, and deletes old backups.
+//!
+//! - The pause before the first backup follows from the age of the newest one, so that restarts
+//!   do not postpone backups.
+//! - A restored store is saved at once. The name of that backup tells a later restore how high the
+//!   revision was, even if the store is lost.
+//! - A store that has not changed since its newest backup gets no new one.
+//! - A failure is logged when it begins and when its reason changes, and tried again soon.
+//! - On a full disk old backups are deleted for a new one.
+//!
+//! The disk of backups may be a remote one that does not answer. Only threads that are made for it
+//! wait for it: the status and the metrics have what was found last.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+
+use super::check::{Hash, check, drop_from_memory};
+use super::directory;
+use super::names::{Backup, Owner};
+use super::partial::{Partial, cannot_write, remove_abandoned};
+use super::progress::Progress;
+use super::reclaim::{delete, make_space};
+use super::retention::Retention;
+use super::revision::REVISIONS_SKIPPED;
+use super::write::{Paced, in_background, write_store};
+use crate::context::node::NodeContext;
+use crate::data_dir::paths::Paths;
+use crate::space::{are_on_one_disk, measure};
+use kat_core::replica::Replica;
+use kat_server::errors::{Kind, Report};
+use kat_server::member::MEMBER;
+
+/// The pause before another attempt after a failure. No interval is shorter.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The revision of a store without keys, and how often a new node looks whether it has some.
+const EMPTY_REVISION: i64 = 1;
+const LOOK_FOR_KEYS_EVERY: Duration = Duration::from_secs(1);
+/// How often the node looks for its newest backup: a command may have saved one.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// The part of a file system that backups leave free, if the store or the system is on it.
+const RESERVED_PART: u64 = 10;
+/// The most that they leave.
+const RESERVED_BYTES_MAX: u64 = 1 << 30;
+
+/// What earlier attempts of this process have found.
+#[derive(Clone, Default)]
+struct Earlier {
+    /// The backup that was read back last.
+    checked: Option<Checked>,
+    /// Whether old backups were deleted and there is still too little space.
+    is_space_held: bool,
+    /// Whether it was logged that `backupPath` belongs to another node.
+    has_given_way: bool,
+    /// The failure that was logged last, unless a backup has succeeded since.
+    failure: Option<String>,
+}
+
+/// Saves the store of this node as often as the configuration says. It never returns.
+pub(crate) async fn run(local: NodeContext) {
+    if let Err(why) = directory::record(&local.paths, &local.paths.data_dir.join(MEMBER)) {
+        tracing::debug!(%why, "cannot record the directory of backups");
+    }
+    look(&local).await;
+    // Without a quorum this ends, too, and the store can be saved all the same.
+    local.replica.ready().await.ok();
+    // A new cluster begins without keys, and an empty file is no backup.
+    while local.replica.reader().revision() <= EMPTY_REVISION {
+        tokio::time::sleep(LOOK_FOR_KEYS_EVERY).await;
+    }
+    let interval = Duration::from_secs(60 * u64::from(local.config.spec.backup_interval_minutes));
+    let restored_since = local.replica.reader().revision() - REVISIONS_SKIPPED;
+    let newest = local.memory.findings().backup;
+    let newest = newest.filter(|it| it.revision > Some(restored_since)).map(|it| it.made);
+    let first = Instant::now() + first_pause(newest, Timestamp::now(), interval);
+    let mut due = Some(first).filter(|_| !interval.is_zero());
+    if due.is_none() {
+        tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
+    }
+    let mut earlier = Earlier::default();
+    loop {
+        let pause = due.map(|due| due.saturating_duration_since(Instant::now()));
+        tokio::time::sleep(pause.map_or(LOOK_EVERY, |pause| pause.min(LOOK_EVERY))).await;
+        if due.is_some_and(|due| due <= Instant::now()) {
+            let pause = if attempt(&local, &mut earlier).await { interval } else { RETRY_AFTER };
+            due = Some(Instant::now() + pause);
+        }
+        look(&local).await;
+    }
+}
+
+/// Makes a backup if the store has changed. Returns whether there is one of the present store.
+async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
+    if local.peers.is_receiving_snapshot() {
+        // The store is about to be replaced, and the new one needs the space.
+        return false;
+    }
+    let progress = Progress::default();
+    // The thread ends soon after this task.
+    let _stop = progress.drop_guard();
+    let begin = Instant::now();
+    let (attempt, mut found) = (Attempt::new(local, progress), earlier.clone());
+    let work = move || {
+        attempt.map(|attempt| (attempt.in_own_directory(&mut found).run(&mut found), found))
+    };
+    let done = in_background("kat-backup", work).await.unwrap_or_else(|_| Err(no_thread()));
+    let outcome = done.and_then(|(outcome, found)| {
+        // An attempt that fails has found something, too.
+        *earlier = found;
+        outcome
+    });
+    let checked = match outcome {
+        Ok(Outcome::Saved(saved)) => {
+            let (file, took) = (saved.path.display().to_string(), begin.elapsed().as_millis());
+            let (revision, bytes) = (saved.revision, saved.bytes);
+            let took = format!("{took}ms");
+            tracing::info!(event = "backup", file, revision, bytes, took, "Saved a backup");
+            saved
+        }
+        Ok(Outcome::Unchanged(newest)) => {
+            tracing::debug!("the store has not changed since the last backup");
+            newest
+        }
+        Ok(Outcome::NoVoter) => return false,
+        Err(report) => {
+            log_failure(&report, &mut earlier.failure);
+            return false;
+        }
+    };
+    (earlier.checked, earlier.failure) = (Some(checked), None);
+    local.memory.note(|findings| findings.backed_up = Some(Timestamp::now()));
+    true
+}
+
+/// Finds this node's newest backup, for its status.
+async fn look(local: &NodeContext) {
+    export(local);
+    let Ok(record) = local.record() else { return };
+    let paths = Paths::clone(&local.paths);
+    let find = move || {
+        let (owner, directory) = (Owner::of(&record), directory::own(&paths));
+        if directory.is_dir() && directory::check_mounted(&directory, &paths.data_dir).is_ok() {
+            claim(&paths, &directory, &owner);
+        }
+        let newest = owner.backups(&directory, Timestamp::now())?.into_iter().next();
+        let told = newest.map(|Backup { path, time: made, revision, .. }| {
+            let (bytes, revision) = (fs::metadata(path)?.len(), Some(revision));
+            io::Result::Ok(crate::context::facts::Backup { made, bytes, revision })
+        });
+        told.transpose()
+    };
+    let Ok(Ok(newest)) = in_background("kat-backups", find).await else { return };
+    let now = Timestamp::now();
+    local.memory.note(|findings| {
+        let made = newest.as_ref().map(|backup| backup.made).filter(|made| *made <= now);
+        findings.backed_up = findings.backed_up.max(made);
+        findings.backup = newest;
+    });
+}
+
+/// Marks the directory of backups as this node's, if it is `backupPath`.
+fn claim(paths: &Paths, directory: &Path, owner: &Owner) {
+    if directory == paths.backup_path
+        && let Err(why) = directory::claim(paths, owner)
+    {
+        // A backup reports the same error.
+        tracing::debug!(%why, "cannot claim the directory of backups");
+    }
+}
+
+/// Tells Prometheus when the store was last backed up. For a node without any backup that is the
+/// time of its start, so that the first one can be late, too.
+fn export(local: &NodeContext) {
+    let interval = 60 * i64::from(local.config.spec.backup_interval_minutes);
+    let is_voter = local.replica.reader().voters().contains(&local.replica.identity().member);
+    if interval == 0 || !is_voter {
+        return;
+    }
+    let started = || Timestamp::now().as_second() - local.memory.up_seconds().cast_signed();
+    let backed_up = local.memory.findings().backed_up;
+    let (name, help) = (
+        "kat_backup_last_success_timestamp_seconds",
+        "When the newest backup was last up to date.",
+    );
+    local.api.export(name, help, backed_up.map_or_else(started, Timestamp::as_second));
+    let (name, help) = ("kat_backup_interval_seconds", "How often the store is backed up.");
+    local.api.export(name, help, interval);
+}
+
+/// Logs a failure, unless it was logged before.
+fn log_failure(report: &Report, last: &mut Option<String>) {
+    let Report { what, why, fix, .. } = report;
+    let why = why.clone().unwrap_or_default();
+    let text = format!("{what}: {why}");
+    if last.as_ref() != Some(&text) {
+        let hint = fix.as_str();
+        tracing::error!(event = "backup_failed", why, hint, "No backup of this node: {what}");
+        *last = Some(text);
+    }
+}
+
+fn no_thread() -> Report {
+    let fix = "raise the limit of processes (TasksMax= in a service unit)";
+    Kind::IO.report("cannot start a thread", fix)
+}
+
+/// The pause before the first backup of a process.
+fn first_pause(newest: Option<Timestamp>, now: Timestamp, interval: Duration) -> Duration {
+    // A backup from the future was made with a wrong clock: it counts as new.
+    let age = |newest| Duration::try_from(now.duration_since(newest)).unwrap_or_default();
+    interval.saturating_sub(newest.map_or(interval, age))
+}
+
+/// A backup that was read back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Checked {
+    path: PathBuf,
+    bytes: u64,
+    revision: i64,
+    /// Counts the changes of users and roles, which do not raise the revision.
+    auth_revision: u64,
+}
+
+/// What an attempt came to.
+enum Outcome {
+    Saved(Checked),
+    Unchanged(Checked),
+    /// A learner has no backups: its store may be far behind.
+    NoVoter,
+}
+
+/// Everything that is needed to make a backup.
+struct Attempt {
+    replica: Replica,
+    owner: Owner,
+    paths: Paths,
+    directory: PathBuf,
+    retention: Retention,
+    progress: Progress,
+}
+
+impl Attempt {
+    fn new(local: &NodeContext, progress: Progress) -> Result<Attempt, Report> {
+        Ok(Attempt {
+            replica: local.replica.clone(),
+            owner: Owner::of(&local.record()?),
+            paths: Paths::clone(&local.paths),
+            directory: local.paths.backup_path.clone(),
+            retention: Retention::of(&local.config.spec),
+            progress,
+        })
+    }
+
+    /// Turns to another directory if `backupPath` belongs to the node that this one is a copy of.
+    fn in_own_directory(self, earlier: &mut Earlier) -> Attempt {
+        let directory = directory::own(&self.paths);
+        let gives_way = directory != self.directory;
+        if gives_way && !earlier.has_given_way {
+            let (taken, own) = (self.directory.display(), directory.display());
+            tracing::warn!(
+                event = "backups_elsewhere",
+                hint =
+                    "if this node replaces that one, delete that one, and the .owner files there",
+                "{taken} has the backups of another data directory: this node saves to {own}"
+            );
+        }
+        earlier.has_given_way = gives_way;
+        Attempt { directory, ..self }
+    }
+
+    fn run(&self, earlier: &mut Earlier) -> Result<Outcome, Report> {
+        if !self.replica.reader().voters().contains(&self.replica.identity().member) {
+            return Ok(Outcome::NoVoter);
+        }
+        let failed = |why: io::Error| cannot_write(&self.directory, &why);
+        directory::check_mounted(&self.directory, &self.paths.data_dir)?;
+        // An existing directory keeps its mode: it may be shared.
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.directory);
+        created.map_err(failed)?;
+        claim(&self.paths, &self.directory, &self.owner);
+        for path in self.owner.partial_files(&self.directory).map_err(failed)? {
+            if let Err(why) = remove_abandoned(&path) {
+                // It may belong to another user, and is not in the way.
+                tracing::debug!(path = %path.display(), %why, "cannot remove an unfinished backup");
+            }
+        }
+        let backups = self.owner.backups(&self.directory, Timestamp::now()).map_err(failed)?;
+        let Earlier { checked, is_space_held, .. } = earlier;
+        let newest = backups.first().and_then(|newest| self.find_unchanged(newest, checked));
+        if let Some(newest) = newest {
+            return Ok(Outcome::Unchanged(newest));
+        }
+        let missing = || Ok(self.missing_space());
+        let is_intact = |backup: &Backup| self.read_back(backup, checked).is_some();
+        let made = make_space(&backups, self.retention, missing, is_intact, is_space_held);
+        if !made.map_err(failed)? {
+            return Err(self.too_little_space(*is_space_held));
+        }
+        let saved = self.save()?;
+        self.delete_old(&saved.path).map_err(failed)?;
+        Ok(Outcome::Saved(saved))
+    }
+
+    /// Returns the newest backup if the store has not changed since.
+    fn find_unchanged(&self, newest: &Backup, last: &mut Option<Checked>) -> Option<Checked> {
+        let reader = self.replica.reader();
+        if newest.revision != reader.revision() {
+            return None;
+        }
+        self.read_back(newest, last).filter(|checked| {
+            (checked.revision, checked.auth_revision) == (reader.revision(), reader.auth_revision())
+        })
+    }
+
+    /// Returns what a backup holds, unless it is damaged. The last one is not read again. Others
+    /// were made before this process started, and may have been damaged since.
+    fn read_back(&self, backup: &Backup, last: &mut Option<Checked>) -> Option<Checked> {
+        if last.as_ref().is_none_or(|last| last.path != backup.path) {
+            let file = fs::File::open(&backup.path).ok()?;
+            let bytes = file.metadata().ok()?.len();
+            let checked =
+                check(&backup.path, &file, Hash::Required, &self.progress, &mut |_| {}).ok()?;
+            let (revision, auth_revision) = (checked.revision, checked.auth_revision);
+            *last = Some(Checked { path: backup.path.clone(), bytes, revision, auth_revision });
+        }
+        last.clone()
+    }
+
+    /// How many bytes have to be freed for a backup that leaves the store enough space.
+    fn missing_space(&self) -> u64 {
+        // A file system that does not report its space gets the chance to take the file.
+        let Ok((size, free)) = measure(&self.directory) else { return 0 };
+        let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
+        let reserved = match self.is_beside_the_store() || is_on_root {
+            true => (size / RESERVED_PART).min(RESERVED_BYTES_MAX),
+            false => 0,
+        };
+        (self.bytes() + reserved).saturating_sub(free)
+    }
+
+    fn is_beside_the_store(&self) -> bool {
+        are_on_one_disk(&self.directory, &self.paths.data_dir)
+    }
+
+    /// About how large a backup is.
+    fn bytes(&self) -> u64 {
+        u64::try_from(self.replica.reader().sizes().in_use).unwrap_or_default()
+    }
+
+    fn too_little_space(&self, is_space_held: bool) -> Report {
+        let what = format!("{} has too little space", self.directory.display());
+        let fix = "free space there, or set backupPath to another disk";
+        // Rounded, so that a small change is not logged as another failure.
+        let why = format!("a backup takes {} MiB", self.bytes() >> 20);
+        let shared = self.is_beside_the_store();
+        let more = if shared { ", and the store is on the same disk" } else { "" };
+        let held = match is_space_held {
+            true => {
+                "; deleting old backups has not freed enough: snapshots of the file system or hard \
+                 links may keep them"
+            }
+            false => "",
+        };
+        Kind::NO_SPACE.report(what, fix).because(why + more + held)
+    }
+
+    /// Writes the store into a new file, and reads it back.
+    fn save(&self) -> Result<Checked, Report> {
+        let failed = |why: io::Error| cannot_write(&self.directory, &why);
+        let (partial, time) = Partial::of_backup(&self.directory, &self.owner).map_err(failed)?;
+        let file = partial.file();
+        write_store(self.replica.reader(), Paced::new(file), &self.progress)
+            .and_then(|()| file.sync_all())
+            .map_err(failed)?;
+        drop_from_memory(file);
+        let checked = check(partial.path(), file, Hash::Required, &self.progress, &mut |_| {})?;
+        drop_from_memory(file);
+        let bytes = file.metadata().map_err(failed)?.len();
+        let path = self.directory.join(self.owner.file(time, checked.revision));
+        partial.publish(&path).map_err(failed)?;
+        let (revision, auth_revision) = (checked.revision, checked.auth_revision);
+        Ok(Checked { path, bytes, revision, auth_revision })
+    }
+
+    /// Deletes backups of this node that are not to be kept. The new one stays, even if others
+    /// claim to be from the future.
+    fn delete_old(&self, new: &Path) -> io::Result<()> {
+        let backups = self.owner.backups(&self.directory, Timestamp::now())?;
+        let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
+        for (backup, is_kept) in backups.iter().zip(self.retention.kept(&times)) {
+            if !is_kept && backup.path != new {
+                delete(&backup.path);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_does_not_postpone_a_backup() {
+        let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
+        let now = Timestamp::from_second(1_800_000_000).unwrap();
+        let pause = |age: Option<i64>| {
+            let newest = age.map(|age| Timestamp::from_second(now.as_second() - 60 * age).unwrap());
+            first_pause(newest, now, minutes(30))
+        };
+        assert_eq!(pause(None), Duration::ZERO, "the first backup is made at once");
+        assert_eq!(pause(Some(10)), minutes(20));
+        assert_eq!(pause(Some(500)), Duration::ZERO);
+        assert_eq!(pause(Some(-500)), minutes(30), "the clock was wrong");
+    }
+
+    #[test]
+    fn a_failure_is_logged_when_its_reason_changes() {
+        let mut last = None;
+        let report = |why: &str| Kind::IO.report("it is full", "free space").because(why);
+        log_failure(&report("a"), &mut last);
+        assert_eq!(last.as_deref(), Some("it is full: a"));
+        log_failure(&report("b"), &mut last);
+        assert_eq!(last.as_deref(), Some("it is full: b"));
+    }
+}

@@ -1,0 +1,232 @@
+//! Puts a new directory in the place of the old one, which `destination.rs` has chosen.
+//!
+//! The kernel exchanges the two names in one step, so that there is always a whole directory under
+//! the name of the data directory. On a file system that cannot do that there are two steps; after
+//! a crash between them, the next restore does the second one. It knows the new directory by a
+//! name that only a complete one gets, and never looks at old directories: one of them may be
+//! years old.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::destination::candidates;
+use super::partial::sync_parent;
+use kat_server::member::MEMBER;
+
+/// The ending of a directory that is being written.
+const RESTORING: &str = "-restoring";
+/// The ending of one that is complete, while it replaces the old one in two steps.
+const REPLACING: &str = "-replacing";
+/// The ending of the directory before a restore, without the time.
+const OLD: &str = "-old-";
+
+/// A new data directory, beside the one whose place it will take. It is removed with the value.
+pub(crate) struct Replacement {
+    data_dir: PathBuf,
+    pub(crate) path: PathBuf,
+}
+
+impl Replacement {
+    /// The directory for a new member, which does not exist yet. What an interrupted restore
+    /// has left there is removed.
+    pub(crate) fn of(data_dir: &Path) -> io::Result<Replacement> {
+        remove_left(data_dir)?;
+        Ok(Replacement { data_dir: data_dir.to_owned(), path: beside(data_dir, RESTORING) })
+    }
+
+    /// Moves the new directory into place, and returns where the old one is, if there was one.
+    pub(crate) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
+        let Replacement { data_dir, path: new } = &self;
+        // A rename replaces an empty directory.
+        if !data_dir.try_exists()? || fs::read_dir(data_dir)?.next().is_none() {
+            fs::rename(new, data_dir)?;
+            sync_parent(data_dir)?;
+            return Ok(None);
+        }
+        let mut old = beside(data_dir, &format!("{OLD}{time}"));
+        // Two restores may end in the same second.
+        while old.try_exists()? {
+            old = beside(&old, "+");
+        }
+        // From here on the new directory has the name that the old one gets.
+        fs::rename(new, &old)?;
+        let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
+            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+                fs::rename(&old, new).and_then(|()| exchange_in_steps(new, data_dir, &old))
+            }
+            exchanged => exchanged.map_err(io::Error::from),
+        };
+        if let Err(why) = exchanged {
+            // If it is still there, it is the new one, which is removed with the value.
+            if !new.try_exists()? {
+                fs::rename(&old, new)?;
+            }
+            return Err(why);
+        }
+        sync_parent(data_dir)?;
+        Ok(Some(old))
+    }
+}
+
+impl Drop for Replacement {
+    fn drop(&mut self) {
+        if let Err(why) = fs::remove_dir_all(&self.path)
+            && why.kind() != io::ErrorKind::NotFound
+        {
+            let path = self.path.display().to_string();
+            tracing::warn!(path, %why, "cannot remove an unfinished directory");
+        }
+    }
+}
+
+/// Removes what an interrupted restore has left; returns whether there was anything.
+fn remove_left(data_dir: &Path) -> io::Result<bool> {
+    let mut was_there = false;
+    for left in [RESTORING, REPLACING].map(|ending| beside(data_dir, ending)) {
+        if left.try_exists()? {
+            fs::remove_dir_all(&left)?;
+            was_there = true;
+        }
+    }
+    Ok(was_there)
+}
+
+/// The same for a node that starts: it may need the space. The node holds the lock of its
+/// directory, so that no restore of it runs.
+pub(crate) fn remove_unfinished(data_dir: &Path) {
+    candidates(data_dir).iter().for_each(|directory| remove_beside(directory));
+}
+
+/// Tells whether a name in a data directory is that of an unfinished directory.
+pub(crate) fn is_unfinished(name: &str) -> bool {
+    name.strip_prefix(MEMBER) == Some(RESTORING)
+}
+
+fn remove_beside(data_dir: &Path) {
+    let path = beside(data_dir, RESTORING).display().to_string();
+    match remove_left(data_dir) {
+        Ok(false) => {}
+        Ok(true) => {
+            let text = "removed what an interrupted restore had left";
+            tracing::info!(event = "restore_removed", path, "{text}");
+        }
+        Err(why) => {
+            let hint = "remove it yourself: it may take much space";
+            let text = "cannot remove what an interrupted restore has left";
+            tracing::warn!(event = "restore_left", path, %why, hint, "{text}");
+        }
+    }
+}
+
+fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> {
+    let complete = beside(data_dir, REPLACING);
+    fs::rename(new, &complete)?;
+    let replaced = fs::rename(data_dir, old).and_then(|()| {
+        fs::rename(&complete, data_dir).or_else(|why| fs::rename(old, data_dir).and(Err(why)))
+    });
+    replaced.or_else(|why| fs::rename(&complete, new).and(Err(why)))
+}
+
+/// Completes a restore that was interrupted between the two steps. Returns whether there was one.
+/// The operator had confirmed it.
+pub(crate) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
+    for directory in candidates(data_dir) {
+        let complete = beside(&directory, REPLACING);
+        if !directory.try_exists()? && complete.try_exists()? {
+            fs::rename(&complete, &directory)?;
+            sync_parent(&directory)?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A path in the same directory, with a longer name.
+fn beside(path: &Path, ending: &str) -> PathBuf {
+    let mut name = path.to_owned().into_os_string();
+    name.push(ending);
+    name.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn make(path: &Path, content: &str) {
+        fs::create_dir_all(path).unwrap();
+        fs::write(path.join("file"), content).unwrap();
+    }
+
+    fn content(path: &Path) -> Option<String> {
+        fs::read_to_string(path.join("file")).ok()
+    }
+
+    #[test]
+    fn the_new_directory_takes_the_place_of_the_old_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let data_dir = folder.path().join("etcd");
+        let replace = |with: &str| {
+            let new = Replacement::of(&data_dir).unwrap();
+            make(&new.path, with);
+            new
+        };
+        assert_eq!(replace("first").install("1").unwrap(), None);
+        drop(replace("interrupted"));
+        assert_eq!(content(&data_dir).as_deref(), Some("first"));
+        let old = replace("second").install("2").unwrap().unwrap();
+        assert!(old.ends_with("etcd-old-2"));
+        let found = (content(&data_dir).unwrap(), content(&old).unwrap());
+        assert_eq!(found, ("second".into(), "first".into()));
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "nothing else is left");
+    }
+
+    #[test]
+    fn after_a_crash_between_the_two_steps_the_second_one_follows() {
+        let folder = tempfile::tempdir().unwrap();
+        let data_dir = folder.path().join("etcd");
+        make(&beside(&data_dir, "-old-1"), "old");
+        make(&beside(&data_dir, REPLACING), "new");
+        assert!(complete_interrupted(&data_dir).unwrap());
+        assert_eq!(content(&data_dir).as_deref(), Some("new"));
+        assert!(!complete_interrupted(&data_dir).unwrap());
+    }
+
+    #[test]
+    fn an_old_directory_never_comes_back_by_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let data_dir = folder.path().join("etcd");
+        // The operator has moved the data directory away, and a restore was killed.
+        make(&beside(&data_dir, "-old-1"), "months old");
+        make(&beside(&data_dir, RESTORING), "incomplete");
+        assert!(!complete_interrupted(&data_dir).unwrap());
+        assert!(!data_dir.exists());
+        // A crash before the first step leaves a directory that is of no use any more.
+        make(&data_dir, "present");
+        make(&beside(&data_dir, REPLACING), "new");
+        assert!(!complete_interrupted(&data_dir).unwrap());
+        remove_unfinished(&data_dir);
+        assert_eq!(content(&data_dir).as_deref(), Some("present"));
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn exchange_in_steps_keeps_both_directories() {
+        let folder = tempfile::tempdir().unwrap();
+        let [new, data_dir, old] = ["new", "etcd", "old"].map(|name| folder.path().join(name));
+        make(&data_dir, "old");
+        assert!(exchange_in_steps(&new, &data_dir, &old).is_err(), "there is no new one");
+        assert_eq!(content(&data_dir).as_deref(), Some("old"));
+        make(&new, "new");
+        make(&old, "in the way");
+        assert!(exchange_in_steps(&new, &data_dir, &old).is_err(), "the old name is taken");
+        assert_eq!((content(&data_dir), content(&new)), (Some("old".into()), Some("new".into())));
+        fs::remove_dir_all(&old).unwrap();
+        exchange_in_steps(&new, &data_dir, &old).unwrap();
+        assert_eq!(content(&data_dir).as_deref(), Some("new"));
+        assert_eq!(content(&old).as_deref(), Some("old"));
+    }
+}

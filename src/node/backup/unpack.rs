@@ -1,0 +1,281 @@
+//! Finds the snapshot in a stream, through layers of gzip, tar and zip, and copies it into a
+//! temporary file: a bbolt database cannot be read without seeking.
+//!
+//! - The temporary file has no name, so that it holds no secrets after a crash.
+//! - Nothing is extracted under the names in an archive.
+//! - Depth, entries, headers and sizes are limited, and the copy stops before its disk is full.
+//! - An archive must hold exactly one snapshot: no guess decides what is restored.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write as _};
+use std::path::PathBuf;
+
+use flate2::bufread::GzDecoder;
+use flate2::read::DeflateDecoder;
+use rawzip::{CompressionMethod, MAX_CENTRAL_DIRECTORY_RECORD_SIZE, ZipArchive};
+
+use super::form::{Foreign, Form, HEAD_BYTES};
+use super::progress::Progress;
+use super::tar_entry::{cut_off, next_entry};
+use crate::space::measure;
+
+/// Layers around a snapshot; a `.tar.gz` in a `.zip` has three.
+const DEPTH_MAX: usize = 4;
+/// Entries of all archives together.
+const ENTRIES_MAX: usize = 100_000;
+/// Bytes that are read besides the snapshot.
+const SKIPPED_BYTES_MAX: u64 = 16 << 30;
+/// A database may be twice as long as its first page declares, and this much more: the file of a
+/// member is allocated in advance.
+const SLACK_BYTES: u64 = 128 << 20;
+/// Space that the temporary file leaves on its disk, which a node may use.
+const FREE_BYTES_MIN: u64 = 48 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A snapshot that was unpacked.
+#[derive(Debug)]
+pub(super) struct Unpacked {
+    pub(super) file: File,
+    /// Its name in the innermost layer that has names.
+    pub(super) name: Option<String>,
+}
+
+/// The reason why no snapshot was unpacked.
+#[derive(Debug)]
+pub(super) enum UnpackError {
+    /// The content is neither a snapshot nor a known format.
+    NoSnapshot,
+    Foreign(Foreign),
+    /// The names of two snapshots in one archive.
+    Ambiguous([String; 2]),
+    /// An archive that is encrypted, or exceeds a limit.
+    Unsupported(String),
+    /// The input cannot be read, or a layer is cut off or corrupt.
+    Read(io::Error),
+    /// The temporary file cannot be written.
+    Write(io::Error),
+}
+
+impl From<io::Error> for UnpackError {
+    fn from(why: io::Error) -> UnpackError {
+        match why.kind() {
+            io::ErrorKind::Unsupported => UnpackError::Unsupported(why.to_string()),
+            _ => UnpackError::Read(why),
+        }
+    }
+}
+
+impl From<rawzip::Error> for UnpackError {
+    fn from(why: rawzip::Error) -> UnpackError {
+        UnpackError::Read(io::Error::other(format!("zip: {why}")))
+    }
+}
+
+type Outcome = Result<Unpacked, UnpackError>;
+
+/// Unpacks one input.
+pub(super) struct Unpacker<'a> {
+    /// Directories for temporary files; the first one with enough space is used.
+    directories: &'a [PathBuf],
+    progress: &'a Progress,
+    entries: usize,
+    skipped_bytes: u64,
+}
+
+impl<'a> Unpacker<'a> {
+    pub(super) fn new(directories: &'a [PathBuf], progress: &'a Progress) -> Unpacker<'a> {
+        Unpacker { directories, progress, entries: 0, skipped_bytes: 0 }
+    }
+
+    /// Unpacks a stream, which is inside `depth` layers.
+    pub(super) fn stream(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+        let mut head = Vec::new();
+        input.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+        let mut input = head.as_slice().chain(input);
+        match Form::of(&head) {
+            Form::Database(bytes) => {
+                let limit = bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
+                Ok(Unpacked { file: self.copy(&mut input, bytes, limit)?, name: None })
+            }
+            Form::Foreign(foreign) => Err(UnpackError::Foreign(foreign)),
+            Form::Unknown => Err(UnpackError::NoSnapshot),
+            _ if depth >= DEPTH_MAX => Err(too_many(&format!("{DEPTH_MAX} layers"))),
+            Form::Gzip => self.gzip(&mut input, depth + 1),
+            Form::Tar => self.tar(&mut input, depth + 1),
+            Form::Zip => {
+                // The directory of a zip archive is at its end.
+                let file = self.copy(&mut input, 0, u64::MAX)?;
+                self.zip(file, depth + 1)
+            }
+        }
+    }
+
+    fn gzip(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+        let first = GzDecoder::new(BufReader::new(input));
+        let name = first.header().and_then(|header| header.filename()).map(text);
+        let mut members = GzipMembers(Some(first));
+        let found = self.stream(&mut members, depth)?;
+        // The checksum is at the end.
+        self.skip(&mut members)?;
+        Ok(Unpacked { name: found.name.or(name), ..found })
+    }
+
+    fn tar(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+        let mut choice = Choice::default();
+        while let Some(entry) = next_entry(input)? {
+            self.count_entry()?;
+            let (name, mut stored) = (text(&entry.name), input.take(entry.stored_bytes));
+            let found = self.stream(&mut entry.content(&mut stored), depth);
+            choice.add(name, found)?;
+            self.skip(&mut stored)?;
+            if stored.limit() > 0 {
+                return Err(cut_off().into());
+            }
+        }
+        choice.finish()
+    }
+
+    /// Unpacks a zip archive, which is layer number `depth`.
+    pub(super) fn zip(&mut self, file: File, depth: usize) -> Outcome {
+        let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
+        let archive = ZipArchive::from_file(file, &mut buffer)?;
+        let (mut records, mut choice) = (archive.entries(&mut buffer), Choice::default());
+        while let Some(record) = records.next_entry()? {
+            self.count_entry()?;
+            let entry = archive.get_entry(record.wayfinder())?;
+            let found = match record.compression_method() {
+                _ if record.flags().is_encrypted() => {
+                    Err(UnpackError::Unsupported("the zip archive is encrypted".into()))
+                }
+                CompressionMethod::STORE => {
+                    self.stream(&mut entry.verifying_reader(entry.reader()), depth)
+                }
+                CompressionMethod::DEFLATE => {
+                    let inflated = DeflateDecoder::new(entry.reader());
+                    self.stream(&mut entry.verifying_reader(inflated), depth)
+                }
+                other => Err(UnpackError::Unsupported(format!(
+                    "the zip archive is compressed with method {other}"
+                ))),
+            };
+            choice.add(text(record.file_path().as_bytes()), found)?;
+        }
+        choice.finish()
+    }
+
+    fn count_entry(&mut self) -> Result<(), UnpackError> {
+        self.entries += 1;
+        self.progress.advance(0)?;
+        match self.entries > ENTRIES_MAX {
+            true => Err(too_many(&format!("{ENTRIES_MAX} entries"))),
+            false => Ok(()),
+        }
+    }
+
+    /// Reads to the end of the input.
+    fn skip(&mut self, input: &mut dyn Read) -> Result<(), UnpackError> {
+        while self.skipped_bytes <= SKIPPED_BYTES_MAX {
+            self.progress.advance(0)?;
+            match io::copy(&mut input.take(CHUNK_BYTES), &mut io::sink())? {
+                0 => return Ok(()),
+                bytes => self.skipped_bytes += bytes,
+            }
+        }
+        Err(too_many(&format!("{} GiB of other data", SKIPPED_BYTES_MAX >> 30)))
+    }
+
+    /// Copies about `expected` bytes, and at most `limit`, into a temporary file.
+    fn copy(&self, input: &mut dyn Read, expected: u64, limit: u64) -> Result<File, UnpackError> {
+        let has_space = |directory: &PathBuf, bytes: u64| {
+            let needed = bytes.saturating_add(FREE_BYTES_MIN);
+            measure(directory).is_ok_and(|(_, free)| free >= needed)
+        };
+        let full = || UnpackError::Write(io::ErrorKind::StorageFull.into());
+        let roomy = self.directories.iter().filter(|directory| has_space(directory, expected));
+        let mut created = roomy.filter_map(|at| Some((at, tempfile::tempfile_in(at).ok()?)));
+        let (directory, mut file) = created.next().ok_or_else(full)?;
+        self.progress.begin("Unpacking", expected);
+        let (mut chunk, mut copied) = (Vec::new(), 0);
+        loop {
+            chunk.clear();
+            if input.take(CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {
+                return Ok(file);
+            }
+            copied += chunk.len() as u64;
+            if copied > limit {
+                return Err(io::Error::other("it is far longer than its meta page declares").into());
+            }
+            if !has_space(directory, 0) {
+                return Err(full());
+            }
+            file.write_all(&chunk).map_err(UnpackError::Write)?;
+            self.progress.advance(chunk.len())?;
+        }
+    }
+}
+
+fn too_many(limit: &str) -> UnpackError {
+    UnpackError::Unsupported(format!("the archive has more than {limit}"))
+}
+
+fn text(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+/// The one snapshot among the entries of an archive.
+#[derive(Default)]
+struct Choice {
+    found: Option<(String, Unpacked)>,
+    /// The first entry in a foreign format, which may be the snapshot if no other is.
+    foreign: Option<Foreign>,
+}
+
+impl Choice {
+    fn add(&mut self, name: String, entry: Outcome) -> Result<(), UnpackError> {
+        match entry {
+            Ok(entry) => match self.found.take() {
+                Some((first, _)) => return Err(UnpackError::Ambiguous([first, name])),
+                None => self.found = Some((name, entry)),
+            },
+            Err(UnpackError::Foreign(foreign)) if foreign.decoder.is_some() => {
+                self.foreign.get_or_insert(foreign);
+            }
+            Err(UnpackError::Foreign(_) | UnpackError::NoSnapshot) => {}
+            Err(why) => return Err(why),
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Outcome {
+        match (self.found, self.foreign) {
+            (Some((name, found)), _) => Ok(Unpacked { name: found.name.or(Some(name)), ..found }),
+            (None, Some(Foreign { description, .. })) => {
+                Err(UnpackError::Unsupported(format!("a file in the archive is {description}")))
+            }
+            (None, None) => Err(UnpackError::NoSnapshot),
+        }
+    }
+}
+
+/// Decodes all members of a gzip stream. Unlike `MultiGzDecoder`, it accepts the zeros with which
+/// some versions of tar pad their output.
+struct GzipMembers<R>(Option<GzDecoder<BufReader<R>>>);
+
+impl<R: Read> Read for GzipMembers<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(member) = &mut self.0 {
+            let read = member.read(buffer);
+            let length = read.map_err(|why| io::Error::new(why.kind(), format!("gzip: {why}")))?;
+            if length > 0 || buffer.is_empty() {
+                return Ok(length);
+            }
+            let has_next = member.get_mut().fill_buf()?.first() == Some(&0x1f);
+            let rest = self.0.take().filter(|_| has_next).map(GzDecoder::into_inner);
+            self.0 = rest.map(GzDecoder::new);
+        }
+        Ok(0)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! The certificates of a running node: made at its first start, and renewed in time.
+//!
+//! A node without certificates still starts, because its store must stay available to this
+//! machine. Other nodes cannot connect to it until the operator has corrected the reason, which
+//! is logged as an error.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::context::node::NodeContext;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::state_file::{Contents, Record, State, inspect};
+use crate::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, remove};
+use kat_server::config::Config;
+use kat_server::errors::Report;
+
+/// How often a running node looks at the date of its certificate.
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+
+/// The owner of a node's certificate.
+pub(super) fn subject(config: &Config) -> Subject {
+    let local = ["localhost", "127.0.0.1", "::1", NODE_NAME].map(str::to_owned);
+    let own = [config.node_name.clone(), config.address.host.clone()];
+    let mut hosts: Vec<String> = local.into_iter().chain(own).collect();
+    hosts.push(config.address.ip.to_string());
+    hosts.extend(config.spec.extra_sans.iter().cloned());
+    for host in &mut hosts {
+        // An address has several spellings, and certificates have one.
+        if let Ok(address) = host.parse::<IpAddr>() {
+            *host = address.to_string();
+        }
+    }
+    hosts.sort_unstable();
+    hosts.dedup();
+    Subject { name: config.node_name.clone(), hosts, days: config.spec.cert_lifetime_days }
+}
+
+/// Tells whether [`prepare`] would only read files.
+pub(super) fn are_prepared(config: &Config, paths: &Paths) -> bool {
+    Pki::is_prepared(&paths.pki_dir, &subject(config))
+}
+
+/// Makes or renews the certificates, and loads them.
+pub(super) fn prepare(config: &Config, paths: &Paths, record: &Record) -> Option<NodeTls> {
+    // Other members would not accept the certificates of another CA.
+    let is_alone = record.members <= 1;
+    let pki = Pki::prepare(&paths.pki_dir, &record.cluster_name, &subject(config), is_alone);
+    let load = |pki: Pki| {
+        let expires = pki.not_after().to_string();
+        tracing::debug!(event = "certificate_loaded", expires, "loaded the certificates");
+        pki.tls()
+    };
+    pki.and_then(load).inspect_err(log_failure).ok()
+}
+
+/// Renews the certificates in time, and at SIGHUP. It never returns.
+pub(super) async fn keep(local: NodeContext) {
+    // If this fails, the signal is ignored: `Stop::listen` has installed a handler.
+    let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
+    let mut ticks = interval(CHECK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut has_failed = false;
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            _ = hangups.recv() => {}
+        }
+        let renewed = local.access.renew(&subject(&local.location.config()));
+        let failure = match &renewed {
+            Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
+            Ok(()) if local.access.has_tls => None,
+            Ok(()) => {
+                let what = "it started without usable ones, and its TLS ports are closed";
+                Some((what.to_owned(), "restart that node".to_owned()))
+            }
+        };
+        local.memory.note(|findings| findings.authority.failure = failure);
+        publish_facts(&local);
+        if let Err(why) = &renewed
+            && !has_failed
+        {
+            log_failure(why);
+        }
+        has_failed = renewed.is_err();
+    }
+}
+
+/// Reports the dates of the certificates to the status and to Prometheus.
+pub(super) fn publish_facts(local: &NodeContext) {
+    let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
+    let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
+    let is_renewed = local.access.has_renewed(&pki);
+    let is_rotating = local.access.ledger().open_rotation().is_some();
+    local.memory.note(|findings| {
+        findings.certificate_ends = Some(end);
+        findings.authority.ends = Timestamp::from_second(authority_end).ok();
+        findings.authority.is_renewed = is_renewed;
+        findings.authority.is_rotating = is_rotating;
+    });
+    let name = "kat_certificate_expiration_timestamp_seconds";
+    local.api.export(name, "When the certificate of the node expires.", end.as_second());
+    let name = "kat_ca_expiration_timestamp_seconds";
+    local.api.export(name, "When the CA of the cluster expires.", authority_end);
+}
+
+/// Deletes the keys and certificates of a node that was removed from its cluster.
+pub(super) fn delete_if_removed(paths: &Paths) {
+    let is_removed = |found| matches!(found, Contents::Node(it) if it.state == State::Removed);
+    if !inspect(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
+        return;
+    }
+    let path = paths.pki_dir.display().to_string();
+    match remove(&paths.pki_dir) {
+        Ok(()) => tracing::info!(event = "keys_deleted", path, "deleted the keys of this node"),
+        Err(Report { what, why, .. }) => {
+            let hint = "delete that directory: it may hold the key of the CA";
+            tracing::error!(event = "keys_kept", path, why, hint, "{what}");
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The `kat-agent` command line, with one file per command.
+//!
+//! A command parses its arguments, calls `kat_server`, and prints the result.
+//!
+//! - `command.rs` dispatches the command and returns the exit code.
+//! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
+//! - `confirm.rs` prompts for the cluster name; `progress.rs` reports progress.
+//! - `apply.rs` is `config apply`, and `rotate_ca.rs` is `cert rotate-ca`.
+//! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
+//! - `reference.rs` is a test that generates the reference tables of the manual.
+//!
+//! Results go to standard output, and everything else to standard error. Every flag has an
+//! effect, except some of etcd's.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "commands print their results")]
+
+mod apply;
+mod cert;
+mod command;
+mod completion;
+mod config;
+mod confirm;
+mod env;
+mod etcd;
+mod global;
+mod init;
+mod join;
+mod member;
+mod migrate;
+mod node_args;
+mod progress;
+mod reconnect;
+mod recover;
+#[cfg(test)]
+mod reference;
+mod rotate_ca;
+mod run;
+mod snapshot;
+mod status;
+mod table;
+#[cfg(test)]
+mod tests;
+mod token;
+mod version;
+
+pub use command::main;

@@ -1,0 +1,37 @@
+//! `kat-agent run`: runs an existing node, or one that uses an external store.
+
+use clap::Args;
+
+use super::global::{Global, block_on};
+use super::node_args::{NodeArgs, greet_when_ready};
+use crate::{run as run_node, run_or_init, run_with_tls};
+use kat_server::errors::Failure;
+
+const EXAMPLES: &str = "Examples:
+  kat-agent run                                      start the node of this machine again
+  kat-agent run --endpoints http://127.0.0.1:2379    run a node with an external store
+  kat-agent run --endpoints https://192.0.2.10:2379 --cacert ca.crt --cert b.crt --key b.key
+";
+
+/// `kat-agent run ...`
+#[derive(Args, Debug)]
+#[command(before_help = EXAMPLES)]
+pub(super) struct RunArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Create the cluster first if this machine never had a node, as the service does
+    #[arg(long, conflicts_with = "endpoints")]
+    init: bool,
+}
+
+/// Runs a node until the process is asked to stop.
+pub(super) fn run(args: &RunArgs, global: &Global) -> Result<(), Failure> {
+    let inputs = args.node.inputs(global)?;
+    match args.node.remote_store()? {
+        Some(remote) => {
+            block_on(run_with_tls(inputs, remote, args.node.remote_tls(), greet_when_ready()))?
+        }
+        None if args.init => block_on(run_or_init(inputs, greet_when_ready()))?,
+        None => block_on(run_node(inputs, greet_when_ready()))?,
+    }
+}

@@ -1,0 +1,204 @@
+//! `kat-agent status`: shows the state of the cluster, or why this node does not run.
+
+use std::fmt::Write as _;
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::global::{Format, Global, block_on, print};
+use super::table::table;
+use crate::{
+    ClusterStatus, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status, StoppedStatus,
+    status,
+};
+use kat_server::errors::Failure;
+use kat_server::log::printable;
+use kat_server::units::{duration, size};
+
+const EXAMPLES: &str = "Examples:
+  kat-agent status                  the cluster as this node sees it, or why the node is stopped
+  kat-agent status --check          one line, and an exit code for monitoring
+  kat-agent status -o json          the same status as JSON
+
+Exit codes: 0; 3 this node does not run or does not answer; with --check also 20 degraded
+(a voter that is down, lagging or partitioned from a peer, an old backup, a certificate that was
+not renewed, a store above 80% of its quota, a disk that is nearly full) and
+21 critical (no quorum, an alarm, an expired certificate).
+";
+
+/// The exit code if the node does not run.
+const STOPPED: u8 = 3;
+/// Those of `--check`.
+const DEGRADED: u8 = 20;
+const CRITICAL: u8 = 21;
+
+/// What is printed for a value that this node does not know.
+const UNKNOWN: &str = "unknown";
+/// What is printed where there is no value.
+const NONE: &str = "-";
+
+/// The columns of the table.
+const COLUMNS: [&str; 9] =
+    ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION", "ADDRESS"];
+
+/// The cells of a line of the table.
+type Row = [String; COLUMNS.len()];
+
+/// `kat-agent status ...`
+#[derive(Args, Debug)]
+#[command(before_help = EXAMPLES)]
+pub(super) struct StatusArgs {
+    /// Print one line, and exit with 0, 20 (degraded) or 21 (critical)
+    #[arg(long)]
+    check: bool,
+}
+
+/// Prints the status, and returns the exit code.
+pub(super) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failure> {
+    let status = block_on(status(global.inputs()))??;
+    let text = match &status {
+        Status::Running(status) => cluster(status),
+        Status::Stopped(status) => stopped(status),
+    };
+    match (global.format(), args.check) {
+        (Format::Json, _) => print(serde_json::json!(status)),
+        (Format::Text, true) => print(text.lines().next().unwrap_or_default()),
+        (Format::Text, false) => print(text.trim_end()),
+    }
+    Ok(ExitCode::from(match status {
+        Status::Stopped(_) => STOPPED,
+        Status::Running(status) if args.check => match status.health {
+            Health::Ok => 0,
+            Health::Degraded => DEGRADED,
+            Health::Critical => CRITICAL,
+        },
+        Status::Running(_) => 0,
+    }))
+}
+
+fn cluster(status: &ClusterStatus) -> String {
+    let mut text = String::new();
+    line(&mut text, &format!("{}   {}", title(&status.cluster, &status.uid), status.summary));
+    let kat_leader = match &status.kat_leader {
+        Some(leader) => match leader.since {
+            Some(since) => {
+                let seconds = status.now.as_second() - since.as_second();
+                format!("{}  (for {})", leader.name, duration(seconds.max(0).unsigned_abs()))
+            }
+            None => leader.name.clone(),
+        },
+        None => UNKNOWN.to_owned(),
+    };
+    let raft_leader = status.raft_leader.as_deref().unwrap_or(UNKNOWN);
+    let term = status.term;
+    line(
+        &mut text,
+        &format!("KAT Leader   {kat_leader}      Raft leader  {raft_leader}  (term {term})"),
+    );
+    let rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
+    text += &table(COLUMNS, &rows);
+    let backups: Vec<_> = status.nodes.iter().filter_map(|node| backup(node, status)).collect();
+    if !backups.is_empty() {
+        line(&mut text, &format!("Backups  {}", backups.join(", ")));
+    }
+    for problem in &status.problems {
+        line(&mut text, &format!("!  {}. {}", problem.text, sentence(&problem.fix)));
+    }
+    text
+}
+
+fn title(cluster: &str, uid: &str) -> String {
+    let begin: String = uid.chars().take(4).collect();
+    format!("Cluster  {cluster} (uid {begin}..)")
+}
+
+/// Appends one line, whatever the names in it contain.
+fn line(text: &mut String, line: &str) {
+    writeln!(text, "{}", printable(line)).expect("memory takes any text");
+}
+
+/// The same text with a capital letter.
+fn sentence(text: &str) -> String {
+    let mut letters = text.chars();
+    letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
+}
+
+/// The cells of a member.
+fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
+    let is_up = node.state == MemberState::Up;
+    let name = if node.name.is_empty() { &node.member } else { &node.name };
+    let own = node.facts.as_ref().filter(|_| is_up);
+    let of_own = |show: &dyn Fn(&NodeFacts) -> Option<String>| match own {
+        Some(facts) => show(facts).unwrap_or_else(|| UNKNOWN.to_owned()),
+        None if is_up => UNKNOWN.to_owned(),
+        None => NONE.to_owned(),
+    };
+    let state = match (node.state, node.down_seconds) {
+        (MemberState::Up, _) if node.reason.is_some() => "STUCK".to_owned(),
+        (MemberState::Up, _) if node.fault == Some(Fault::Behind) => "BEHIND".to_owned(),
+        (MemberState::Up, _) if node.fault.is_some() => "PARTITIONED".to_owned(),
+        (MemberState::Up, _) => "up".to_owned(),
+        (MemberState::Down, Some(seconds)) => format!("DOWN {}", duration(seconds)),
+        (MemberState::Down, None) => "DOWN".to_owned(),
+    };
+    let log = node.log_index.map_or(UNKNOWN.to_owned(), |index| {
+        format!("{index} ({})", node.lag.map_or("?".to_owned(), |lag| lag.to_string()))
+    });
+    let certificate = node.facts.as_ref().and_then(|facts| facts.certificate_ends);
+    let days = |ends: jiff::Timestamp| (ends.as_second() - status.now.as_second()) / 86_400;
+    [
+        format!("{name}{}", if node.is_this { "*" } else { "" }),
+        match node.role {
+            Role::Voter => "voter".to_owned(),
+            Role::Learner => "learner".to_owned(),
+        },
+        state,
+        log,
+        of_own(&|facts| facts.sync_p99_millis.map(|millis| format!("{millis:.1}ms"))),
+        of_own(&|facts| Some(size(facts.store_bytes.max(0).unsigned_abs()))),
+        certificate.map_or(NONE.to_owned(), |ends| format!("{}d", days(ends))),
+        node.version.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
+        address(node),
+    ]
+}
+
+/// The hosts and ports at which other members connect to a member.
+fn address(node: &NodeStatus) -> String {
+    let urls = node.peer_urls.iter();
+    let hosts: Vec<_> = urls.map(|url| url.split_once("://").map_or(&**url, |it| it.1)).collect();
+    if hosts.is_empty() { UNKNOWN.to_owned() } else { hosts.join(",") }
+}
+
+fn backup(node: &NodeStatus, status: &ClusterStatus) -> Option<String> {
+    let backup = node.facts.as_ref()?.backup.as_ref()?;
+    let age = status.now.as_second() - backup.made.as_second();
+    Some(format!("{} {} ago", node.name, duration(age.max(0).unsigned_abs())))
+}
+
+fn stopped(status: &StoppedStatus) -> String {
+    let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
+    let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);
+    let mut text = String::new();
+    line(&mut text, &format!("{}   NOT RUNNING: {node}: {reason}", title(cluster, uid)));
+    line(&mut text, &format!("Directory  {}", data_dir.display()));
+    let store = store.map_or(UNKNOWN.to_owned(), |store| store.to_string());
+    line(&mut text, &format!("Store      {store}"));
+    if let Some(cause) = cause {
+        for (heading, lines) in [("Why", cause.why.as_deref()), ("Fix", Some(&cause.fix))] {
+            for (at, each) in lines.unwrap_or_default().lines().enumerate() {
+                line(&mut text, &format!("{:<11}{each}", if at == 0 { heading } else { "" }));
+            }
+        }
+    }
+    line(
+        &mut text,
+        &format!("{}{next}", if cause.is_some() { "Then       " } else { "Next       " }),
+    );
+    if let (None, Some(warning)) = (cause, warning) {
+        line(&mut text, &format!("But        {warning}"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests;

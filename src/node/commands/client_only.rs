@@ -1,0 +1,348 @@
+//! A node without a member: it takes part in a cluster whose store is elsewhere.
+//!
+//! It has no data directory and no listener. It reads the configuration of the cluster from
+//! the store, and retries while the store is unavailable. The store may be that of another
+//! node or stock etcd.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use tokio::task::JoinSet;
+
+use crate::election::{Election, Role};
+use crate::keys::{self, Cluster, log_unusable_config};
+use crate::runtime::lifecycle::{OnReady, Ready};
+use crate::runtime::reload;
+use crate::status;
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::{Config, Inputs, Purpose, Stored, load};
+use kat_server::errors::{Failure, Kind, Report, store};
+use kat_server::log;
+use kat_server::process::{SecondSignal, Stop, notify};
+use kat_wire::api::{ClientTls, TlsOptions};
+use kat_wire::state::{Credentials, Error, EtcdStore, Options};
+
+/// The pause before a request to an unavailable store is repeated.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The most causes that are logged while the store is unavailable; further ones are not.
+const CAUSES_MAX: usize = 16;
+
+/// The port of an `http` URL that names none.
+const HTTP_PORT: u16 = 80;
+
+/// The port of an `https` URL that names none.
+const HTTPS_PORT: u16 = 443;
+
+/// What to do about an endpoint that is no URL.
+const FIX: &str = "correct --endpoints";
+
+/// An external store, and how to connect to it.
+#[derive(Clone, Debug)]
+pub struct RemoteStore {
+    /// The endpoints, as typed.
+    pub endpoints: Vec<String>,
+    /// User and password, if the store has authentication enabled.
+    pub user: Option<(String, String)>,
+    /// Whether plaintext connections over a network are allowed.
+    pub allow_plaintext: bool,
+}
+
+/// The files for TLS with an external store.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RemoteTls {
+    /// The PEM file with the CAs of the store; without it, those of the system are trusted.
+    pub(crate) ca_file: Option<PathBuf>,
+    /// The PEM files with the client certificate and with its key.
+    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+}
+
+/// Takes part in the cluster of an external store, until it is asked to stop.
+///
+/// # Errors
+/// There is no cluster in that store, or the store refuses the user.
+pub async fn run_client_only(
+    inputs: Inputs,
+    remote: RemoteStore,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    run_with_tls(inputs, remote, RemoteTls::default(), on_ready).await
+}
+
+/// Like [`run_client_only`], with a CA or a client certificate.
+pub(crate) async fn run_with_tls(
+    inputs: Inputs,
+    remote: RemoteStore,
+    files: RemoteTls,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    let (state, stop) = connect(&look, remote, files)?;
+    match retry(&stop, || keys::read(&*state)).await {
+        None => Ok(()),
+        Some(Ok(Some(cluster))) => {
+            take_part(inputs, Purpose::Run, state, &stop, cluster, on_ready).await
+        }
+        Some(Ok(None)) => {
+            let what = format!("that store has no {}", keys::CLUSTER_UID);
+            let fix = "kat-agent init --endpoints URL --config cluster.kat   makes a cluster there";
+            Err(Kind::NO_KEYS.report(what, fix).because("run never makes a cluster").into())
+        }
+        Some(Err(error)) => Err(store("read the cluster's keys", &error).into()),
+    }
+}
+
+/// Creates a cluster in an external store, unless it has one of that name, and takes part
+/// in it.
+///
+/// # Errors
+/// That store holds another cluster, or refuses the user.
+pub async fn init_client_only(
+    inputs: Inputs,
+    remote: RemoteStore,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    init_with_tls(inputs, remote, RemoteTls::default(), on_ready).await
+}
+
+/// Like [`init_client_only`], with a CA or a client certificate.
+pub(crate) async fn init_with_tls(
+    inputs: Inputs,
+    remote: RemoteStore,
+    files: RemoteTls,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
+    let (state, stop) = connect(&config, remote, files)?;
+    let stored = Stored { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
+    let new = Cluster { uid: uuid::Uuid::new_v4().to_string(), stored };
+    let cluster = match retry(&stop, || keys::create(&*state, &new)).await {
+        None => return Ok(()),
+        Some(created) => created.map_err(|error| store("store the cluster's keys", &error))?,
+    };
+    if cluster.stored.name != config.name {
+        let (theirs, ours) = (&cluster.stored.name, &config.name);
+        let what = format!("that store belongs to cluster \"{theirs}\", not \"{ours}\"");
+        return Err(Kind::OTHER_CLUSTER.report(what, "name another store in --endpoints").into());
+    }
+    take_part(inputs, Purpose::Init, state, &stop, cluster, on_ready).await
+}
+
+fn connect(
+    config: &Config,
+    remote: RemoteStore,
+    files: RemoteTls,
+) -> Result<(Arc<EtcdStore>, Stop), Failure> {
+    log::start(config.spec.log_format, &config.spec.log_level);
+    let has_files = files.ca_file.is_some() || files.certificate.is_some();
+    let mut urls = Vec::new();
+    for endpoint in &remote.endpoints {
+        let url = parse_endpoint(endpoint, has_files)?;
+        check_plaintext(&url, remote.allow_plaintext)?;
+        urls.push(url);
+    }
+    let uses_tls = urls.iter().any(|url| url.is_secure);
+    if has_files && !uses_tls {
+        let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
+        return Err(Report::usage(what, "begin the endpoints with https://").into());
+    }
+    let tls = uses_tls.then(|| load_tls(files)).transpose()?;
+    if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| oddity(password)) {
+        tracing::warn!("the password in --password-file {oddity}; it is used as it is");
+    }
+    let credentials = remote.user.map(|(user, password)| Credentials { user, password });
+    let options = Options { credentials, ..Options::default() };
+    let state = match tls {
+        None => EtcdStore::connect(&remote.endpoints, options).map_err(|why| why.to_string()),
+        Some(tls) => {
+            let channel = |url: String| match tls.channel_with_pings(&url) {
+                Ok(channel) => Ok((url, channel)),
+                Err(why) => Err(format!("{url}: {why}")),
+            };
+            let channels: Result<Vec<_>, _> =
+                urls.iter().map(Endpoint::to_string).map(channel).collect();
+            channels.map(|channels| EtcdStore::over_each(&channels, options))
+        }
+    };
+    let state = state.map_err(|why| Report::usage(why, FIX))?;
+    Ok((Arc::new(state), Stop::listen(SecondSignal::Exits)?))
+}
+
+/// Describes what is probably a mistake in a password that was read from a file.
+fn oddity(password: &str) -> Option<&'static str> {
+    match password {
+        "" => Some("is empty"),
+        _ if password.contains('\n') => Some("has several lines"),
+        _ if password.trim() != password => Some("begins or ends with white space"),
+        _ if password.contains(char::is_control) => Some("has a control character"),
+        _ => None,
+    }
+}
+
+/// Parses an endpoint. As with etcdctl, one without a scheme uses TLS if there are files for TLS.
+fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
+    if endpoint.contains('@') && !endpoint.starts_with("unix") {
+        // The endpoint is not shown: it may hold a password.
+        let fix = "give the user with --user, and the password with --password-file";
+        return Err(Report::usage("an endpoint must not contain a user or a password", fix));
+    }
+    let url = match (endpoint.contains("://"), has_files) {
+        (true, _) => endpoint.to_owned(),
+        (false, true) => format!("https://{endpoint}"),
+        (false, false) => format!("http://{endpoint}"),
+    };
+    let port = if url.to_ascii_lowercase().starts_with("https:") { HTTPS_PORT } else { HTTP_PORT };
+    Endpoint::parse_or_port(url.trim_end_matches('/'), port)
+        .map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))
+}
+
+/// Reads the files for TLS. They are read again for each connection, so they can be renewed.
+fn load_tls(RemoteTls { ca_file, certificate }: RemoteTls) -> Result<ClientTls, Report> {
+    let (cert_file, key_file) = certificate.unwrap_or_default();
+    let options = TlsOptions { cert_file, key_file, ca_file, ..TlsOptions::default() };
+    let report = |files: &str| {
+        Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")
+    };
+    options.check_client_files("").map_err(|bad| report(&bad.files).because(bad.why))?;
+    ClientTls::new(&options).map_err(|why| report("--cacert, --cert or --key").because(why))
+}
+
+/// Refuses a plaintext connection over a network, unless the operator allows it.
+fn check_plaintext(url: &Endpoint, is_allowed: bool) -> Result<(), Report> {
+    if url.is_secure || url.is_local() {
+        return Ok(());
+    }
+    let endpoint = url.to_string();
+    if is_allowed {
+        let event = "plaintext_network";
+        tracing::warn!(event, endpoint, "the store is reached in plaintext over a network");
+        return Ok(());
+    }
+    let what = format!("{endpoint} would be reached in plaintext over a network");
+    let fix = "use https:// or an endpoint on loopback, or accept the risk: --insecure-plaintext";
+    Err(Kind::PLAINTEXT.report(what, fix))
+}
+
+/// Repeats a request while the store is unavailable; `None` if the node was asked to stop.
+async fn retry<T, F, Fut>(stop: &Stop, request: F) -> Option<Result<T, Error>>
+where
+    F: Fn() -> Fut,
+    Fut: Future<Output = Result<T, Error>>,
+{
+    let retrying = async {
+        let mut logged = Vec::new();
+        loop {
+            let error = match request().await {
+                Err(error) if error.is_unavailable() => error.to_string(),
+                result => return result,
+            };
+            // The connection logs the first cause. A later one may be what the operator must fix,
+            // such as a wrong CA after the store has started.
+            if logged.len() < CAUSES_MAX && !logged.contains(&error) {
+                let hint = hint(&error);
+                if !logged.is_empty() || hint.is_some() {
+                    tracing::warn!(event = "store_waiting", error, hint, "waiting for the store");
+                }
+                logged.push(error);
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    };
+    stop.token.run_until_cancelled(retrying).await
+}
+
+/// Suggests a fix for an error of a TLS endpoint. In TLS 1.3 a server rejects a client after the
+/// handshake, so the client may see only a broken connection.
+fn hint(error: &str) -> Option<&'static str> {
+    let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
+    if has(&["failed to verify certificate"]) {
+        return Some("check --cacert, and that the store's certificate names the endpoint's host");
+    }
+    let is_broken = has(&["fatal alert", "reset", "broken pipe", "closed", "canceled"]);
+    (is_broken && has(&["https://", "unixs://"]))
+        .then_some("the store may have rejected the client certificate: check --cert and --key")
+}
+
+/// Takes part in the election until the node is asked to stop.
+async fn take_part(
+    inputs: Inputs,
+    purpose: Purpose,
+    state: Arc<EtcdStore>,
+    stop: &Stop,
+    cluster: Cluster,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    let (inputs, config) = configure(&Inputs { purpose, ..inputs }, &cluster.stored)?;
+    let (name, uid) = (cluster.stored.name.as_str(), cluster.uid.as_str());
+    let node = config.node_name.as_str();
+    tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
+    let ttl = i64::from(config.spec.leader_lease_ttl_seconds);
+    let election = Election::enter(state, None, node, ttl);
+    let mut background = JoinSet::new();
+    background.spawn(reload::reload_on_signal(inputs));
+    background.spawn(status::log_on_signal_without_member(election.role(), node.to_owned()));
+    notify(&[NotifyState::Ready, NotifyState::Status("using an external store")]);
+    let mut role = election.role();
+    let has_role = async {
+        let known = role.wait_for(|role| *role != Role::Unknown).await;
+        known.map(drop).ok()
+    };
+    if stop.token.run_until_cancelled(has_role).await.is_some() {
+        on_ready(&Ready {
+            cluster: cluster.stored.name.clone(),
+            uid: cluster.uid.clone(),
+            node: config.node_name.clone(),
+            client_urls: Vec::new(),
+            data_dir: None,
+        });
+        stop.token.cancelled().await;
+    }
+    election.shut_down().await;
+    Ok(())
+}
+
+/// Loads the configuration in the store. If it is invalid, the file, the environment and the
+/// defaults apply: an invalid value in the store keeps no node from starting.
+fn configure(inputs: &Inputs, stored: &Stored) -> Result<(Inputs, Config), Failure> {
+    let with = |stored: Stored| Inputs { stored: Some(stored), ..inputs.clone() };
+    let inputs = with(stored.clone());
+    match load(&inputs) {
+        Ok(config) => Ok((inputs, config)),
+        Err(why) => {
+            let inputs = with(Stored { cluster_json: "{}".to_owned(), ..stored.clone() });
+            let config = load(&inputs)?;
+            log_unusable_config(&Failure::from(why).summary());
+            Ok((inputs, config))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_stays_on_the_machine_unless_told_otherwise() {
+        let check_plaintext =
+            |url, is_allowed| check_plaintext(&parse_endpoint(url, false)?, is_allowed);
+        for local in ["http://127.0.0.1:2379", "localhost:2379", "http://[::1]:2379"] {
+            check_plaintext(local, false).unwrap();
+        }
+        check_plaintext("https://192.0.2.1:2379", false).unwrap();
+        for far in ["http://192.0.2.1:2379", "store.example.org:2379", "127.0.0.1.nip.io:1"] {
+            assert_eq!(check_plaintext(far, false).unwrap_err().exit, 9, "{far}");
+            check_plaintext(far, true).unwrap();
+        }
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_uses_tls_if_there_are_files() {
+        let url = |endpoint, has_files| parse_endpoint(endpoint, has_files).unwrap().to_string();
+        assert_eq!(url("a:1", false), "http://a:1");
+        assert_eq!(url("a:1", true), "https://a:1");
+        assert_eq!(url("http://a", true), "http://a:80");
+        assert_eq!(url("https://a/", false), "https://a:443");
+    }
+}

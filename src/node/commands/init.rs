@@ -1,0 +1,197 @@
+//! `kat-agent init`: creates a cluster, and runs its first node.
+//!
+//! The contents of the data directory decide what `init` does: create a cluster, complete an
+//! interrupted `init`, continue with an existing node, or refuse the directory. Each completed
+//! step is recorded, so that the operator can repeat the command after an interruption:
+//!
+//! | completed step | recorded as | what a repeated `init` does |
+//! |---|---|---|
+//! | configuration, ports | - | it begins again |
+//! | data directory | `lock` | it creates the member |
+//! | member | `store` | it writes the keys of the cluster |
+//! | UID, name, configuration | `keys` | it starts the node |
+//! | election | `ready` | it starts the node |
+//!
+//! The ids of the cluster are derived from its name and its UID, so that two clusters with the
+//! same name and the same loopback URLs have different ids.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use uuid::Uuid;
+
+use super::restart::restart;
+use crate::data_dir::paths::{Paths, choose};
+use crate::data_dir::refusals::{etcd_store, foreign_files, joining, removed};
+use crate::data_dir::state_file::{Contents, Record, State, Step, inspect};
+use crate::keys;
+use crate::ports::Ports;
+use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::{Config, Inputs, Purpose, load};
+use kat_server::errors::{Failure, Kind, Report};
+use kat_server::member::{Lock, Origin, create, make_private, member_exists};
+use kat_server::process::{SecondSignal, Stop};
+
+/// What `init` has to do.
+#[derive(Debug)]
+enum Task {
+    /// Create a cluster.
+    Create,
+    /// Complete an interrupted `init`.
+    Complete(Box<Record>),
+    /// Start the node: it has a cluster of this name.
+    Start(Box<Record>),
+}
+
+/// Creates a cluster unless the data directory has it already, and runs the node until it is
+/// asked to stop.
+///
+/// # Errors
+/// The directory belongs to something else, or the node cannot start.
+pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+    let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
+    let paths = choose(&config, Purpose::Init, &inputs.environment)?;
+    match task(&config, &paths.data_dir)? {
+        Task::Create => {
+            let record = new_record(&config);
+            create_and_run(inputs, config, paths, record, on_ready).await
+        }
+        Task::Complete(record) => {
+            let record = Record { uid: record.uid, step: record.step, ..new_record(&config) };
+            create_and_run(inputs, config, paths, record, on_ready).await
+        }
+        Task::Start(record) => restart(inputs, Purpose::Init, &paths, *record, on_ready).await,
+    }
+}
+
+/// Carries out an `init` that was requested in the record.
+pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+    let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
+    let paths = choose(&config, Purpose::Init, &inputs.environment)?;
+    let record = new_record(&config);
+    create_and_run(inputs, config, paths, record, on_ready).await
+}
+
+/// Describes what `init` would do, and changes nothing.
+///
+/// # Errors
+/// Those of `init`.
+pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
+    let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
+    let paths = choose(&config, Purpose::Init, &inputs.environment)?;
+    let task = task(&config, &paths.data_dir)?;
+    drop(Ports::bind(&config).await?);
+    Ok(describe(&config, &paths, &task))
+}
+
+/// Decides what to do with a data directory.
+fn task(config: &Config, data_dir: &Path) -> Result<Task, Report> {
+    Lock::check_free(data_dir)?;
+    let record = match inspect(data_dir)? {
+        Contents::Empty => return Ok(Task::Create),
+        Contents::Node(record) => record,
+        Contents::EtcdStore => return Err(etcd_store(data_dir)),
+        Contents::ForeignFiles(names) => return Err(foreign_files(data_dir, &names)),
+    };
+    match record.state {
+        State::InitRequested => return Ok(Task::Create),
+        State::JoinRequested | State::JoinInProgress => return Err(joining(data_dir)),
+        State::Removed => return Err(removed(&record, data_dir)),
+        State::InitInProgress | State::Initialised | State::Joined => {}
+    }
+    if record.cluster_name != config.name {
+        let (theirs, ours) = (&record.cluster_name, &config.name);
+        let what =
+            format!("{} belongs to cluster \"{theirs}\", not \"{ours}\"", data_dir.display());
+        let fix = "name another --data-dir for the new cluster\n\
+                   or, if the old one is given up, move its directory away";
+        return Err(Kind::OTHER_CLUSTER.report(what, fix));
+    }
+    Ok(match record.state {
+        State::InitInProgress => Task::Complete(record),
+        _ => Task::Start(record),
+    })
+}
+
+/// The record of a node that begins to make a cluster.
+pub(crate) fn new_record(config: &Config) -> Record {
+    Record {
+        state: State::InitInProgress,
+        step: Step::Lock,
+        cluster_name: config.name.clone(),
+        uid: Uuid::new_v4().to_string(),
+        member_id: String::new(),
+        node_name: config.node_name.clone(),
+        cluster_config: config.spec.cluster_json(),
+        newer_config: None,
+        remembered: config.remembered(),
+        address: Some(config.address.ip),
+        members: 1,
+        port_offset: config.port_offset,
+        election_key: None,
+        earlier: None,
+        refused: None,
+    }
+}
+
+/// Carries out the steps after the recorded one, and runs the node.
+async fn create_and_run(
+    inputs: Inputs,
+    config: Config,
+    paths: Paths,
+    mut record: Record,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    start_log(&config, &paths);
+    let stop = Stop::listen(SecondSignal::Exits)?;
+    let ports = Ports::bind(&config).await?;
+    paths.create()?;
+    make_private(&paths.data_dir)?;
+    let lock = Lock::wait_for_readers(&paths.data_dir).await?;
+    record.write(&paths.data_dir)?;
+    // With the record: a start that found no space for it is one of a machine without a node.
+    paths.create_agent_dir()?;
+    if record.step < Step::Store {
+        if !member_exists(&paths.data_dir)? {
+            let peer_urls = config.advertised_peer_urls();
+            let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
+            let token = format!("{}/{}", record.cluster_name, record.uid);
+            create(&paths.data_dir, &Origin::alone(&config.node_name, peer_urls, &token))?;
+        }
+        record.step = Step::Store;
+        record.write(&paths.data_dir)?;
+    }
+    let node = Node { inputs, config, paths, record, ports, lock, joining: None };
+    Ok(Box::pin(node.run(&stop, on_ready)).await?)
+}
+
+fn describe(config: &Config, paths: &Paths, task: &Task) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, what: String| {
+        writeln!(text, "{name:<14}{what}").expect("memory takes any text");
+    };
+    let urls =
+        |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
+    let steps = match task {
+        Task::Create => "data directory, store, keys, election, ready".to_owned(),
+        Task::Complete(record) => format!("those after \"{:?}\"", record.step).to_lowercase(),
+        Task::Start(record) => {
+            format!("none: {} is a member already", record.member_id)
+        }
+    };
+    line("cluster", config.name.clone());
+    line("node", config.node_name.clone());
+    line("stages", steps);
+    line("store", paths.data_dir.display().to_string());
+    line("clients", urls(config.client_urls()));
+    line("peers", urls(config.advertised_peer_urls()));
+    line("new nodes", config.api_url().to_string());
+    let metrics = config.metrics_address();
+    line("metrics", metrics.map_or_else(|| "off".to_owned(), |at| format!("http://{at}")));
+    let (pki_dir, days) = (paths.pki_dir.display(), config.spec.cert_lifetime_days);
+    line("certificates", format!("{pki_dir}: a CA, and {days} days for this node"));
+    let written = [keys::CLUSTER_UID, keys::CLUSTER_NAME, keys::CLUSTER_CONFIG].join(", ");
+    line("keys", format!("{written}, and one in the election"));
+    text
+}

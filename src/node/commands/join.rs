@@ -1,0 +1,461 @@
+//! `kat-agent join`: adds this machine to a cluster, and runs its node.
+//!
+//! Nothing is changed until all checks have passed, here and in the cluster. Then the steps are
+//! recorded in `kat-state.json`, so that the same command goes on after an interruption.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+
+use crate::certificates::subject;
+use crate::data_dir::paths::{Paths, choose};
+use crate::data_dir::refusals::{etcd_store, foreign_files, unfinished};
+use crate::data_dir::remember::recall;
+use crate::data_dir::state_file::{Contents, Earlier, Record, State, Step, inspect};
+use crate::join::catch_up::{End, JoinProgress, Joining, OnJoinProgress, interrupted};
+use crate::join::client::{JoinClient, greet};
+use crate::join::token::Token;
+use crate::join::wire::{Admission, Application, Credentials, Greeting, Offer, Question};
+use crate::pki::{NewNode, hash_of, remove};
+use crate::ports::Ports;
+use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use kat_proto::endpoint::Endpoint;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_server::config::{Address, Config, Inputs, Purpose, Stored, load};
+use kat_server::errors::{Failure, Kind, Report, disk, quoted};
+use kat_server::member::{
+    LOCK, Lock, MEMBER, NEW_MEMBER, NODE_RECORD, Origin, RECORD_COPY, RESERVE, SOCKET, create,
+    make_private, member_exists,
+};
+use kat_server::process::{SecondSignal, Stop, start_command};
+
+/// The port of a URL that names none.
+const API_PORT: u16 = 9115;
+
+/// How far the clock of this machine may be from that of the cluster, in seconds. Certificates
+/// need synchronized clocks.
+const CLOCK_DRIFT_MAX: u64 = 60;
+
+/// What the operator asks for.
+#[derive(Clone)]
+pub struct JoinRequest {
+    /// The URL of a node of the cluster.
+    pub url: String,
+    /// The token.
+    pub token: String,
+    /// Whether to join although a voter is down.
+    pub allow_degraded: bool,
+    /// Whether to check everything, and to change nothing.
+    pub is_dry_run: bool,
+}
+
+/// A join whose checks have passed.
+pub(crate) struct Attempt {
+    inputs: Inputs,
+    config: Config,
+    paths: Paths,
+    ports: Ports,
+    /// The record in the data directory, if there is one.
+    previous: Option<Record>,
+    client: JoinClient,
+    /// The certificate of the CA.
+    authority: String,
+    node: NewNode,
+    question: Question,
+    offer: Offer,
+}
+
+/// Joins a cluster, and runs the node until it is asked to stop.
+///
+/// # Errors
+/// A check has failed, the cluster refuses the node, or the node cannot start. Then the cluster
+/// has the members that it had before, or the error says why not.
+pub async fn join(
+    inputs: Inputs,
+    request: JoinRequest,
+    news: OnJoinProgress,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    let stop = Stop::listen(SecondSignal::Exits)?;
+    let preparing = Attempt::prepare(inputs, &request, &news);
+    let Some(attempt) = stop.token.run_until_cancelled(preparing).await else {
+        return Err(interrupted(&stop).into());
+    };
+    let attempt = attempt?;
+    if request.is_dry_run {
+        attempt.describe().into_iter().for_each(|line| news(JoinProgress::Note(line)));
+        return Ok(());
+    }
+    attempt.carry_out(&stop, news, on_ready).await
+}
+
+impl Attempt {
+    /// Makes all checks, and changes nothing.
+    pub(crate) async fn prepare(
+        inputs: Inputs,
+        request: &JoinRequest,
+        news: &OnJoinProgress,
+    ) -> Result<Attempt, Failure> {
+        let token = Token::parse(&request.token)?;
+        let url = api_url(&request.url)?;
+        let mut inputs = Inputs { purpose: Purpose::Join, ..inputs };
+        let mut look = load(&inputs)?;
+        let mut paths = choose(&look, Purpose::Join, &inputs.environment)?;
+        let previous = previous(&paths.data_dir)?;
+        if let Some(record) = &previous {
+            // A node that comes back keeps its name, its address and its ports.
+            inputs = Inputs { stored: None, ..recall(inputs, record) };
+            look = load(&inputs)?;
+            paths = paths.of_node(&look.spec);
+        }
+        inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
+        let begin = Instant::now();
+        let greeting = greet(&url).await?;
+        check_authority(&greeting, &token, &url)?;
+        check_clock(&greeting, Timestamp::now().as_second())?;
+        news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
+        let begin = Instant::now();
+        let client = JoinClient::new(&url, &greeting.authority)?;
+        let mut node = NewNode::begin(&paths.pki_dir, &greeting.authority)?;
+        let credentials = Credentials { token: token.id, secret: token.secret, key: node.id() };
+        let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
+        let mut question = Question { credentials, node: node_name, allow_degraded };
+        let offer: Offer = client.post("/join/check", &question).await?;
+        if let Some(record) = &previous {
+            check_previous(record, &offer, &paths.data_dir)?;
+            if record.state != State::JoinInProgress {
+                change_key(&client, &mut node, &mut question).await;
+            }
+        }
+        let stored = Stored { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
+        let inputs = Inputs { stored: Some(stored), ..inputs };
+        let config = load(&inputs)?;
+        let paths = paths.of_node(&config.spec);
+        let ports = Ports::bind(&config).await?;
+        let text = format!("Cluster \"{}\" accepts {}", offer.cluster, question.node);
+        news(JoinProgress::Done(text, begin.elapsed()));
+        let authority = greeting.authority;
+        Ok(Attempt {
+            inputs,
+            config,
+            paths,
+            ports,
+            previous,
+            client,
+            authority,
+            node,
+            question,
+            offer,
+        })
+    }
+
+    fn describe(&self) -> Vec<String> {
+        let urls = |urls: Vec<Endpoint>| {
+            urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ")
+        };
+        let role = match (self.offer.is_learner, self.offer.replaces) {
+            (true, _) => "a learner",
+            (false, true) => "a voter, in the place of the dead node of that name",
+            (false, false) => "a voter, after it has received a snapshot",
+        };
+        vec![
+            format!("cluster       {}  (uid {})", self.offer.cluster, self.offer.uid),
+            format!("node          {}: {role}", self.question.node),
+            format!("store         {}", self.paths.data_dir.display()),
+            format!("clients       {}", urls(self.config.client_urls())),
+            format!("peers         {}", urls(self.config.advertised_peer_urls())),
+            "nothing was changed".to_owned(),
+        ]
+    }
+
+    /// Adds the node to the cluster, and runs it.
+    pub(crate) async fn carry_out(
+        self,
+        stop: &Stop,
+        news: OnJoinProgress,
+        on_ready: OnReady,
+    ) -> Result<(), Failure> {
+        start_log(&self.config, &self.paths);
+        self.paths.create()?;
+        self.paths.create_agent_dir()?;
+        let data_dir = self.paths.data_dir.clone();
+        make_private(&data_dir)?;
+        let lock = Lock::take(&data_dir)?;
+        let mut record = Record { earlier: self.set_aside(&news)?, ..self.record() };
+        let earlier = record.earlier.clone();
+        record.write(&data_dir)?;
+        self.node.write_key(&self.paths.pki_dir, &self.authority)?;
+        let Attempt { inputs, config, paths, ports, client, node, question, offer, .. } = self;
+        let joining = Joining {
+            client,
+            credentials: question.credentials.clone(),
+            is_learner: offer.is_learner,
+            news,
+            end: Mutex::default(),
+        };
+        let joining = Arc::new(joining);
+        let mut outcome = admit(&joining, question, &node, &config, &paths, &mut record).await;
+        let is_member = outcome.is_ok();
+        if is_member {
+            let (paths, joining) = (paths.clone(), Some(Arc::clone(&joining)));
+            let node = Node { inputs, config, paths, record, ports, lock, joining };
+            outcome = Box::pin(node.run(stop, on_ready)).await;
+        }
+        let end = *joining.end.lock();
+        if let (Err(report), None) = (&outcome, end) {
+            // The node did not get as far as to follow the cluster.
+            outcome = Err(joining.undo(report.clone(), is_member).await.unwrap_or_else(incomplete));
+        }
+        let end = *joining.end.lock();
+        if outcome.is_err() && end == Some(End::Undone) {
+            clean_up(&paths, earlier)?;
+        }
+        Ok(outcome?)
+    }
+
+    /// The record with which the node begins, or goes on.
+    fn record(&self) -> Record {
+        let begun = self.previous.as_ref().filter(|record| record.state == State::JoinInProgress);
+        Record {
+            state: State::JoinInProgress,
+            step: Step::Keys,
+            cluster_name: self.offer.cluster.clone(),
+            uid: self.offer.uid.clone(),
+            member_id: begun.map(|record| record.member_id.clone()).unwrap_or_default(),
+            node_name: self.config.node_name.clone(),
+            cluster_config: self.offer.config.clone(),
+            newer_config: None,
+            remembered: self.config.remembered(),
+            address: Some(self.config.address.ip),
+            // The cluster exists, so this node never makes a CA.
+            members: self.offer.members.len().max(1) + 1,
+            port_offset: self.config.port_offset,
+            election_key: None,
+            earlier: None,
+            refused: None,
+        }
+    }
+
+    /// Moves the store of the node that the directory has had until now out of the way.
+    fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<Earlier>, Report> {
+        let Some(previous) = &self.previous else { return Ok(None) };
+        if previous.state == State::JoinInProgress {
+            return Ok(previous.earlier.clone());
+        }
+        let record = Box::new(Record { earlier: None, ..previous.clone() });
+        let data_dir = &self.paths.data_dir;
+        if !member_exists(data_dir)? {
+            return Ok(Some(Earlier { record, store: None }));
+        }
+        let store = format!("{MEMBER}-{}", Timestamp::now().as_second());
+        let old = data_dir.join(&store);
+        fs::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
+        news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
+        Ok(Some(Earlier { record, store: Some(store) }))
+    }
+}
+
+/// Gives a node that joins again a new key, so that the revocation of the member that it replaces
+/// covers the old one. The key stays only if an earlier attempt has bound the token to it.
+async fn change_key(client: &JoinClient, node: &mut NewNode, question: &mut Question) {
+    let Some(fresh) = NewNode::fresh() else { return };
+    question.credentials.key = fresh.id();
+    match client.post::<Offer>("/join/check", &*question).await {
+        Ok(_) => *node = fresh,
+        Err(_) => question.credentials.key = node.id(),
+    }
+}
+
+/// Asks the cluster for a place, and writes what it answers.
+async fn admit(
+    joining: &Joining,
+    question: Question,
+    node: &NewNode,
+    config: &Config,
+    paths: &Paths,
+    record: &mut Record,
+) -> Result<(), Report> {
+    let begin = Instant::now();
+    let application = Application {
+        question,
+        peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
+        request: node.request()?,
+        hosts: subject(config).hosts,
+    };
+    // A signal does not end this request: what the cluster has done must be known to be undone.
+    let admission: Admission = joining.client.post("/join/add", &application).await?;
+    let Admission { certificate, authority_key, .. } = &admission;
+    node.write_certificate(&paths.pki_dir, certificate, authority_key)?;
+    let id = MemberId(admission.member);
+    let is_same = record.member_id == id.to_string() && member_exists(&paths.data_dir)?;
+    if !is_same {
+        remove_member(&paths.data_dir)?;
+        record.member_id = id.to_string();
+        record.write(&paths.data_dir)?;
+        create(&paths.data_dir, &Origin::joined(id, ClusterId(admission.cluster)))?;
+    }
+    joining.done("Became a learner", begin);
+    Ok(())
+}
+
+/// Removes the files of a node that has not joined. An earlier node comes back.
+fn clean_up(paths: &Paths, earlier: Option<Earlier>) -> Result<(), Report> {
+    let Paths { data_dir, pki_dir, .. } = paths;
+    remove_member(data_dir)?;
+    // An earlier node that is still a member needs its certificates.
+    if earlier.as_ref().is_none_or(|earlier| earlier.record.state == State::Removed) {
+        remove(pki_dir)?;
+    }
+    // `agent_dir` stays: without it, the service would create a cluster at the next boot.
+    let Some(Earlier { record, store }) = earlier else {
+        for name in [RESERVE, SOCKET, RECORD_COPY, NODE_RECORD, LOCK] {
+            let path = data_dir.join(name);
+            gone(fs::remove_file(&path)).map_err(|why| disk("remove", &path, &why))?;
+        }
+        return Ok(());
+    };
+    // First the record: with that of the `join`, the next one would remove the old store.
+    record.write(data_dir)?;
+    store.map_or(Ok(()), |store| {
+        let old = data_dir.join(store);
+        fs::rename(&old, data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
+    })
+}
+
+fn remove_member(data_dir: &Path) -> Result<(), Report> {
+    for name in [MEMBER, NEW_MEMBER] {
+        let path = data_dir.join(name);
+        gone(fs::remove_dir_all(&path)).map_err(|why| disk("remove", &path, &why))?;
+    }
+    Ok(())
+}
+
+fn gone(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// The node has become a voter, but this process cannot run it.
+fn incomplete() -> Report {
+    let fix = "run the same command again: it resumes where it was interrupted";
+    Kind::STORE.report("the node is a member of the cluster, but it does not run", fix)
+}
+
+/// Reads the record of a data directory. One that belongs to something else is refused.
+fn previous(data_dir: &Path) -> Result<Option<Record>, Report> {
+    Lock::check_free(data_dir)?;
+    match inspect(data_dir)? {
+        Contents::Empty => Ok(None),
+        Contents::Node(record) => match record.state {
+            State::InitRequested | State::InitInProgress => Err(unfinished(data_dir)),
+            State::JoinRequested => Ok(None),
+            _ => Ok(Some(*record)),
+        },
+        Contents::EtcdStore => Err(etcd_store(data_dir)),
+        Contents::ForeignFiles(names) => Err(foreign_files(data_dir, &names)),
+    }
+}
+
+/// Refuses a data directory whose node is in another cluster, or is a member under another name.
+/// Under its own name, a member that is down is replaced: its store may be damaged or old.
+fn check_previous(record: &Record, offer: &Offer, data_dir: &Path) -> Result<(), Report> {
+    let Record { state, uid, cluster_name, node_name, member_id, .. } = record;
+    if [State::Removed, State::JoinInProgress].contains(state) {
+        return Ok(());
+    }
+    if *uid != offer.uid {
+        let what = format!(
+            "{} belongs to another cluster, \"{cluster_name}\" with UID {uid}",
+            data_dir.display()
+        );
+        let dir = quoted(data_dir);
+        let fix = format!(
+            "mv {dir} {dir}-{uid}   moves it away, if nothing there is needed; then try again\n\
+             or name another --data-dir"
+        );
+        return Err(Kind::OTHER_CLUSTER.report(what, fix));
+    }
+    let is_member = offer.members.iter().any(|id| MemberId(*id).to_string() == *member_id);
+    if is_member && !offer.replaces {
+        let what = format!("{node_name} is a member of the cluster already");
+        let start = start_command(data_dir, false);
+        let fix = format!(
+            "{start}   starts it\n\
+             or let it join again under its name: --node-name {node_name}"
+        );
+        return Err(Kind::NAME_TAKEN.report(what, fix));
+    }
+    Ok(())
+}
+
+/// Reads the URL of a node. Its port may be left out.
+fn api_url(text: &str) -> Result<Endpoint, Report> {
+    let text = text.trim_end_matches('/');
+    let with_scheme = if text.contains("://") { text } else { &format!("https://{text}") };
+    let url = Endpoint::parse_or_port(with_scheme, API_PORT);
+    let fix = "copy the URL from the command that kat-agent token create   prints";
+    match url {
+        Ok(url) if url.is_secure && url.port().is_some() => Ok(url),
+        Ok(_) => Err(Report::usage(format!("{text} is not an https:// URL"), fix)),
+        Err(why) => Err(Report::usage(format!("{text}: {why}"), fix)),
+    }
+}
+
+fn check_authority(greeting: &Greeting, token: &Token, url: &Endpoint) -> Result<(), Report> {
+    let hash = hash_of(&greeting.authority)?;
+    // The hash is that of the first certificate, and all in the text would be trusted.
+    let is_alone = greeting.authority.matches("-----BEGIN ").count() == 1;
+    if is_alone && hash == token.authority {
+        return Ok(());
+    }
+    let what = format!("{url} is not a node of the cluster that the token is for");
+    let fix = "copy URL and token from the same command that kat-agent token create   prints";
+    let why = "its CA has another hash; no secret was sent";
+    Err(Kind::OTHER_AUTHORITY.report(what, fix).because(why))
+}
+
+fn check_clock(greeting: &Greeting, now: i64) -> Result<(), Report> {
+    let apart = greeting.now.abs_diff(now);
+    if apart <= CLOCK_DRIFT_MAX {
+        return Ok(());
+    }
+    let direction = if now < greeting.now { "behind" } else { "ahead of" };
+    let what = format!("the clock of this machine is {apart} s {direction} that of the cluster");
+    let fix = "set the clock, for example with an NTP service, and run the same command again";
+    Err(Kind::CLOCK.report(what, fix).because("certificates and tokens need synchronized clocks"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_wrong_is_reported_with_its_direction() {
+        let check = |theirs, ours| {
+            let greeting = Greeting { authority: String::new(), now: theirs };
+            check_clock(&greeting, ours).err().map(|report| (report.exit, report.what))
+        };
+        assert_eq!((check(5000, 5060), check(5060, 5000)), (None, None));
+        let (exit, what) = check(5000, 1400).unwrap();
+        assert!(exit == 7 && what.contains("3600 s behind"), "{what}");
+        assert!(check(5000, 9000).unwrap().1.contains("4000 s ahead of"));
+    }
+
+    #[test]
+    fn the_url_of_a_node_may_lack_scheme_and_port() {
+        let read = |text: &str| api_url(text).map(|url| url.to_string());
+        for text in ["https://192.0.2.1:9115", "https://192.0.2.1/", "192.0.2.1"] {
+            assert_eq!(read(text).unwrap(), "https://192.0.2.1:9115");
+        }
+        for text in ["http://192.0.2.1:9115", "", "unixs:///x", "https://a/b"] {
+            assert_eq!(read(text).unwrap_err().exit, 2, "{text}");
+        }
+    }
+}

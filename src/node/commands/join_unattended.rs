@@ -1,0 +1,250 @@
+//! Joins without an operator at a terminal: `kat-agent join --exit`, and the service with
+//! `join.url` and `join.tokenFile` in its configuration.
+//!
+//! Provisioning tools start machines in any order and repeat their commands. So the service waits
+//! for its token file and for the cluster, and `join --exit` succeeds again with the same token.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sd_notify::NotifyState;
+use tokio::time::sleep;
+
+use super::join::{Attempt, JoinRequest};
+use super::token_file;
+use crate::data_dir::lineage::replaced_by;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::place::{self, Place};
+use crate::data_dir::remember::start_command;
+use crate::data_dir::state_file::{Contents, Record, State};
+use crate::join::catch_up::{JoinProgress, OnJoinProgress, interrupted};
+use crate::join::token::Token;
+use crate::pki::Pki;
+use crate::runtime::lifecycle::OnReady;
+use kat_server::config::{Config, Inputs};
+use kat_server::errors::{Failure, Kind, Report};
+use kat_server::log;
+use kat_server::process::{SecondSignal, Stop, notify};
+
+/// How long the service waits for its token file and for the cluster. Then it exits, so that
+/// `systemctl start` returns, and the service manager starts it again.
+const PATIENCE: Duration = Duration::from_secs(120);
+const RETRY_EVERY: Duration = Duration::from_secs(1);
+
+/// The file in the agent's directory that names the token of the last `join --exit`.
+const RECEIPT: &str = "joined-with";
+
+/// Joins a cluster, and stops the node as soon as it is a full member.
+///
+/// # Errors
+/// Those of `join`.
+pub(crate) async fn join_and_exit(
+    inputs: Inputs,
+    request: JoinRequest,
+    news: OnJoinProgress,
+) -> Result<(), Failure> {
+    let token = Token::parse(&request.token)?;
+    let is_ours =
+        |(file, text): (PathBuf, String)| fs::read_to_string(file).is_ok_and(|it| it == text);
+    if receipt(&inputs, &token).is_some_and(is_ours) {
+        news(JoinProgress::Note(
+            "This node has joined with this token already; nothing was changed".into(),
+        ));
+        return Ok(());
+    }
+    let stop = Stop::listen(SecondSignal::Exits)?;
+    let preparing = Attempt::prepare(inputs.clone(), &request, &news);
+    let attempt = stop.token.run_until_cancelled(preparing).await;
+    let attempt = attempt.ok_or_else(|| interrupted(&stop))??;
+    let joined = stop.token.clone();
+    attempt.carry_out(&stop, Arc::clone(&news), Box::new(move |_| joined.cancel())).await?;
+    if let Some((file, text)) = receipt(&inputs, &token)
+        && let Err(why) = fs::write(&file, text)
+    {
+        let text = "a repeated join will report that the token is used";
+        tracing::warn!(path = %file.display(), %why, "cannot write the file: {text}");
+    }
+    let start = start_command(&place::of(inputs.clone())?.paths.data_dir, &inputs.environment);
+    news(JoinProgress::Note(format!(
+        "The node has joined, and is stopped. Start it now:   {start}"
+    )));
+    Ok(())
+}
+
+/// Returns the path and the text of the receipt for a token, if this machine has a joined node.
+fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
+    let Place { paths, contents, .. } = place::of(inputs.clone()).ok()?;
+    let Contents::Node(record) = contents else { return None };
+    let text = format!("token {} member {}\n", token.id, record.member_id);
+    let is_member = record.state == State::Joined
+        && record.refused.is_none()
+        && replaced_by(&paths.data_dir).ok()?.is_none();
+    is_member.then(|| (paths.agent_dir.join(RECEIPT), text))
+}
+
+/// A join that the configuration asks for.
+pub(crate) struct ConfiguredJoin {
+    stop: Stop,
+    attempt: Attempt,
+}
+
+impl ConfiguredJoin {
+    /// Tells whether a configuration asks for a join. Half of the fields are enough: such a
+    /// machine must not create a cluster either.
+    pub(crate) fn is_wanted(config: &Config) -> bool {
+        config.spec.join_url.is_some() || config.spec.join_token_file.is_some()
+    }
+
+    /// Waits for the token file and for the cluster, joins it, and runs the node.
+    pub(crate) async fn wait_and_run(
+        inputs: Inputs,
+        config: &Config,
+        paths: &Paths,
+        on_ready: OnReady,
+    ) -> Result<(), Failure> {
+        log::start(config.spec.log_format, &config.spec.log_level);
+        let stop = Stop::listen(SecondSignal::Exits)?;
+        let Some(attempt) = stop.token.run_until_cancelled(wait(&inputs, config)).await else {
+            return Ok(());
+        };
+        let attempt = attempt.map_err(|failure| with_lost_disk(failure, paths))?;
+        ConfiguredJoin { stop, attempt }.run(on_ready).await
+    }
+
+    /// Makes the checks once, for a node that can also start without joining. `None` means that
+    /// the join is not possible now, and the log says why.
+    pub(crate) async fn try_once(
+        inputs: &Inputs,
+        config: &Config,
+    ) -> Result<Option<ConfiguredJoin>, Failure> {
+        log::start(config.spec.log_format, &config.spec.log_level);
+        // Before the handlers of signals are installed: the checks change nothing.
+        match prepare(inputs, config).await {
+            Ok(attempt) => {
+                Ok(Some(ConfiguredJoin { stop: Stop::listen(SecondSignal::Exits)?, attempt }))
+            }
+            Err(failure) => {
+                let why = failure.summary();
+                tracing::warn!(event = "join_skipped", why, "cannot join as configured");
+                Ok(None)
+            }
+        }
+    }
+
+    /// Joins, and runs the node until it is asked to stop.
+    pub(crate) async fn run(self, on_ready: OnReady) -> Result<(), Failure> {
+        let running = Box::pin(self.attempt.carry_out(&self.stop, log_news(), on_ready));
+        running.await.map_err(restartable)
+    }
+
+    /// Warns if this node has created a cluster of its own, and its token is for another one.
+    pub(crate) fn warn_if_elsewhere(config: &Config, paths: &Paths, node: &Record) {
+        let text = config.spec.join_token_file.as_ref().and_then(|it| token_file::read(it).ok());
+        let token = text.and_then(|text| Token::parse(&text).ok());
+        let own = Pki::open(&paths.pki_dir).ok().map(|pki| pki.authority_hash());
+        let is_other = token.zip(own).is_some_and(|(token, own)| token.authority != own);
+        if is_other && node.state == State::Initialised && node.members <= 1 {
+            log::start(config.spec.log_format, &config.spec.log_level);
+            let data = paths.data_dir.display().to_string();
+            let hint = "to join instead, stop the node and move its data directory away";
+            let text = "this node has a cluster of its own, and does not join that of join.url";
+            tracing::warn!(event = "join_ignored", data, hint, "{text}");
+        }
+    }
+}
+
+/// Repeats the checks while they fail for a reason that may pass.
+async fn wait(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
+    let (begin, mut logged) = (Instant::now(), String::new());
+    loop {
+        let failure = match prepare(inputs, config).await {
+            Ok(attempt) => return Ok(attempt),
+            Err(failure) if may_pass(&failure) && begin.elapsed() < PATIENCE => failure,
+            Err(failure) => return Err(restartable(failure)),
+        };
+        let why = failure.summary().replace('\n', " ");
+        if why != logged {
+            tracing::warn!(event = "join_waits", why, "waiting to join the cluster");
+            notify(&[NotifyState::Status(&format!("waiting to join: {why}"))]);
+            logged = why;
+        }
+        sleep(RETRY_EVERY).await;
+    }
+}
+
+/// Reads the token file, and makes all checks.
+async fn prepare(inputs: &Inputs, config: &Config) -> Result<Attempt, Failure> {
+    let (Some(url), Some(file)) = (&config.spec.join_url, &config.spec.join_token_file) else {
+        let what = "join.url and join.tokenFile are needed together, and only one is set";
+        let fix = "set both to join a cluster, or neither to create one";
+        return Err(Report::usage(what, fix).into());
+    };
+    let (url, token) = (url.clone(), read_token(file)?);
+    let request = JoinRequest { url, token, allow_degraded: false, is_dry_run: false };
+    let quiet: OnJoinProgress = Arc::new(drop);
+    Attempt::prepare(inputs.clone(), &request, &quiet).await
+}
+
+fn read_token(file: &Path) -> Result<String, Report> {
+    let absent = |why: &str| {
+        let what = format!("there is no token in {} yet", file.display());
+        let fix = "write the output of   kat-agent token create   on a node of the cluster to that \
+                   file; the service does not see files in /tmp";
+        Kind::JOIN_LATER.report(what, fix).because(why)
+    };
+    match token_file::read(file) {
+        Ok(text) if text.trim().is_empty() => Err(absent("the file is empty")),
+        Ok(text) => Ok(text),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Err(absent("the file does not exist")),
+        Err(why) => Err(token_file::unreadable(file, &why, "join.tokenFile")),
+    }
+}
+
+/// Tells whether the same join may succeed later, without a change on this machine.
+fn may_pass(failure: &Failure) -> bool {
+    let kinds = [
+        Kind::JOIN_LATER,
+        Kind::UNREACHABLE,
+        Kind::NO_QUORUM,
+        Kind::TIMED_OUT,
+        Kind::CLOCK,
+        Kind::UNSAFE,
+    ];
+    matches!(failure, Failure::Other(report) if kinds.iter().any(|kind| report.is(*kind)))
+}
+
+/// Gives a refusal that ends when a voter is back an exit code after which systemd restarts.
+fn restartable(failure: Failure) -> Failure {
+    match failure {
+        Failure::Other(report) if report.is(Kind::UNSAFE) => {
+            let Report { what, why, fix, .. } = *report;
+            Report { why, ..Kind::JOIN_LATER.report(what, fix) }.into()
+        }
+        failure => failure,
+    }
+}
+
+/// Adds to a refusal that the data directory may be empty by mistake.
+fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
+    match failure {
+        Failure::Other(report) if paths.had_node() => {
+            let data = paths.data_dir.display();
+            let mount = format!("if this machine had a node in {data}, mount its disk first");
+            Report { fix: format!("{}\n{mount}", report.fix), ..*report }.into()
+        }
+        failure => failure,
+    }
+}
+
+/// Writes the steps of the join to the log, and its progress to the service manager.
+fn log_news() -> OnJoinProgress {
+    Arc::new(|news| match news {
+        JoinProgress::Done(text, _) | JoinProgress::Note(text) => {
+            tracing::info!(event = "join", "{text}");
+        }
+        JoinProgress::Progress(text) => notify(&[NotifyState::Status(&text)]),
+    })
+}

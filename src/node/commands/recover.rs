@@ -1,0 +1,191 @@
+//! `kat-agent recover`: makes a cluster of one member after a quorum is permanently lost.
+//!
+//! The other members are removed by commands in the raft log of this node, without their
+//! consent, and the cluster gets another id: members that come back are refused, and stop for good
+//! (`runtime/fence.rs`). Everything that this node has acknowledged stays; writes
+//! that only the other members have are lost. The operator is therefore shown how much this node
+//! has, and the members that answer (`survivors.rs`), and confirms with the name of the cluster.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use uuid::Uuid;
+
+use crate::certificates::subject;
+use crate::context::facts::Position;
+use crate::data_dir::lineage;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::place::{self, Place, last_written};
+use crate::data_dir::refusals::{check_state, etcd_store, joining, no_cluster, with_repair};
+use crate::data_dir::remember::start_command;
+use crate::data_dir::state_file::{Contents, Record, State};
+use crate::options::replica_options;
+use crate::survivors::{self, Advice, Other};
+use kat_core::replica;
+use kat_proto::ids::ClusterId;
+use kat_server::config::Inputs;
+use kat_server::errors::{Failure, Kind, Report};
+use kat_server::log::printable;
+use kat_server::member::{Lock, MEMBER, Member, StoppedMember, transport};
+use kat_wire::api;
+
+/// A node that does not run, and the state of its cluster.
+pub struct StoppedNode {
+    /// The name of the cluster, with which the operator confirms.
+    pub cluster: String,
+    /// The state of the node and of its cluster, as text for the operator.
+    pub summary: String,
+    /// Whether the cluster has other members.
+    pub has_other_members: bool,
+    /// The command that starts the node.
+    pub next: String,
+    advice: Advice,
+    record: Record,
+    data_dir: PathBuf,
+    options: replica::Options,
+}
+
+/// Reads the node of a data directory, and changes nothing there. Asks the other members that run
+/// how much they have.
+///
+/// # Errors
+/// There is no node, it runs, or its store is damaged.
+pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
+    let environment = inputs.environment.clone();
+    let Place { config, paths, contents } = place::of(inputs)?;
+    let Paths { data_dir, pki_dir, .. } = paths;
+    let record = match contents {
+        Contents::Node(record) => *record,
+        Contents::EtcdStore => return Err(etcd_store(&data_dir).into()),
+        Contents::Empty | Contents::ForeignFiles(_) => return Err(no_cluster(&data_dir).into()),
+    };
+    check_state(&record, &data_dir)?;
+    if record.state == State::InitRequested {
+        return Err(no_cluster(&data_dir).into());
+    }
+    let next = start_command(&data_dir, &environment);
+    let options = replica_options(&config, &data_dir);
+    let written = last_written(&data_dir.join(MEMBER));
+    let (directory, reading) = (data_dir.clone(), options.clone());
+    let member = tokio::task::spawn_blocking(move || StoppedMember::open(&directory, &reading));
+    let member = member.await.map_err(|why| unreadable(&why))?;
+    let member = member.map_err(|report| with_repair(report, &data_dir))?;
+    let (own, mut members) = (member.identity, member.reader.members());
+    if members.is_empty() {
+        // The store has not arrived.
+        return Err(joining(&data_dir).into());
+    }
+    members.retain(|other| other.id != own.member.0);
+    let others = survivors::ask(own, &subject(&config), &pki_dir, members).await;
+    let has_vote = member.reader.voters().contains(&own.member);
+    let position = Position::of(&member, written);
+    let replaced_by = lineage::replaced_by(&data_dir)?;
+    let advice = match (Advice::new(has_vote, position, member.term, &others), &replaced_by) {
+        // This node refuses to start.
+        (Advice::Start, Some(by)) => Advice::Join(by.clone()),
+        (advice, _) => advice,
+    };
+    Ok(StoppedNode {
+        cluster: record.cluster_name.clone(),
+        summary: describe(&record, position, &others, &advice, replaced_by.as_deref()),
+        has_other_members: !others.is_empty(),
+        next,
+        advice,
+        record,
+        data_dir,
+        options,
+    })
+}
+
+impl StoppedNode {
+    /// Checks that the cluster has lost its quorum, and that no other member that answers has
+    /// newer data, unless that is allowed.
+    ///
+    /// # Errors
+    /// The operator should do something else.
+    pub fn check(&self, allow_older: bool) -> Result<(), Failure> {
+        match self.advice.refusal() {
+            Some(_) if allow_older && matches!(self.advice, Advice::UseOther(_)) => Ok(()),
+            Some(refusal) => Err(refusal.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes all other members from the cluster.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub async fn remove_other_members(self) -> Result<(), Failure> {
+        let data_dir = self.data_dir.clone();
+        let _lock = Lock::take(&data_dir)?;
+        let removed = self.force_new_cluster().await;
+        // Root may have written files of a node that runs as another user.
+        removed.and(crate::backup::give_back(&data_dir).map_err(Failure::from))
+    }
+
+    async fn force_new_cluster(self) -> Result<(), Failure> {
+        let (data_dir, (id, _)) = (self.data_dir.clone(), Uuid::new_v4().as_u64_pair());
+        let rename = move || Member::rename_cluster(&data_dir, ClusterId(id));
+        tokio::task::spawn_blocking(rename).await.map_err(|why| unreadable(&why))??;
+        let options = replica::Options { force_new_cluster: true, ..self.options };
+        let member = open(&self.data_dir, &options).await?;
+        let ready = member.replica().ready().await;
+        member.stop().await;
+        ready.map_err(|why| {
+            let fix = "run the same command again";
+            Kind::STORE.report("the other members cannot be removed", fix).because(why)
+        })?;
+        lineage::forget_replacement(&self.data_dir)?;
+        if self.record.state == State::JoinInProgress {
+            // There is no cluster any more that it could go on to join.
+            Record { state: State::Joined, ..self.record }.write(&self.data_dir)?;
+        }
+        Ok(())
+    }
+}
+
+/// Opens the member of a node that does not run.
+pub(crate) async fn open(data_dir: &Path, options: &replica::Options) -> Result<Member, Report> {
+    let (data_dir, options) = (data_dir.to_owned(), options.clone());
+    let open = move || {
+        let peers = transport(None, None)?;
+        Member::open(&data_dir, &options, api::Options::default(), peers)
+    };
+    tokio::task::spawn_blocking(open).await.map_err(|why| unreadable(&why))?
+}
+
+fn unreadable(why: &tokio::task::JoinError) -> Report {
+    Kind::STORE.report("the store cannot be opened", "read the reason").because(why)
+}
+
+fn describe(
+    record: &Record,
+    position: Position,
+    others: &[Other],
+    advice: &Advice,
+    replaced_by: Option<&str>,
+) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, what: String| {
+        writeln!(text, "{name:<13}{}", printable(&what)).expect("memory takes any text");
+    };
+    line("Cluster", format!("{}  (uid {})", record.cluster_name, record.uid));
+    line("Node", format!("{}  (member {})", record.node_name, record.member_id));
+    line("Store", position.to_string());
+    for other in others {
+        let (name, member) = (other.name(), &other.member);
+        let role = if member.is_learner { "learner" } else { "voter" };
+        let urls = member.peer_ur_ls.join(", ");
+        line("To remove", format!("{name}  ({role} {:x}, {urls})", member.id));
+        line("", other.to_string());
+    }
+    if !others.is_empty() {
+        line("Recommended", advice.to_string());
+    }
+    if let Some(by) = replaced_by {
+        let text =
+            format!("{by} has replaced this cluster: join it, unless it is permanently retired");
+        line("Warning", text);
+    }
+    text
+}

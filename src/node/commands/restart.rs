@@ -1,0 +1,124 @@
+//! Starts an existing node again, and chooses the configuration for it.
+//!
+//! The configuration of the cluster is a key in the store, which any authorised client
+//! can change. An invalid value must not keep a node from starting, because the value can
+//! only be corrected while the store runs. So a new value is tried at the next start, and
+//! if the node cannot start with it, it starts with the previous one.
+
+use crate::backup;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::place;
+use crate::data_dir::remember::recall;
+use crate::data_dir::state_file::Record;
+use crate::keys::log_unusable_config;
+use crate::ports::Ports;
+use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use crate::space;
+use kat_server::config::{Config, Inputs, Purpose, Spec, load};
+use kat_server::errors::Failure;
+use kat_server::log;
+use kat_server::member::{Lock, make_private};
+use kat_server::process::{SecondSignal, Stop};
+
+/// A configuration with which the node can start.
+struct Prepared {
+    /// What the configuration was made from.
+    inputs: Inputs,
+    config: Config,
+    ports: Ports,
+    /// Why the node does not start with the configuration in the store, if so.
+    unusable: Option<String>,
+}
+
+/// Finds a configuration with which the node can start, binds its ports, and updates the
+/// record. It fails if the node cannot start with its previous configuration either.
+async fn prepare(
+    inputs: &Inputs,
+    purpose: Purpose,
+    record: &mut Record,
+) -> Result<Prepared, Failure> {
+    let recalled = |record: &Record| Inputs { purpose, ..recall(inputs.clone(), record) };
+    let mut unusable = None;
+    if let Some(newer) = record.newer_config.take() {
+        let tried = Record { cluster_config: newer, ..record.clone() };
+        let inputs = recalled(&tried);
+        match attempt(&inputs).await {
+            Ok((config, ports)) => {
+                *record = tried;
+                return Ok(Prepared { inputs, config, ports, unusable });
+            }
+            Err(why) => unusable = Some(why.summary()),
+        }
+    }
+    let mut inputs = recalled(record);
+    if let Err(why) = Spec::from_cluster_json(&record.cluster_config) {
+        // The file, the environment and the defaults remain.
+        unusable = Some(Failure::from(why).summary());
+        inputs.stored = None;
+    }
+    let (config, ports) = attempt(&inputs).await?;
+    if inputs.stored.is_none() {
+        record.cluster_config = config.spec.cluster_json();
+    }
+    Ok(Prepared { inputs, config, ports, unusable })
+}
+
+async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
+    let config = load(inputs)?;
+    let ports = Ports::bind(&config).await?;
+    Ok((config, ports))
+}
+
+/// Takes the lock of a data directory, after the commands that read it; `None` if the node is
+/// asked to stop meanwhile.
+async fn take_lock(inputs: &Inputs, paths: &Paths, stop: &Stop) -> Result<Option<Lock>, Failure> {
+    if let Ok(lock) = Lock::take(&paths.data_dir) {
+        return Ok(Some(lock));
+    }
+    // The log says what the node waits for.
+    let spec = place::of(inputs.clone())?.config.spec;
+    log::start(spec.log_format, &spec.log_level);
+    tokio::select! {
+        lock = Lock::wait_for_readers(&paths.data_dir) => Ok(Some(lock?)),
+        () = stop.token.cancelled() => Ok(None),
+    }
+}
+
+/// Starts the node of a data directory, and runs it until it is asked to stop.
+pub(crate) async fn restart(
+    inputs: Inputs,
+    purpose: Purpose,
+    paths: &Paths,
+    record: Record,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
+    Lock::check_free(&paths.data_dir)?;
+    space::make_room(&paths.data_dir);
+    let stop = Stop::listen(SecondSignal::Exits)?;
+    // Before the ports are bound: `kat-agent status` would find them in use by a node that waits.
+    let Some(lock) = take_lock(&inputs, paths, &stop).await? else { return Ok(()) };
+    let mut record = record;
+    let prepared = prepare(&inputs, purpose, &mut record).await?;
+    let Prepared { inputs, config, ports, unusable } = prepared;
+    let paths = &paths.of_node(&config.spec);
+    start_log(&config, paths);
+    if let Some(why) = unusable {
+        log_unusable_config(&why);
+    }
+    backup::remove_unfinished(&paths.data_dir);
+    if purpose == Purpose::Init {
+        let member = record.member_id.as_str();
+        let text = "Data directory already initialized; continuing as member";
+        tracing::info!(event = "already_initialised", member, "{text} {member}");
+    }
+    make_private(&paths.data_dir)?;
+    let record = Record {
+        node_name: config.node_name.clone(),
+        remembered: config.remembered(),
+        address: Some(config.address.ip),
+        port_offset: config.port_offset,
+        ..record
+    };
+    let node = Node { inputs, config, paths: paths.clone(), record, ports, lock, joining: None };
+    Box::pin(node.run(&stop, on_ready)).await.map_err(Failure::from)
+}

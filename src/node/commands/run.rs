@@ -1,0 +1,109 @@
+//! `kat-agent run`: starts the existing node of a data directory.
+//!
+//! With `--init`, as the service unit runs it, the first start of a machine creates the
+//! cluster. A data directory that is empty later is a loss, such as a disk that is not mounted:
+//! then a new cluster would answer in the place of the old one.
+//!
+//! With `join.url` or `join.tokenFile` in the configuration, no start creates a cluster. A machine
+//! without a node joins one, and an existing node starts as usual.
+
+use super::init::{init, init_requested};
+use super::join_unattended::ConfiguredJoin;
+use super::restart::restart;
+use crate::certificates::delete_if_removed;
+use crate::data_dir::lineage::replaced_by;
+use crate::data_dir::paths::{Paths, choose};
+use crate::data_dir::place;
+use crate::data_dir::refusals::{check_state, etcd_store, lost_data, no_cluster};
+use crate::data_dir::state_file::{Contents, State, inspect};
+use crate::runtime::lifecycle::OnReady;
+use kat_server::config::{Config, Inputs, Purpose, load};
+use kat_server::errors::Failure;
+use kat_server::member::member_exists;
+
+/// Starts an existing node, or joins the cluster that the configuration names, and runs the node
+/// until it is asked to stop.
+///
+/// # Errors
+/// There is no node, the directory belongs to something else, or the node cannot start.
+pub async fn run(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+    let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    match ConfiguredJoin::is_wanted(&look) {
+        true => Box::pin(run_or_join(inputs, &look, on_ready)).await,
+        false => run_existing(inputs, &look, on_ready).await,
+    }
+}
+
+async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
+    let paths = choose(look, Purpose::Run, &inputs.environment)?;
+    let record = match inspect(&paths.data_dir)? {
+        Contents::Node(record) => *record,
+        Contents::EtcdStore => return Err(etcd_store(&paths.data_dir).into()),
+        Contents::Empty | Contents::ForeignFiles(_) => {
+            return Err(no_cluster(&paths.data_dir).into());
+        }
+    };
+    if record.state == State::InitRequested {
+        return init_requested(inputs, on_ready).await;
+    }
+    if record.state == State::Removed {
+        // It may have crashed before it did so, or have run an older version.
+        delete_if_removed(&place::of(inputs.clone())?.paths);
+    }
+    check_state(&record, &paths.data_dir)?;
+    restart(inputs, Purpose::Run, &paths, record, on_ready).await
+}
+
+/// Runs a node as [`run`] does, but creates its cluster first if this machine never had a node,
+/// and completes an `init` that was interrupted.
+///
+/// # Errors
+/// Those of `init` and `run`, or the data directory is empty and the machine had a node.
+pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+    let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    if ConfiguredJoin::is_wanted(&look) {
+        return Box::pin(run_or_join(inputs, &look, on_ready)).await;
+    }
+    let paths = paths_of(&inputs, &look, Purpose::Init)?;
+    match inspect(&paths.data_dir)? {
+        Contents::Empty if paths.had_node() => Err(lost_data(&paths).into()),
+        Contents::Empty => init(inputs, on_ready).await,
+        Contents::Node(record) if record.state == State::InitInProgress => {
+            init(inputs, on_ready).await
+        }
+        Contents::Node(_) | Contents::EtcdStore | Contents::ForeignFiles(_) => {
+            run_existing(inputs, &look, on_ready).await
+        }
+    }
+}
+
+/// Joins a cluster unless the data directory has a member of one.
+async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
+    let paths = paths_of(&inputs, look, Purpose::Join)?;
+    let Contents::Node(record) = inspect(&paths.data_dir)? else {
+        return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
+    };
+    let is_member = matches!(record.state, State::Initialised | State::Joined);
+    let is_outside = matches!(record.state, State::JoinInProgress | State::Removed);
+    if is_member && replaced_by(&paths.data_dir)?.is_none() {
+        ConfiguredJoin::warn_if_elsewhere(look, &paths, &record);
+    } else if is_member || is_outside && member_exists(&paths.data_dir)? {
+        // The cluster may need the vote of a node whose join was interrupted, so it does not wait.
+        // A node that was removed, or whose cluster was replaced, needs a new token.
+        if let Some(join) = ConfiguredJoin::try_once(&inputs, look).await? {
+            return join.run(on_ready).await;
+        }
+    } else {
+        return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
+    }
+    run_existing(inputs, look, on_ready).await
+}
+
+/// Returns the paths of the existing node, or else those in which `purpose` would create one.
+fn paths_of(inputs: &Inputs, look: &Config, purpose: Purpose) -> Result<Paths, Failure> {
+    // `run` finds a node in a directory that cannot be written now; `init` would pass it over.
+    Ok(match choose(look, Purpose::Run, &inputs.environment) {
+        Err(why) if why.is_nothing() => choose(look, purpose, &inputs.environment)?,
+        found => found?,
+    })
+}

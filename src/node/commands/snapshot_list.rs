@@ -1,0 +1,110 @@
+//! `kat-agent snapshot list`: the backups in the directory of a node, of all nodes that share it.
+
+use std::cmp::Reverse;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+use crate::backup::check::{Hash, check};
+use crate::backup::directory::find;
+use crate::backup::input::Input;
+use crate::backup::names::{Backup, parse_copy};
+use crate::backup::progress::Progress;
+use kat_server::config::Inputs;
+use kat_server::errors::{Failure, Report, disk};
+
+/// Endings of archives, which are listed if they hold a snapshot.
+const ARCHIVES: [&str; 4] = ["gz", "tar", "tgz", "zip"];
+/// Endings after `.db` of files that are always listed.
+const ENCODINGS: [&str; 10] = ["7z", "age", "bz2", "gpg", "gz", "lz4", "tgz", "xz", "zip", "zst"];
+
+/// A file in the directory of backups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedSnapshot {
+    /// The path of the file.
+    pub file: PathBuf,
+    /// The node whose store it holds, if it has the name of a backup.
+    pub node: Option<String>,
+    /// The time in the name of a backup; without `node`, the modification time of the file.
+    pub time: Timestamp,
+    /// Its size.
+    pub bytes: u64,
+    /// The revision of the store, or why this version of kat can make none of the file.
+    pub revision: Result<i64, Report>,
+}
+
+impl ListedSnapshot {
+    /// Returns when the snapshot was saved, if that is known.
+    pub(crate) fn saved(&self) -> Option<Timestamp> {
+        self.node.as_ref().map(|_| self.time)
+    }
+}
+
+/// Verifies all backups and hands over each at once: the newest first, and files whose names have
+/// no time last. Returns the directory.
+///
+/// # Errors
+/// The configuration is wrong, or the directory cannot be read.
+pub fn list(
+    inputs: &Inputs,
+    progress: &Progress,
+    show: &mut dyn FnMut(ListedSnapshot),
+) -> Result<PathBuf, Failure> {
+    let paths = find(inputs)?.paths;
+    let directory = paths.backup_path;
+    let names = match fs::read_dir(&directory) {
+        Ok(entries) => entries,
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(directory),
+        Err(why) => return Err(disk("read", &directory, &why).into()),
+    };
+    let files = names.flatten().map(|entry| entry.path());
+    let files = files.filter(|path| is_named_as_snapshot(path) || has_ending(path, &ARCHIVES));
+    let mut found: Vec<_> = files.filter_map(Candidate::of).collect();
+    found.sort_by_cached_key(|it| {
+        Reverse((it.backup.as_ref().map(|backup| backup.time), it.modified, it.file.clone()))
+    });
+    for Candidate { file, mut backup, modified, bytes } in found {
+        let revision = Input::open(&file, &paths.data_dir, progress).and_then(|input| {
+            let revision =
+                check(&file, &input.file, Hash::Required, progress, &mut |_| {})?.revision;
+            backup = input.backup(revision);
+            Ok(revision)
+        });
+        if progress.has_stopped() {
+            return Err(crate::backup::progress::interrupted().into());
+        }
+        if revision.is_ok() || is_named_as_snapshot(&file) {
+            let time = backup.as_ref().map_or(modified, |backup| backup.time);
+            let node = backup.map(|backup| backup.owner.node);
+            show(ListedSnapshot { file, node, time, bytes, revision });
+        }
+    }
+    Ok(directory)
+}
+
+/// A file that may hold a snapshot.
+struct Candidate {
+    file: PathBuf,
+    backup: Option<Backup>,
+    modified: Timestamp,
+    bytes: u64,
+}
+
+impl Candidate {
+    /// Looks at a file without opening it: that would block for a named pipe.
+    fn of(file: PathBuf) -> Option<Candidate> {
+        let metadata = fs::metadata(&file).ok().filter(fs::Metadata::is_file)?;
+        let modified = Timestamp::try_from(metadata.modified().ok()?).ok()?;
+        Some(Candidate { backup: parse_copy(&file), modified, bytes: metadata.len(), file })
+    }
+}
+
+fn is_named_as_snapshot(path: &Path) -> bool {
+    let is_encoded = has_ending(path, &ENCODINGS) && has_ending(&path.with_extension(""), &["db"]);
+    has_ending(path, &["db"]) || is_encoded
+}
+
+fn has_ending(path: &Path, endings: &[&str]) -> bool {
+    path.extension().is_some_and(|ending| endings.iter().any(|known| ending == *known))
+}

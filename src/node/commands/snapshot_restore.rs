@@ -1,0 +1,374 @@
+//! `kat-agent snapshot restore`: a new cluster of one node, from a snapshot.
+//!
+//! The operator first sees what the snapshot holds (`plan`), and then confirms. The restored store
+//! goes into a new data directory, which takes the place of the old one when it is complete.
+//!
+//! - The cluster keeps its name, UID and configuration. Its raft cluster is new: members of the old
+//!   one are rejected, and have to join again.
+//! - The revision is raised above those of the snapshot and of the replaced store. All revisions
+//!   below count as compacted, so that every watcher gets an error and misses nothing silently.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use uuid::Uuid;
+
+use super::init::new_record;
+use crate::access::SnapshotAccess;
+use crate::backup::check::{Hash, check};
+use crate::backup::destination::Destination;
+use crate::backup::directory::{self, find};
+use crate::backup::input::Input;
+use crate::backup::keys::Keys;
+use crate::backup::ownership::{User, give_back};
+use crate::backup::partial::sync_parent;
+use crate::backup::progress::Progress;
+use crate::backup::revision::REVISIONS_SKIPPED;
+use crate::backup::revision::{self, REVISION_MAX};
+use crate::backup::swap::{Replacement, complete_interrupted, is_unfinished};
+use crate::data_dir::lineage::record_predecessors;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::refusals::{etcd_store, joining};
+use crate::data_dir::remember::start_command;
+use crate::data_dir::state_file::{Contents, Record, State, Step};
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
+use crate::pki::copy_certificates;
+use crate::space::{measure, remove_reserve};
+use kat_core::store::ImportAs;
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::{Config, Inputs, Purpose, Spec, Stored, load};
+use kat_server::errors::{Failure, Kind, Report, disk};
+use kat_server::log::printable;
+use kat_server::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
+
+/// What the new store takes on disk beyond the size of the snapshot.
+const SPACE_BYTES: u64 = 32 << 20;
+
+/// What the operator wants to restore.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The snapshot, which may be a pipe or packed with gzip, tar or zip; `-` is standard input.
+    pub file: PathBuf,
+    /// Whether a file without a hash will do.
+    pub skip_hash_check: bool,
+    /// Whether only the plan is wanted. Then nothing on disk changes.
+    pub dry_run: bool,
+}
+
+/// What a snapshot holds, and what a restore would do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestorePlan {
+    /// The snapshot.
+    pub file: PathBuf,
+    /// When it was saved, if it has the name of a backup.
+    pub saved: Option<Timestamp>,
+    /// When the file was last modified, which copying changes.
+    pub modified: Option<Timestamp>,
+    /// The cluster that has saved it, if that was kat's.
+    pub saved_by: Option<String>,
+    /// Its revision.
+    pub revision: i64,
+    /// The number of its keys.
+    pub keys: u64,
+    /// Its users.
+    pub users: Vec<String>,
+    /// The name of the cluster, with which the operator confirms.
+    pub cluster: String,
+    /// The UID of the cluster.
+    pub uid: String,
+    /// The node.
+    pub node: String,
+    /// The revision of the store that is replaced, if there is one that can be read.
+    pub revision_replaced: Option<i64>,
+    /// The highest revision that the cluster is known to have had.
+    pub revision_known: i64,
+    /// The revision after the restore.
+    pub revision_after: i64,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// Whether there is a store already, which will be kept beside the new one.
+    pub has_old_store: bool,
+}
+
+/// A snapshot that was verified, and the node that it can be restored to.
+pub struct PlannedRestore {
+    /// What the operator decides about.
+    pub plan: RestorePlan,
+    file: File,
+    keys: Keys,
+    access: SnapshotAccess,
+    record: Record,
+    config: Config,
+    paths: Paths,
+    destination: Destination,
+    next: String,
+}
+
+/// What a restore has changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// Where the old data directory is, if there was one.
+    pub old: Option<PathBuf>,
+    /// The command that starts the node.
+    pub next: String,
+}
+
+/// Verifies a snapshot, and decides what to restore. Changes nothing.
+///
+/// # Errors
+/// The node runs, its directory belongs to something else, or the file is no intact snapshot.
+pub fn plan(
+    inputs: &Inputs,
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<PlannedRestore, Failure> {
+    let mut place = find(inputs)?;
+    let data_dir = place.paths.data_dir.clone();
+    let cannot_complete = |why: io::Error| disk("complete the last restore of", &data_dir, &why);
+    if !options.dry_run {
+        if complete_interrupted(&data_dir).map_err(cannot_complete)? {
+            place = find(inputs)?;
+        }
+        Lock::check_free(&data_dir)?;
+    }
+    let destination = Destination::of(&data_dir)?;
+    let old = old_record(place.contents, &data_dir)?;
+    let path = &options.file;
+    let input = Input::open(path, &data_dir, progress)?;
+    let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
+    let (mut keys, mut access) = (Keys::default(), SnapshotAccess::default());
+    let examined = check(path, &input.file, hash, progress, &mut |row| {
+        keys.take(row);
+        access.take(row);
+    })?;
+    let has_old_store = old.is_some();
+    let (record, config) = match old {
+        Some(record) => (restored_record(record), place.config),
+        None => new_node(inputs, &keys)?,
+    };
+    let revision_replaced = has_old_store.then(|| revision::of_store(&config, &data_dir)).flatten();
+    let backed_up = revision::of_backups(&place.paths.backup_path, &record);
+    let revision_known = revision_replaced.max(backed_up).unwrap_or(0).max(examined.revision);
+    let plan = RestorePlan {
+        file: path.clone(),
+        saved: input.backup(examined.revision).map(|backup| backup.time),
+        modified: input.modified,
+        saved_by: keys.text(CLUSTER_NAME),
+        revision: examined.revision,
+        keys: keys.count(),
+        users: examined.users,
+        cluster: record.cluster_name.clone(),
+        uid: record.uid.clone(),
+        node: config.node_name.clone(),
+        revision_replaced,
+        revision_known,
+        revision_after: revision_known + REVISIONS_SKIPPED,
+        data_dir: data_dir.clone(),
+        has_old_store,
+    };
+    let next = start_command(&data_dir, &inputs.environment);
+    let (file, paths) = (input.file, place.paths);
+    Ok(PlannedRestore { plan, file, keys, access, record, config, paths, destination, next })
+}
+
+/// Returns the record of the node in a data directory, and refuses one that holds something else.
+fn old_record(contents: Contents, data_dir: &Path) -> Result<Option<Record>, Report> {
+    match contents {
+        Contents::Empty => Ok(None),
+        Contents::Node(record) => match record.state {
+            State::JoinRequested | State::JoinInProgress => Err(joining(data_dir)),
+            _ => Ok(Some(*record)),
+        },
+        Contents::EtcdStore => Err(etcd_store(data_dir)),
+        Contents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => Ok(None),
+        Contents::ForeignFiles(names) => {
+            let what = format!("{} contains unrelated files", data_dir.display());
+            let fix = "name another --data-dir, or move the files away";
+            Err(Kind::FOREIGN_FILES.report(what, fix).because(printable(&names.join(", "))))
+        }
+    }
+}
+
+/// The record of an existing node after the restore.
+fn restored_record(record: Record) -> Record {
+    Record { state: State::Initialised, step: Step::Keys, ..record }
+}
+
+/// The record and the configuration of a new node. A snapshot of kat tells the cluster; for one of
+/// etcd the operator has to.
+fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
+    // Any client can write these keys, and both become parts of file names and of messages.
+    let is_plain = |text: &String| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
+    };
+    let [uid, name] = [CLUSTER_UID, CLUSTER_NAME].map(|key| keys.text(key).filter(is_plain));
+    let (Some(uid), Some(name)) = (uid, name) else {
+        let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
+        return Ok((restored_record(new_record(&config)), config));
+    };
+    let json = keys.text(CLUSTER_CONFIG).filter(|json| Spec::from_cluster_json(json).is_ok());
+    let cluster_json = json.unwrap_or_else(|| "{}".to_owned());
+    let stored = Some(Stored { name, cluster_json: cluster_json.clone() });
+    let config = load(&Inputs { purpose: Purpose::Run, stored, ..inputs.clone() })?;
+    let record = Record { uid, cluster_config: cluster_json, ..new_record(&config) };
+    Ok((restored_record(record), config))
+}
+
+impl PlannedRestore {
+    /// The warning about the certificates that the restore may let in again.
+    pub(crate) fn warning(&self) -> String {
+        let lines = self.access.warning(&self.paths.pki_dir);
+        format!("Warning      {}", lines.join("\n             "))
+    }
+
+    /// Raises the revision above one that clients have seen, or by another amount than the default.
+    pub(crate) fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
+        if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
+            let fix = format!("give a number from 1 to {REVISION_MAX}");
+            return Err(Report::usage("the revision is out of range", fix));
+        }
+        let plan = &mut self.plan;
+        plan.revision_known = plan.revision_known.max(above.unwrap_or(0));
+        plan.revision_after = plan.revision_known + by.unwrap_or(REVISIONS_SKIPPED);
+        Ok(())
+    }
+
+    /// Makes the new member, and puts it in the place of the old one.
+    ///
+    /// # Errors
+    /// There is too little space, or the command was interrupted. The old store is unchanged.
+    pub fn carry_out(self, progress: &Progress) -> Result<Restored, Failure> {
+        let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
+        let failed = |why: io::Error| disk("replace", path, &why);
+        let is_whole = matches!(self.destination, Destination::Whole(_));
+        let user = User::of(if is_whole { path } else { data_dir }).map_err(failed)?;
+        if !self.plan.has_old_store {
+            self.create_directories(user)?;
+        }
+        let needs_lock = self.plan.has_old_store || !is_whole;
+        let lock = needs_lock.then(|| Lock::hold(data_dir)).transpose()?;
+        if lock.is_some() {
+            user.give(&data_dir.join(LOCK)).map_err(failed)?;
+        }
+        // What an interrupted restore has left is removed first: it may have filled the disk.
+        let new = Replacement::of(path).map_err(failed)?;
+        make_private(&new.path)?;
+        self.check_space(&new.path)?;
+        let record = self.write(&new.path, progress)?;
+        if is_whole {
+            self.keep_certificates(&new.path)?;
+            record.write(&new.path)?;
+        } else {
+            move_member_up(&new.path).map_err(failed)?;
+        }
+        user.give(&new.path).map_err(failed)?;
+        if progress.has_stopped() {
+            return Err(crate::backup::progress::interrupted().into());
+        }
+        let old = if is_whole { install(new, path)? } else { self.swap_member(new, &record)? };
+        if let Some(old) = &old {
+            // The restore is complete, even if the old directory takes more space than it needs.
+            remove_reserve(old).ok();
+        }
+        Ok(Restored { old, next: self.next })
+    }
+
+    /// Creates the directories of a node that has none yet.
+    fn create_directories(&self, user: User) -> Result<(), Failure> {
+        if let Destination::Whole(path) = &self.destination {
+            user.create(path).map_err(|why| disk("create", path, &why))?;
+        }
+        // Root's default paths are not those of another user's node, which creates its own.
+        if !user.is_served_by_root() {
+            self.paths.create()?;
+            self.paths.create_agent_dir()?;
+            // An empty data directory is not kept as the old one.
+            fs::remove_dir(&self.paths.pki_dir).ok();
+        }
+        Ok(())
+    }
+
+    /// Installs a member in the data directory. Its record is a second step: after a crash between
+    /// them, the directory has a record, and the same restore can be repeated.
+    fn swap_member(&self, new: Replacement, record: &Record) -> Result<Option<PathBuf>, Report> {
+        let data_dir = &self.plan.data_dir;
+        let write_record = || record.write(data_dir).and_then(|()| give_back(data_dir));
+        if !self.plan.has_old_store {
+            write_record()?;
+        }
+        let old = install(new, self.destination.path())?;
+        write_record().map(|()| old)
+    }
+
+    /// Writes the member into a new directory, and returns its record.
+    fn write(&self, directory: &Path, progress: &Progress) -> Result<Record, Report> {
+        let config = &self.config;
+        let peer_urls = config.advertised_peer_urls();
+        let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
+        // Never the ids of another cluster, not even of an earlier restore.
+        let token = format!("{}/{}/{}", self.record.cluster_name, self.record.uid, Uuid::new_v4());
+        let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
+        let configuration = self.record.newer_config.as_ref();
+        let cluster_json = configuration.unwrap_or(&self.record.cluster_config).clone();
+        let name = self.record.cluster_name.clone();
+        let cluster =
+            Cluster { uid: self.record.uid.clone(), stored: Stored { name, cluster_json } };
+        let import_as = ImportAs::NewCluster {
+            genesis,
+            revisions_skipped: (self.plan.revision_after - self.plan.revision).unsigned_abs(),
+            changes: self.access.delete_tokens(self.keys.changes(&cluster)),
+            keeps_alarms: false,
+        };
+        let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
+        progress.begin("Restoring", bytes);
+        let file = progress.reader(&self.file);
+        create_from(directory, identity, file, &import_as)
+            .map_err(|report| progress.or_interrupted(report))?;
+        record_predecessors(directory, (&self.plan.data_dir, &self.record.member_id), &self.file)?;
+        let member_id = identity.member.to_string();
+        if self.plan.has_old_store {
+            // The node records it again when it starts.
+            directory::record(&self.paths, &directory.join(MEMBER)).ok();
+        }
+        Ok(Record { member_id, members: 1, election_key: None, ..self.record.clone() })
+    }
+
+    /// Copies the certificates that lie below the old directory, so that those of clients stay
+    /// valid.
+    fn keep_certificates(&self, directory: &Path) -> Result<(), Report> {
+        match self.paths.pki_dir.strip_prefix(&self.plan.data_dir) {
+            Ok(below) => copy_certificates(&self.paths.pki_dir, &directory.join(below)),
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn check_space(&self, directory: &Path) -> Result<(), Report> {
+        let failed = |why: io::Error| disk("look at", directory, &why);
+        let needed = self.file.metadata().map_err(failed)?.len() + SPACE_BYTES;
+        if measure(directory).ok().is_none_or(|(_, free)| free >= needed) {
+            return Ok(());
+        }
+        let what = format!("the disk of {} has too little space", self.plan.data_dir.display());
+        let fix = "free space there, and run the same command again: nothing was changed";
+        let why = format!("the restored store takes {} MiB in addition to the old", needed >> 20);
+        Err(Kind::NO_SPACE.report(what, fix).because(why))
+    }
+}
+
+fn install(new: Replacement, path: &Path) -> Result<Option<PathBuf>, Report> {
+    let time = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+    new.install(&time).map_err(|why| disk("replace", path, &why))
+}
+
+/// Turns a directory that holds only `member` into the directory of that member.
+fn move_member_up(directory: &Path) -> io::Result<()> {
+    let member = directory.join(MEMBER);
+    for entry in fs::read_dir(&member)?.collect::<io::Result<Vec<_>>>()? {
+        fs::rename(entry.path(), directory.join(entry.file_name()))?;
+    }
+    fs::remove_dir(&member)?;
+    sync_parent(&member)
+}

@@ -1,0 +1,259 @@
+//! `kat-agent snapshot save`: writes the store of a node as a file that etcd's tools read.
+//!
+//! A running node sends its store over the admin socket; of a stopped one the data directory is
+//! opened. Neither needs a quorum. If the raft log is damaged, the store is read without it.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Write};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+
+use axum::body::Body;
+use futures::StreamExt as _;
+use http::Method;
+
+use crate::admin::Admin;
+use crate::backup::check::{Hash, check};
+use crate::backup::directory::{check_mounted, of_node};
+use crate::backup::names::Owner;
+use crate::backup::ownership::User;
+use crate::backup::partial::{Partial, cannot_write};
+use crate::backup::progress::{Progress, interrupted};
+use crate::backup::routes::{PATH, SIZE};
+use crate::backup::write::{Eager, Hashing, write_store};
+use crate::data_dir::place::Place;
+use crate::data_dir::refusals::{no_cluster, with_repair};
+use crate::data_dir::state_file::Contents;
+use crate::options::replica_options;
+use kat_server::config::Inputs;
+use kat_server::errors::{Failure, Kind, Report, quoted};
+use kat_server::member::{Lock, Salvaged, StoppedMember};
+
+/// Where a snapshot goes.
+pub enum Target {
+    /// A new file among the backups of the node.
+    Backups,
+    /// This file, which must not exist.
+    File(PathBuf),
+    /// Somewhere else, such as a pipe.
+    Stream(Box<dyn Write + Send>),
+}
+
+/// A snapshot that was saved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Saved {
+    /// The file, if it is one.
+    pub file: PathBuf,
+    /// Its size.
+    pub bytes: u64,
+    /// The revision of the store.
+    pub revision: i64,
+}
+
+/// Saves the store of a node. A file appears when it is complete and was read back.
+///
+/// # Errors
+/// There is no node, its store cannot be read, or the target cannot be written.
+pub async fn save(
+    inputs: Inputs,
+    target: Target,
+    progress: Progress,
+) -> Result<Option<Saved>, Failure> {
+    let (saved, warning) = save_with_warning(inputs, target, progress).await?;
+    if let Some(warning) = warning {
+        tracing::warn!(event = "snapshot_incomplete", "{warning}");
+    }
+    Ok(saved)
+}
+
+/// Does the same as [`save`], and returns a warning if the snapshot may lack acknowledged writes.
+pub(crate) async fn save_with_warning(
+    inputs: Inputs,
+    target: Target,
+    progress: Progress,
+) -> Result<(Option<Saved>, Option<String>), Failure> {
+    let place = of_node(inputs)?;
+    let named = match target {
+        Target::Stream(mut out) => {
+            let name = Path::new("standard output");
+            return Ok((None, copy(&place, &mut out, name, &progress).await?));
+        }
+        Target::File(path) if is_stream(&path) => {
+            return Ok((None, copy(&place, open_stream(&path)?, &path, &progress).await?));
+        }
+        Target::File(path) => Some(path),
+        Target::Backups => None,
+    };
+    let (partial, owner) = match (&named, &place.contents) {
+        (Some(path), _) if path.exists() => {
+            return Err(cannot_write(path, &io::ErrorKind::AlreadyExists.into()).into());
+        }
+        (Some(path), _) => {
+            let mut name = path.clone().into_os_string();
+            name.push(".part");
+            let part = PathBuf::from(name);
+            (Partial::create(part.clone()).map_err(|why| cannot_write(&part, &why))?, None)
+        }
+        (None, Contents::Node(record)) => {
+            let (owner, directory) = (Owner::of(record), &place.paths.backup_path);
+            check_mounted(directory, &place.paths.data_dir)?;
+            let created = User::of(&place.paths.data_dir).and_then(|user| user.create(directory));
+            let begin = || Partial::of_backup(directory, &owner);
+            let begun = created.and_then(|()| tokio::task::block_in_place(begin));
+            let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
+            (partial, Some((owner, time)))
+        }
+        (None, _) => {
+            let fix = "name a file:   kat-agent snapshot save FILE";
+            return Err(Report::usage("this store has no directory for backups", fix).into());
+        }
+    };
+    let warning = copy(&place, Eager::new(partial.file()), partial.path(), &progress).await?;
+    // The node reads and deletes its backups, whatever user owns their directory.
+    let model = named.as_deref().map_or(Some(place.paths.data_dir.as_path()), Path::parent);
+    if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
+        // A network share may refuse this, and the snapshot is good all the same.
+        User::of(model).and_then(|user| user.give(partial.path())).ok();
+    }
+    let name = |revision| match (named, owner) {
+        (Some(path), _) => path,
+        (None, Some((owner, time))) => place.paths.backup_path.join(owner.file(time, revision)),
+        (None, None) => unreachable!("a file without a name was refused"),
+    };
+    Ok((Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?), warning))
+}
+
+/// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
+fn is_stream(path: &Path) -> bool {
+    let kind = fs::metadata(path).map(|found| found.file_type());
+    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device())
+}
+
+fn open_stream(path: &Path) -> Result<File, Report> {
+    let file = File::options().write(true).open(path).map_err(|why| cannot_write(path, &why))?;
+    match file.is_terminal() {
+        true => {
+            Err(Report::usage("cannot write a snapshot to a terminal", "name a file or a pipe"))
+        }
+        false => Ok(file),
+    }
+}
+
+/// Copies the store of a node, and returns the warning of a salvaged one.
+async fn copy(
+    place: &Place,
+    out: impl Write + Send,
+    path: &Path,
+    progress: &Progress,
+) -> Result<Option<String>, Failure> {
+    let source = Source::find(place)?;
+    let copied = source.copy(out, path, progress).await;
+    let warning = match &source {
+        Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
+        Source::Running(_) | Source::Stopped(..) => None,
+    };
+    tokio::task::block_in_place(|| drop(source));
+    copied.map(|()| warning)
+}
+
+/// Reads a file back, and gives it its name.
+fn finish(
+    partial: Partial,
+    name: impl FnOnce(i64) -> PathBuf,
+    progress: &Progress,
+) -> Result<Saved, Report> {
+    let (file, path) = (partial.file(), partial.path().to_owned());
+    let failed = |why: io::Error| cannot_write(&path, &why);
+    file.sync_all().map_err(failed)?;
+    let bytes = file.metadata().map_err(failed)?.len();
+    let revision = check(&path, file, Hash::Required, progress, &mut |_| {})?.revision;
+    let file = name(revision);
+    partial.publish(&file).map_err(|why| cannot_write(&file, &why))?;
+    Ok(Saved { file, bytes, revision })
+}
+
+/// Where the store comes from.
+enum Source {
+    /// The node that runs in this directory.
+    Running(Admin),
+    /// The store of a node that does not run.
+    Stopped(Box<StoppedMember>, Lock),
+    /// The same without its raft log.
+    Salvaged(Box<Salvaged>, Lock),
+}
+
+impl Source {
+    fn find(place: &Place) -> Result<Source, Failure> {
+        let data_dir = &place.paths.data_dir;
+        let is_running = Lock::check_free(data_dir).is_err();
+        match (&place.contents, is_running) {
+            (Contents::Empty | Contents::ForeignFiles(_), _) => Err(no_cluster(data_dir).into()),
+            (Contents::Node(_), true) => Ok(Source::Running(Admin::of(data_dir))),
+            (Contents::EtcdStore, true) => {
+                let what = format!("the store in {} is in use by kat-agent etcd", quoted(data_dir));
+                let fix = "etcdctl snapshot save FILE   reads it from there";
+                Err(Kind::LOCKED.report(what, fix).into())
+            }
+            (Contents::Node(_) | Contents::EtcdStore, false) => {
+                // Nothing is written there: its disk may be full.
+                // A node that starts now waits: it would change the files that are read.
+                let lock = Lock::share(data_dir)?;
+                let options = replica_options(&place.config, data_dir);
+                let is_node = matches!(place.contents, Contents::Node(_));
+                let advise = |report| if is_node { with_repair(report, data_dir) } else { report };
+                tokio::task::block_in_place(|| match StoppedMember::open(data_dir, &options) {
+                    Ok(member) => Ok(Source::Stopped(Box::new(member), lock)),
+                    Err(refusal) => match Salvaged::open(data_dir, &options.store, &refusal) {
+                        Some(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
+                        None => Err(advise(refusal).into()),
+                    },
+                })
+            }
+        }
+    }
+
+    /// Copies the store, and adds its hash.
+    async fn copy(
+        &self,
+        out: impl Write + Send,
+        path: &Path,
+        progress: &Progress,
+    ) -> Result<(), Failure> {
+        let failed = |why: io::Error| progress.or_interrupted(cannot_write(path, &why));
+        let admin = match self {
+            Source::Running(admin) => admin,
+            Source::Stopped(member, _lock) => {
+                let written = || write_store(&member.reader, out, progress);
+                return Ok(tokio::task::block_in_place(written).map_err(failed)?);
+            }
+            Source::Salvaged(salvaged, _lock) => {
+                let written = || write_store(&salvaged.reader, out, progress);
+                return Ok(tokio::task::block_in_place(written).map_err(failed)?);
+            }
+        };
+        let response = admin.open(Method::GET, PATH, Vec::new()).await?;
+        let size = response.headers().get(SIZE).and_then(|size| size.to_str().ok()?.parse().ok());
+        let size: u64 = size.ok_or_else(|| cut_off("the node did not send the snapshot size"))?;
+        let mut pieces = Body::new(response.into_body()).into_data_stream();
+        let (mut out, mut received) = (Hashing::begin(out, size, progress), 0);
+        loop {
+            let piece = tokio::select! {
+                piece = pieces.next() => piece,
+                () = progress.stopped() => return Err(interrupted().into()),
+            };
+            let Some(piece) = piece else { break };
+            let piece = piece.map_err(cut_off)?;
+            received += piece.len() as u64;
+            out.write_all(&piece).map_err(failed)?;
+        }
+        if received != size {
+            return Err(cut_off(format!("{received} of {size} bytes have arrived")).into());
+        }
+        Ok(out.finish().map_err(failed)?)
+    }
+}
+
+fn cut_off(why: impl std::fmt::Display) -> Report {
+    let fix = "read the log of the node, and try again";
+    Kind::UNREACHABLE.report("the node has stopped sending the snapshot", fix).because(why)
+}

@@ -1,0 +1,195 @@
+//! `kat-agent status`: asks the running node of a data directory, or finds out why it does not
+//! run.
+//!
+//! A stopped node is examined as `kat-agent run` would start it, from its ports to the last row
+//! of its store. Nothing in the data directory changes.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{Access, access, statvfs};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::admin::Admin;
+use crate::context::facts::ClusterStatus;
+use crate::context::facts::Position;
+use crate::data_dir::lineage::check_not_replaced;
+use crate::data_dir::place::last_written;
+use crate::data_dir::place::{self, Place};
+use crate::data_dir::refusals::{
+    check_state, etcd_store, joining, no_cluster, refused, with_repair, without_vote,
+};
+use crate::data_dir::remember::start_command;
+use crate::data_dir::state_file::{Contents, Record, State};
+use crate::options::replica_options;
+use crate::ports::Ports;
+use crate::status::voters::UNLESS_REPLACED;
+use kat_proto::ids::{LogIndex, Term};
+use kat_server::config::Inputs;
+use kat_server::errors::{Failure, Kind, Report, damaged, disk};
+use kat_server::member::{Lock, MEMBER, StoppedMember};
+use kat_server::units::size;
+
+/// How long a running node has to answer. It waits up to 3.5 s for other members.
+const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
+
+/// With less free space, in bytes, the storage engine cannot start.
+const SPACE_MIN: u64 = 4 << 20;
+
+/// The state of a node, and of its cluster if it runs.
+#[derive(Clone, Debug, Serialize)]
+#[serde(tag = "agent", rename_all = "lowercase")]
+pub enum Status {
+    /// It runs, and has answered.
+    Running(Box<ClusterStatus>),
+    /// It does not.
+    Stopped(Box<StoppedStatus>),
+}
+
+/// A node that does not run, or does not answer.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoppedStatus {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The cluster's UID.
+    pub uid: String,
+    /// The node's name.
+    pub node: String,
+    /// Its data directory.
+    pub data_dir: PathBuf,
+    /// What keeps the node from starting, if something does.
+    pub cause: Option<Report>,
+    /// What its store has, if it can be read.
+    pub store: Option<Position>,
+    /// The command that starts the node.
+    pub next: String,
+    /// The case in which it must not be started, if it has other members.
+    pub warning: Option<String>,
+}
+
+impl Position {
+    /// That of a member with this last entry of the raft log, which last wrote at that time.
+    pub(crate) fn new(
+        (index, term): (LogIndex, Term),
+        revision: i64,
+        written: Option<SystemTime>,
+    ) -> Position {
+        let last_write = written.and_then(|time| time.try_into().ok());
+        Position { term: term.0, index: index.0, revision, last_write }
+    }
+
+    /// That of a member that does not run.
+    pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> Position {
+        Position::new(member.last, member.reader.revision(), written)
+    }
+
+    /// The higher one has the newer data.
+    pub(crate) fn age(&self) -> (u64, u64) {
+        (self.term, self.index)
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Position { term, index, revision, last_write } = self;
+        write!(f, "term {term}, index {index}, revision {revision}, last write ")?;
+        match last_write {
+            Some(time) => write!(f, "{time:.0}"),
+            None => f.write_str("unknown"),
+        }
+    }
+}
+
+/// Returns the state of the node that these inputs mean.
+///
+/// # Errors
+/// There is no node in the directory, or it belongs to no cluster.
+pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
+    let environment = inputs.environment.clone();
+    let place = place::of(inputs)?;
+    let data_dir = &place.paths.data_dir;
+    let record = match &place.contents {
+        Contents::Node(record) => record,
+        Contents::EtcdStore => return Err(etcd_store(data_dir).into()),
+        Contents::Empty | Contents::ForeignFiles(_) => return Err(no_cluster(data_dir).into()),
+    };
+    let admin = Admin::of(data_dir);
+    match timeout(ANSWER_WITHIN, admin.get("/status")).await {
+        Ok(Ok(status)) => return Ok(Status::Running(Box::new(status))),
+        Ok(Err(failure)) if failure.exit() != Kind::UNREACHABLE.exit() => return Err(failure),
+        Ok(Err(_)) | Err(_) => {}
+    }
+    let next = start_command(data_dir, &environment);
+    Ok(Status::Stopped(Box::new(examine(&place, record, next).await?)))
+}
+
+async fn examine(place: &Place, record: &Record, next: String) -> Result<StoppedStatus, Failure> {
+    let data_dir = &place.paths.data_dir;
+    check_state(record, data_dir)?;
+    let mut status = StoppedStatus {
+        cluster: record.cluster_name.clone(),
+        uid: record.uid.clone(),
+        node: record.node_name.clone(),
+        data_dir: data_dir.clone(),
+        cause: None,
+        store: None,
+        next,
+        warning: (record.members > 1).then(|| UNLESS_REPLACED.to_owned()),
+    };
+    if let Err(held) = Lock::check_free(data_dir) {
+        let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
+        let why = Some("that process does not answer".to_owned());
+        status.cause = Some(Report { fix, why, ..held });
+        return Ok(status);
+    }
+    if record.state == State::InitRequested {
+        return Ok(status);
+    }
+    let written = last_written(&data_dir.join(MEMBER));
+    let (directory, options) = (data_dir.clone(), replica_options(&place.config, data_dir));
+    let opened = tokio::task::spawn_blocking(move || StoppedMember::open(&directory, &options));
+    let opened = opened.await.unwrap_or_else(|why| Err(damaged(why)));
+    let joins = |member: &StoppedMember| {
+        let (reader, own) = (&member.reader, member.identity.member);
+        record.state == State::JoinInProgress && !reader.voters().contains(&own)
+    };
+    let joins = opened.as_ref().is_ok_and(joins);
+    if joins && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty()) {
+        return Err(joining(data_dir).into());
+    }
+    status.store = opened.as_ref().ok().map(|member| Position::of(member, written));
+    let of_disk = check_not_replaced(data_dir)
+        .err()
+        .or_else(|| unwritable(data_dir))
+        .or_else(|| full(data_dir))
+        .or_else(|| opened.err().map(|report| with_repair(report, data_dir)))
+        .or_else(|| joins.then(|| without_vote(data_dir)))
+        .or_else(|| record.refused.map(|why| refused(why, data_dir)));
+    status.cause = match of_disk {
+        Some(cause) => Some(cause),
+        None => Ports::bind(&place.config).await.err(),
+    };
+    Ok(status)
+}
+
+/// Why the node cannot write into its data directory, if so.
+fn unwritable(data_dir: &Path) -> Option<Report> {
+    let paths = [data_dir.to_owned(), data_dir.join(MEMBER)];
+    paths.iter().find_map(|path| {
+        let why = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).err()?;
+        Some(disk("write into", path, &why.into()))
+    })
+}
+
+/// The full disk of a data directory, if it is full.
+fn full(data_dir: &Path) -> Option<Report> {
+    let disk = statvfs(data_dir).ok()?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    (free < SPACE_MIN).then(|| {
+        let what = format!("the disk of {} is full: {} are free", data_dir.display(), size(free));
+        Kind::NO_SPACE.report(what, "free space on that file system; nothing was overwritten")
+    })
+}

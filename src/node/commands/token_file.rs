@@ -1,0 +1,31 @@
+//! Reads a token from a file or from standard input.
+//!
+//! The file may hold the token alone or the whole output of `kat-agent token create`, as text or
+//! JSON, in any encoding that `kat_proto::small_file` decodes.
+
+use std::io;
+use std::path::Path;
+
+use kat_proto::small_file::{self, SECRET_BYTES_MAX};
+use kat_server::errors::Report;
+
+/// Returns the text of a token file, or of standard input for `-`.
+///
+/// # Errors
+/// The file cannot be read, is too large, or is not text.
+pub(crate) fn read_token(file: &Path) -> Result<String, Report> {
+    read(file).map_err(|why| unreadable(file, &why, "--token-file"))
+}
+
+pub(crate) fn read(file: &Path) -> io::Result<String> {
+    match file == Path::new("-") {
+        true => small_file::decode(&small_file::read_from(io::stdin(), SECRET_BYTES_MAX)?),
+        false => small_file::read_text(file, SECRET_BYTES_MAX),
+    }
+}
+
+/// Reports a file that the flag or field `named_by` names.
+pub(crate) fn unreadable(file: &Path, why: &io::Error, named_by: &str) -> Report {
+    let what = format!("cannot read the token from {}: {why}", file.display());
+    Report::usage(what, format!("correct {named_by}"))
+}

@@ -1,0 +1,72 @@
+//! [`Location`]: the current address of a running node, and whether the others reach it there.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::Config;
+
+/// How long the others must fail to reach this node before that is taken as a fact.
+const UNREACHED_AFTER: Duration = Duration::from_secs(5);
+
+/// The address of a running node.
+pub(crate) struct Location {
+    config: watch::Sender<Arc<Config>>,
+    lost: Mutex<Option<IpAddr>>,
+    unreached_since: Mutex<Option<Instant>>,
+}
+
+impl Location {
+    /// Begins at the address with which the node starts.
+    pub(crate) fn new(config: &Config) -> Location {
+        Location {
+            config: watch::Sender::new(Arc::new(config.clone())),
+            lost: Mutex::default(),
+            unreached_since: Mutex::default(),
+        }
+    }
+
+    /// Returns the configuration of the start, with the current address.
+    pub(crate) fn config(&self) -> Arc<Config> {
+        Arc::clone(&self.config.borrow())
+    }
+
+    /// Returns a receiver that is notified of each move.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
+        self.config.subscribe()
+    }
+
+    /// Returns the URLs at which other members should dial this one.
+    pub(crate) fn peer_urls(&self) -> Vec<String> {
+        self.config().advertised_peer_urls().iter().map(Endpoint::to_string).collect()
+    }
+
+    /// Returns the address of the peer listener if this machine does not have it.
+    pub(crate) fn lost(&self) -> Option<IpAddr> {
+        *self.lost.lock()
+    }
+
+    /// Tells whether other nodes answer this one, and all say that they cannot connect to it.
+    pub(crate) fn is_unreached(&self) -> bool {
+        self.unreached_since.lock().is_some_and(|since| since.elapsed() >= UNREACHED_AFTER)
+    }
+
+    pub(crate) fn move_to(&self, config: Arc<Config>) {
+        self.set_lost(None);
+        self.set_unreached(false);
+        self.config.send_replace(config);
+    }
+
+    pub(crate) fn set_lost(&self, lost: Option<IpAddr>) {
+        *self.lost.lock() = lost;
+    }
+
+    pub(crate) fn set_unreached(&self, is_unreached: bool) {
+        let mut since = self.unreached_since.lock();
+        *since = is_unreached.then(|| since.unwrap_or_else(Instant::now));
+    }
+}

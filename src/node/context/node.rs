@@ -1,0 +1,52 @@
+//! [`NodeContext`]: the state of a running node that its tasks and routes share.
+
+use std::sync::Arc;
+
+use super::location::Location;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::state_file::{Contents, Record, inspect};
+use crate::pki::Access;
+use kat_core::replica::Replica;
+use kat_server::config::Config;
+use kat_server::errors::{Kind, Report};
+use kat_wire::api::{Api, Transport};
+use kat_wire::state::EtcdStore;
+
+/// The running node; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct NodeContext {
+    /// The configuration with which it started.
+    pub(crate) config: Arc<Config>,
+    /// Its address, which may change while it runs.
+    pub(crate) location: Arc<Location>,
+    pub(crate) paths: Arc<Paths>,
+    pub(crate) replica: Replica,
+    pub(crate) api: Api,
+    /// Whether it was started before its `join` was complete, by a command that does not go on
+    /// with it.
+    pub(crate) has_unfinished_join: bool,
+    /// The connections to other members.
+    pub(crate) peers: Transport,
+    /// The agent's client of its own store, to which users and roles do not apply.
+    pub(crate) state: Arc<EtcdStore>,
+    /// The issued and revoked certificates.
+    pub(crate) access: Arc<Access>,
+    /// What the status needs from earlier times.
+    pub(crate) memory: Arc<super::memory::Memory>,
+    /// The last hour, for the status page.
+    pub(crate) samples: Arc<super::samples::Samples>,
+}
+
+impl NodeContext {
+    /// Reads `kat-state.json` as it is now.
+    pub(crate) fn record(&self) -> Result<Record, Report> {
+        match inspect(&self.paths.data_dir)? {
+            Contents::Node(record) => Ok(*record),
+            Contents::Empty | Contents::EtcdStore | Contents::ForeignFiles(_) => {
+                let what = format!("{} has lost its kat-state.json", self.paths.data_dir.display());
+                let fix = "restart the node, which writes the file again";
+                Err(Kind::BAD_RECORD.report(what, fix))
+            }
+        }
+    }
+}

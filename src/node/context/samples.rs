@@ -1,0 +1,150 @@
+//! [`Samples`]: what the member did in the last hour, in steps of ten seconds.
+//!
+//! The node takes the samples all the time, so the dashboard shows what happened before it was
+//! opened. A sample reads a few counters that exist anyway.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use super::sync_times::{SyncTimes, percentile, since};
+use kat_core::replica::Replica;
+
+/// The time between two samples.
+const EVERY: Duration = Duration::from_secs(10);
+/// The number of samples that are kept: one hour of them, in less than 20 KiB.
+const SAMPLES_MAX: usize = 360;
+
+/// One step. The rates are means of the time since the sample before.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub(crate) struct Sample {
+    /// When it ended, in seconds since 1970.
+    time: i64,
+    /// Puts per second.
+    puts: f64,
+    /// Ranges per second.
+    gets: f64,
+    watchers: u64,
+    /// In how many milliseconds 99 of 100 syncs of the log were done; `None` without a sync.
+    sync: Option<f64>,
+    /// Bytes of the store on disk.
+    size: i64,
+}
+
+/// The samples of the last hour, the oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct Samples(Mutex<VecDeque<Sample>>);
+
+impl Samples {
+    /// The samples after a time.
+    pub(crate) fn after(&self, time: i64) -> Vec<Sample> {
+        self.0.lock().iter().filter(|sample| sample.time > time).copied().collect()
+    }
+
+    fn push(&self, sample: Sample) {
+        let mut samples = self.0.lock();
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+}
+
+/// Counters of a member, which only grow.
+#[derive(Clone, Debug)]
+struct Counts {
+    at: Instant,
+    puts: u64,
+    gets: u64,
+    syncs: SyncTimes,
+}
+
+impl Counts {
+    fn read(replica: &Replica) -> Counts {
+        let counters = replica.counters();
+        Counts {
+            at: Instant::now(),
+            puts: counters.puts.get(),
+            gets: counters.ranges.get(),
+            syncs: counters.log_sync_times(),
+        }
+    }
+
+    /// The step from earlier counters to these.
+    fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64) -> Sample {
+        let seconds = (self.at - before.at).as_secs_f64().max(0.001);
+        let sync = percentile(&since(&self.syncs, &before.syncs));
+        Sample {
+            time,
+            puts: rounded(float(self.puts.saturating_sub(before.puts)) / seconds),
+            gets: rounded(float(self.gets.saturating_sub(before.gets)) / seconds),
+            watchers,
+            sync: sync.map(|seconds| rounded(seconds * 1000.0)),
+            size,
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "it becomes a point in a chart")]
+fn float(count: u64) -> f64 {
+    count as f64
+}
+
+/// A number with two decimals.
+fn rounded(number: f64) -> f64 {
+    (number * 100.0).round() / 100.0
+}
+
+/// Takes the samples of a member. It never returns.
+pub(crate) async fn run(replica: Replica, samples: Arc<Samples>) {
+    let mut before = Counts::read(&replica);
+    let mut ticks = interval_at(before.at + EVERY, EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let now = Counts::read(&replica);
+        let (watchers, _) = replica.watchers();
+        let size = replica.reader().sizes().total;
+        samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size));
+        before = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Syncs that took up to 2 ms.
+    fn counts(at: Instant, puts: u64, syncs: u64) -> Counts {
+        Counts { at, puts, gets: 7, syncs: vec![(0.002, syncs), (f64::INFINITY, syncs)] }
+    }
+
+    #[test]
+    fn a_sample_has_the_rates_since_the_one_before() {
+        let begin = Instant::now();
+        let before = counts(begin, 100, 10);
+        let sample = counts(begin + EVERY, 350, 110).since(&before, 5, 3, 4096);
+        let expected =
+            Sample { time: 5, puts: 25.0, gets: 0.0, watchers: 3, sync: Some(1.98), size: 4096 };
+        assert_eq!(sample, expected);
+        let idle = counts(begin + EVERY, 100, 10).since(&before, 5, 3, 4096);
+        assert_eq!((idle.puts, idle.sync), (0.0, None));
+    }
+
+    #[test]
+    fn the_samples_of_one_hour_are_kept() {
+        let (samples, begin) = (Samples::default(), Instant::now());
+        let zero = counts(begin, 0, 0);
+        for time in 0..1000 {
+            samples.push(zero.since(&zero, time, 0, 0));
+        }
+        let times = |after| samples.after(after).iter().map(|it| it.time).collect::<Vec<_>>();
+        assert_eq!(times(i64::MIN), (640..1000).collect::<Vec<_>>());
+        assert_eq!(times(997), [998, 999]);
+    }
+}

@@ -1,0 +1,102 @@
+//! Reads the newest changes below a prefix.
+//!
+//! The page asks once a second, and says how far it has read. So the node holds nothing for an
+//! open page, and a page that falls behind misses events instead of slowing down the store.
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::keys::{end_of, is_hidden, text};
+use super::kubernetes::Object;
+use kat_core::store::{History, KeyRange, Reader, Rejection};
+use kat_proto::ids::Revision;
+
+/// The most revisions that a request looks at. Older ones are missed.
+const REVISIONS_MAX: i64 = 2000;
+/// The most bytes of keys and values that are read at a time, up to the end of a revision.
+const BYTES_MAX: usize = 1 << 20;
+/// The most events of a response.
+const EVENTS_MAX: usize = 200;
+/// The most characters that are shown of a value.
+const PREVIEW_MAX: usize = 120;
+
+/// The events since the previous request, the oldest first.
+#[derive(Debug, Serialize)]
+pub(super) struct Events {
+    events: Vec<Event>,
+    /// The revision from which the next request reads.
+    next: i64,
+    /// Whether there were more events than the response has.
+    has_missed: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Event {
+    revision: i64,
+    deleted: bool,
+    id: String,
+    name: String,
+    preview: String,
+}
+
+/// Reads the events below a prefix from a revision on; 0 is the next one.
+pub(super) fn read(reader: &Reader, prefix: &Bytes, from: i64) -> Result<Events, Rejection> {
+    let end = reader.revision() + 1;
+    let oldest = (end - REVISIONS_MAX).max(reader.compact_revision() + 1);
+    let mut start = if from <= 0 { end } else { from.clamp(oldest.min(end), end) };
+    let range = KeyRange::new(prefix, &end_of(prefix));
+    let history = loop {
+        match reader.history(&range, Revision(start), BYTES_MAX) {
+            // A compaction came in between.
+            Err(Rejection::Compacted { .. }) => {
+                return Ok(Events { events: Vec::new(), next: end, has_missed: true });
+            }
+            // They are too many to read them all. The newest ones count, so at least the older
+            // half is missed; a single revision is always read as a whole.
+            Ok(History { next, .. }) if next.0 < end => start = next.0.max(start.midpoint(end)),
+            history => break history?,
+        }
+    };
+    let changes = history.changes.into_iter().flat_map(|changes| changes.events);
+    let mut events: Vec<_> = changes.filter(|event| !is_hidden(&event.kv.key)).collect();
+    let surplus = events.len().saturating_sub(EVENTS_MAX);
+    events.drain(..surplus);
+    let shown = events.into_iter().map(|event| Event {
+        revision: event.kv.mod_revision,
+        deleted: event.deleted,
+        id: hex::encode(&event.kv.key),
+        name: text(&event.kv.key),
+        preview: preview(&event.kv.value),
+    });
+    Ok(Events {
+        events: shown.collect(),
+        next: history.next.0.max(start),
+        has_missed: surplus > 0 || (from > 0 && from < start),
+    })
+}
+
+/// The beginning of a value, in one line.
+fn preview(value: &[u8]) -> String {
+    if let Some(object) = Object::read(value) {
+        return object.to_string();
+    }
+    // A character has at most four bytes.
+    let begin = &value[..value.len().min(4 * PREVIEW_MAX)];
+    let text = text(match std::str::from_utf8(begin) {
+        Err(why) if why.error_len().is_none() => &begin[..why.valid_up_to()],
+        _ => begin,
+    });
+    text.chars().take(PREVIEW_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preview_is_short_and_ends_between_characters() {
+        assert_eq!(preview(b"a\nb"), "a\\nb");
+        assert_eq!(preview("€".repeat(1000).as_bytes()), "€".repeat(PREVIEW_MAX));
+        assert_eq!(preview(&[0xff; 1000]).chars().count(), PREVIEW_MAX);
+    }
+}

@@ -1,0 +1,170 @@
+//! Lists the keys below a prefix as folders, whose names end with `/`.
+//!
+//! The next entry is the first key behind the previous one, and a folder is skipped as a whole.
+//! So a page of entries costs the same with a hundred keys and with a million.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use kat_core::store::{Reader, Rejection};
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_server::log::printable;
+
+/// The most entries of a response.
+const ENTRIES_MAX: usize = 200;
+/// The longest part of a key that is shown in one step. Longer names become folders.
+const PART_MAX: usize = 256;
+/// How often a request may look at up to 1024 keys. Most of those that a response does not show
+/// are deleted ones before their compaction. The store also looks at all keys of a range to count
+/// them, if a client writes at that moment: that may happen a few times with millions of keys.
+const LOOKS_MAX: usize = 8192;
+
+/// The tokens with which nodes join. They are shown to no client of the page.
+const TOKENS: &[u8] = b"/kat/join/";
+
+/// A page of entries.
+#[derive(Debug, Serialize)]
+pub(super) struct Listing {
+    /// The number of keys below the prefix.
+    keys: i64,
+    entries: Vec<Entry>,
+    /// Where the next page begins, if there is one.
+    next: Option<String>,
+    /// Whether the request ended early, because too many deleted keys were in its way.
+    is_cut: bool,
+}
+
+/// A key or a folder.
+#[derive(Debug, Serialize)]
+pub(super) struct Entry {
+    /// The key, or the prefix of the folder, in hexadecimal digits.
+    id: String,
+    /// The part behind the prefix.
+    name: String,
+    /// The number of keys in a folder; `None` for a key.
+    keys: Option<i64>,
+}
+
+/// Lists the entries below a prefix, from a key on.
+pub(super) fn list(reader: &Reader, prefix: &Bytes, from: &Bytes) -> Result<Listing, Rejection> {
+    let looks = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&looks);
+    let may_go_on = move || counted.fetch_add(1, Ordering::Relaxed) < LOOKS_MAX;
+    let reader = reader.paced(Arc::new(may_go_on));
+    let end = end_of(prefix);
+    let mut listing =
+        Listing { keys: count(&reader, prefix)?, entries: Vec::new(), next: None, is_cut: false };
+    let mut from = prefix.max(from).clone();
+    loop {
+        let request = RangeRequest {
+            key: from.clone(),
+            range_end: end.clone(),
+            limit: 1,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let found = reader.range(&request)?.kvs.pop();
+        if looks.load(Ordering::Relaxed) > LOOKS_MAX {
+            listing.is_cut = true;
+            return Ok(listing);
+        }
+        let Some(found) = found else { return Ok(listing) };
+        if is_hidden(&found.key) {
+            from = end_of(TOKENS);
+            continue;
+        }
+        if listing.entries.len() == ENTRIES_MAX {
+            listing.next = Some(hex::encode(&from));
+            return Ok(listing);
+        }
+        let (part, is_folder) = first_part(&found.key[prefix.len()..]);
+        let id = found.key.slice(..prefix.len() + part.len());
+        let keys = if is_folder { Some(count(&reader, &id)?) } else { None };
+        listing.entries.push(Entry { id: hex::encode(&id), name: text(part), keys });
+        from = if is_folder { end_of(&id) } else { [&id[..], &[0]].concat().into() };
+        if *from == [0] {
+            return Ok(listing);
+        }
+    }
+}
+
+/// The first part of a name, and whether it is a folder. Slashes at its beginning belong to it,
+/// so that `/registry/` is a folder of its own and not one in a folder `/`.
+fn first_part(name: &[u8]) -> (&[u8], bool) {
+    let start = name.iter().position(|byte| *byte != b'/').unwrap_or(name.len());
+    let end = name[start..].iter().position(|byte| *byte == b'/').map(|at| start + at + 1);
+    let part = &name[..end.unwrap_or(name.len())];
+    if part.len() > PART_MAX { (&part[..PART_MAX], true) } else { (part, end.is_some()) }
+}
+
+fn count(reader: &Reader, prefix: &Bytes) -> Result<i64, Rejection> {
+    let request = RangeRequest {
+        key: prefix.clone(),
+        range_end: end_of(prefix),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    Ok(reader.range(&request)?.count)
+}
+
+/// Whether a key is never shown.
+pub(super) fn is_hidden(key: &[u8]) -> bool {
+    key.starts_with(TOKENS)
+}
+
+/// The end of the range of a prefix: the first key behind all that begin with it, or a zero byte
+/// if there is none.
+pub(super) fn end_of(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
+        return Bytes::from_static(&[0]);
+    };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
+/// A key as text.
+pub(super) fn text(key: &[u8]) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) => printable(text).into_owned(),
+        Err(_) => key.escape_ascii().to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_split_behind_its_first_slash() {
+        let long = "x".repeat(PART_MAX + 1);
+        for (name, part, is_folder) in [
+            ("/registry/pods/a", "/registry/", true),
+            ("pods/a", "pods/", true),
+            ("a", "a", false),
+            ("", "", false),
+            ("//", "//", false),
+            ("//a/b", "//a/", true),
+            (long.as_str(), &long[..PART_MAX], true),
+        ] {
+            assert_eq!(first_part(name.as_bytes()), (part.as_bytes(), is_folder), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_prefix_is_behind_all_its_keys() {
+        for (prefix, end) in [(&b"a/"[..], &b"a0"[..]), (b"a\xff", b"b"), (b"\xff", b"\0")] {
+            assert_eq!(end_of(prefix), end);
+        }
+        assert_eq!(*end_of(b""), [0]);
+    }
+
+    #[test]
+    fn a_key_is_shown_as_text_without_control_characters() {
+        let shown = [&b"caf\xc3\xa9"[..], b"a\nb", b"a\xff\0"].map(text);
+        assert_eq!(shown, ["café", "a\\nb", "a\\xff\\x00"]);
+    }
+}

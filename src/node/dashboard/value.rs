@@ -1,0 +1,84 @@
+//! Reads one key: what it held at a revision, and the revisions at which it changed.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::keys::{is_hidden, text};
+use super::kubernetes::Object;
+use kat_core::store::{Reader, Rejection};
+use kat_proto::etcdserverpb::RangeRequest;
+
+/// The most bytes of a value that are shown.
+const VALUE_MAX: usize = 256 << 10;
+/// The most versions that are listed, the newest ones.
+const VERSIONS_MAX: usize = 100;
+
+/// A key.
+#[derive(Debug, Serialize)]
+pub(super) struct Key {
+    id: String,
+    name: String,
+    /// What it held; `None` if it did not exist, or if that is compacted.
+    value: Option<Value>,
+    versions: Vec<Version>,
+    /// Whether there are older versions.
+    has_older: bool,
+    /// Older versions than this revision are compacted.
+    compacted: i64,
+}
+
+#[derive(Debug, Serialize)]
+struct Value {
+    created: i64,
+    modified: i64,
+    version: i64,
+    /// The id of its lease, or nothing.
+    lease: String,
+    /// The length in bytes.
+    size: usize,
+    /// The first part in base64: all of it unless it is long.
+    bytes: String,
+    object: Option<Object>,
+}
+
+#[derive(Debug, Serialize)]
+struct Version {
+    revision: i64,
+    deleted: bool,
+}
+
+/// Reads a key at a revision; 0 is the current one.
+pub(super) fn read(reader: &Reader, key: &Bytes, revision: i64) -> Result<Key, Rejection> {
+    let compacted = reader.compact_revision().max(0);
+    // The version before the compaction is what a read at the compaction finds.
+    let at = if revision > 0 { revision.max(compacted) } else { 0 };
+    let (mut found, mut versions) = (None, Vec::new());
+    if !is_hidden(key) {
+        let request = RangeRequest { key: key.clone(), revision: at, ..RangeRequest::default() };
+        found = reader.range(&request)?.kvs.pop();
+        // Of a revision that is compacted, only a value that has not changed since is known.
+        found = found.filter(|kv| revision <= 0 || kv.mod_revision <= revision);
+        versions = reader.versions(key, VERSIONS_MAX + 1);
+    }
+    let has_older = versions.len() > VERSIONS_MAX;
+    versions.truncate(VERSIONS_MAX);
+    let versions = versions.into_iter();
+    Ok(Key {
+        id: hex::encode(key),
+        name: text(key),
+        value: found.map(|kv| Value {
+            created: kv.create_revision,
+            modified: kv.mod_revision,
+            version: kv.version,
+            lease: if kv.lease == 0 { String::new() } else { format!("{:x}", kv.lease) },
+            size: kv.value.len(),
+            bytes: BASE64_STANDARD.encode(&kv.value[..kv.value.len().min(VALUE_MAX)]),
+            object: Object::read(&kv.value),
+        }),
+        versions: versions.map(|(at, deleted)| Version { revision: at.0, deleted }).collect(),
+        has_older,
+        compacted,
+    })
+}

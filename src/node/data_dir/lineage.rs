@@ -1,0 +1,105 @@
+//! Two files that record which cluster has replaced which.
+//!
+//! - `member/predecessors`, written by `snapshot restore`: the ids of the members whose cluster
+//!   the restored one replaces, one per line. (`recover` keeps the former id of its cluster in the
+//!   raft log.)
+//! - `member/replaced`, written by a node that has learnt that its cluster was replaced: the name
+//!   of the node on which that happened. While the file exists, the node does not start.
+//!
+//! Both are in the directory of the member, so that `join` sets them aside with the store. Older
+//! versions ignore them.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+
+use super::refusals::replaced;
+use kat_core::engine::bolt::{self, Item};
+use kat_core::engine::synced::sync_directory;
+use kat_server::errors::{Report, disk};
+use kat_server::member::MEMBER;
+
+const PREDECESSORS: &str = "predecessors";
+const REPLACED: &str = "replaced";
+
+/// The most bytes that are read of either file: thousands of ids.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The ids of the members whose cluster the member of a data directory has replaced.
+pub(crate) fn predecessors(data_dir: &Path) -> Vec<String> {
+    read(data_dir, PREDECESSORS).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Records the predecessors of the member that was restored into `new_dir`: the member in
+/// `old_dir` with its predecessors, and the members that are listed in the snapshot.
+pub(crate) fn record_predecessors(
+    new_dir: &Path,
+    (old_dir, old_member): (&Path, &str),
+    snapshot: &File,
+) -> Result<(), Report> {
+    let mut ids = BTreeSet::from_iter(predecessors(old_dir));
+    ids.insert(old_member.to_owned());
+    let mut is_in_members = false;
+    let listed = bolt::read(snapshot, |item| {
+        match item {
+            Item::Bucket(name) => is_in_members = name == b"members",
+            Item::Row(id, _) if is_in_members => ids.extend(String::from_utf8(id.to_vec())),
+            Item::Row(..) | Item::End => {}
+        }
+        Ok(())
+    });
+    listed.map_err(|why| disk("read the snapshot for", old_dir, &why))?;
+    ids.retain(|id| u64::from_str_radix(id, 16).is_ok());
+    write(new_dir, PREDECESSORS, &Vec::from_iter(ids).join("\n"))
+}
+
+/// The node on which the cluster of a data directory was replaced, if that is known.
+pub(crate) fn replaced_by(data_dir: &Path) -> Result<Option<String>, Report> {
+    match read(data_dir, REPLACED) {
+        // The file counts even if a full disk or a crash has left it empty.
+        Ok(text) if text.trim().is_empty() => Ok(Some("another node".to_owned())),
+        Ok(text) => Ok(Some(text.trim().to_owned())),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(why) => Err(disk("read", &data_dir.join(MEMBER).join(REPLACED), &why)),
+    }
+}
+
+/// Refuses a data directory whose cluster was replaced.
+pub(crate) fn check_not_replaced(data_dir: &Path) -> Result<(), Report> {
+    replaced_by(data_dir)?.map_or(Ok(()), |by| Err(replaced(&by, data_dir)))
+}
+
+/// Records that the cluster of a data directory was replaced on a node.
+pub(crate) fn record_replacement(data_dir: &Path, by: &str) -> Result<(), Report> {
+    write(data_dir, REPLACED, by)
+}
+
+/// Allows a member to start again, after it has become a cluster of its own.
+pub(crate) fn forget_replacement(data_dir: &Path) -> Result<(), Report> {
+    let directory = data_dir.join(MEMBER);
+    let path = directory.join(REPLACED);
+    let removed = match fs::remove_file(&path) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_directory(&directory)),
+    };
+    removed.map_err(|why| disk("remove", &path, &why))
+}
+
+fn read(data_dir: &Path, name: &str) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(data_dir.join(MEMBER).join(name))?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn write(data_dir: &Path, name: &str, text: &str) -> Result<(), Report> {
+    let directory = data_dir.join(MEMBER);
+    let path = directory.join(name);
+    let write = || {
+        let mut file = File::create(&path)?;
+        sync_directory(&directory)?;
+        writeln!(file, "{text}")?;
+        file.sync_all()
+    };
+    write().map_err(|why| disk("write", &path, &why))
+}

@@ -1,0 +1,339 @@
+//! Chooses the directories of a node: those of the system, or those of the user.
+//!
+//! If one of the default paths cannot be created or written, all default paths are replaced
+//! by the user's (XDG). A path that the operator has configured is used or refused, never
+//! replaced. Choosing creates nothing: the nearest existing parent directory is checked.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+
+use super::mounts::absent_mount;
+use kat_server::config::{Config, Invalid, Kind, Problem, Purpose, Spec, are_nested};
+use kat_server::errors::{Failure, disk};
+use kat_server::member::{NODE_RECORD, PKI, SOCKET};
+use kat_server::process::is_of_service;
+
+/// What a user does who may not use the directories of the system.
+const BE_ROOT: &str = "run the same command as root, or give the --data-dir of a node of your own";
+
+/// The paths of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Paths {
+    /// The data directory: the store and `kat-state.json`.
+    pub data_dir: PathBuf,
+    /// Backups.
+    pub backup_path: PathBuf,
+    /// Keys and certificates; by default below the data directory.
+    pub pki_dir: PathBuf,
+    /// Volumes.
+    pub volume_base_path: PathBuf,
+    /// The instance id, locks and detached log of this node.
+    pub agent_dir: PathBuf,
+    /// The admin socket in the data directory, or the link to it that `KAT_SOCKET` asks for.
+    pub socket: PathBuf,
+    /// Why the user's directories are used, for `event=xdg_paths`, if they are.
+    pub xdg_reason: Option<String>,
+}
+
+/// The default paths of the system, or those of the user.
+#[derive(Clone, Debug)]
+struct Defaults {
+    data_dir: PathBuf,
+    backup_path: PathBuf,
+    volume_base_path: PathBuf,
+    agent_dir: PathBuf,
+    /// Nothing is written there. It still counts for the choice between the system's paths and the
+    /// user's, so that commands find the nodes that earlier releases have placed.
+    runtime_dir: Option<PathBuf>,
+}
+
+/// The configured paths. Those that are `None` get their default.
+struct Configured<'a> {
+    data_dir: Option<&'a Path>,
+    backup_path: Option<&'a Path>,
+    pki_dir: Option<&'a Path>,
+    volume_base_path: Option<&'a Path>,
+    socket: Option<PathBuf>,
+}
+
+/// Chooses every path; creates nothing.
+///
+/// - `run` uses the system's data directory if it can be read, else the user's if it holds
+///   a node.
+/// - Other commands use the system's paths if all of them can be written. `init` and `join` do
+///   not pass over the directory of a service, which would make a second cluster there.
+///
+/// # Errors
+/// A configured path cannot be written, there is no directory to use, or it belongs to another
+/// user.
+pub fn choose(
+    config: &Config,
+    purpose: Purpose,
+    environment: &BTreeMap<String, String>,
+) -> Result<Paths, Invalid> {
+    let spec = &config.spec;
+    let configured = Configured {
+        data_dir: spec.data_dir.as_deref(),
+        backup_path: spec.backup_path.as_deref(),
+        pki_dir: spec.pki_dir.as_deref(),
+        volume_base_path: spec.volume_base_path.as_deref(),
+        socket: variable(environment, "KAT_SOCKET"),
+    };
+    let system = Defaults::system(&config.node_name, environment);
+    let own = Defaults::own(&config.node_name, environment);
+    // A node that exists starts, and can be saved, also while the disk of its backups is lost.
+    if matches!(purpose, Purpose::Init | Purpose::Join) {
+        configured.refuse_unwritable()?;
+    }
+    let reason = match purpose {
+        Purpose::Run => configured.find_node(&system, own.as_ref())?,
+        Purpose::Init | Purpose::Join | Purpose::Look => configured.unwritable_default(&system),
+    };
+    if let (Purpose::Init | Purpose::Join, Some(why)) = (purpose, &reason)
+        && configured.data_dir.is_none()
+        && !own.as_ref().is_some_and(Defaults::has_node)
+        && is_of_service(&system.data_dir)
+    {
+        let what =
+            format!("the node of this machine is a service in {}", system.data_dir.display());
+        return Err(Problem::new(Kind::PATH, what, BE_ROOT).because(why.as_str()).into());
+    }
+    let paths = match (reason, own) {
+        (None, _) => configured.complete(system, None),
+        (Some(reason), Some(own)) => configured.complete(own, Some(reason)),
+        (Some(reason), None) => {
+            let what = "no usable data directory";
+            let fix = "set HOME or XDG_DATA_HOME, or give --data-dir and the other paths";
+            return Err(Problem::new(Kind::PATH, what, fix).because(reason).into());
+        }
+    };
+    if are_nested(&paths.data_dir, &paths.backup_path) {
+        let (data, backups) = (paths.data_dir.display(), paths.backup_path.display());
+        let what = format!("dataDir {data} and backupPath {backups} are nested");
+        let fix = "set both, to separate directories";
+        let why = "backups must outlive the store";
+        return Err(Problem::new(Kind::CONFLICT, what, fix).because(why).into());
+    }
+    Ok(paths)
+}
+
+impl Paths {
+    /// Tells whether this machine had a node, also if its data is lost. The node may have had a
+    /// name that only `init` or `join` was given.
+    pub(crate) fn had_node(&self) -> bool {
+        let agents = self.agent_dir.parent().unwrap_or(&self.agent_dir);
+        fs::read_dir(agents).is_ok_and(|mut found| found.next().is_some())
+    }
+
+    /// The same, with the paths that the cluster shares and those that `init` or `join` was given.
+    /// They are known once the data directory is found.
+    pub(crate) fn of_node(&self, spec: &Spec) -> Paths {
+        let or = |path: &Option<PathBuf>, found: &PathBuf| path.as_ref().unwrap_or(found).clone();
+        Paths {
+            backup_path: or(&spec.backup_path, &self.backup_path),
+            pki_dir: or(&spec.pki_dir, &self.pki_dir),
+            volume_base_path: or(&spec.volume_base_path, &self.volume_base_path),
+            ..self.clone()
+        }
+    }
+
+    /// Creates the directories but `agent_dir`, with mode 0700 (that of the socket with 0755).
+    ///
+    /// # Errors
+    /// A directory cannot be created.
+    pub fn create(&self) -> Result<(), Failure> {
+        let private = [&self.data_dir, &self.backup_path, &self.pki_dir, &self.volume_base_path];
+        // The node creates the directory of backups once its disk is mounted.
+        let lacks_disk = absent_mount(&self.backup_path, &self.data_dir, None).is_some();
+        for path in private.into_iter().filter(|path| !lacks_disk || **path != self.backup_path) {
+            create(path, 0o700)?;
+        }
+        self.socket.parent().map_or(Ok(()), |parent| create(parent, 0o755))
+    }
+
+    /// Creates the directory by which this machine knows later that it had a node.
+    ///
+    /// # Errors
+    /// It cannot be created.
+    pub fn create_agent_dir(&self) -> Result<(), Failure> {
+        create(&self.agent_dir, 0o700)
+    }
+}
+
+fn create(path: &Path, mode: u32) -> Result<(), Failure> {
+    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
+    created.map_err(|why| not_created(path, &why))
+}
+
+/// Why a directory cannot be created. systemd tries again only if the disk is full.
+fn not_created(path: &Path, why: &io::Error) -> Failure {
+    if matches!(why.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        return disk("create", path, why).into();
+    }
+    let what = format!("cannot create the directory {}", path.display());
+    let fix = "create it for this user, or give another path";
+    Invalid::from(Problem::new(Kind::PATH, what, fix).because(why.to_string())).into()
+}
+
+impl Defaults {
+    /// The system's directories, or those that systemd has created for the service.
+    fn system(node: &str, environment: &BTreeMap<String, String>) -> Self {
+        let state = directories(environment, "STATE_DIRECTORY");
+        let named = |name: &str, usual: &str| {
+            let named = state.iter().find(|path| path.ends_with(name));
+            named.or(state.first()).cloned().unwrap_or_else(|| PathBuf::from(usual))
+        };
+        let agent = named("kat-agent", "/var/lib/kat-agent");
+        let kat = named("kat", "/var/lib/kat");
+        let run = directories(environment, "RUNTIME_DIRECTORY").into_iter().next();
+        Self {
+            data_dir: agent.join("etcd"),
+            backup_path: kat.join("backups"),
+            volume_base_path: kat.join("volumes"),
+            // Not beside the store, which may have a disk of its own.
+            agent_dir: kat.join("agents").join(node),
+            runtime_dir: Some(run.unwrap_or_else(|| "/run/kat-agent".into())),
+        }
+    }
+
+    /// The user's directories; `None` without a home directory.
+    fn own(node: &str, environment: &BTreeMap<String, String>) -> Option<Self> {
+        // The XDG specification says to ignore relative paths.
+        let absolute = |name: &str| variable(environment, name).filter(|path| path.is_absolute());
+        let home = absolute("HOME");
+        let at_home = |below: &str| home.as_ref().map(|home| home.join(below));
+        let data = absolute("XDG_DATA_HOME").or_else(|| at_home(".local/share"))?.join("kat");
+        let state = absolute("XDG_STATE_HOME").or_else(|| at_home(".local/state"));
+        let agent_dir = match state {
+            Some(state) => state.join("kat").join(node),
+            None => data.join("agents").join(node),
+        };
+        Some(Self {
+            data_dir: data.join("etcd"),
+            backup_path: data.join("backups"),
+            volume_base_path: data.join("volumes"),
+            agent_dir,
+            runtime_dir: None,
+        })
+    }
+
+    fn has_node(&self) -> bool {
+        self.data_dir.join(NODE_RECORD).exists()
+    }
+}
+
+impl Configured<'_> {
+    fn complete(self, defaults: Defaults, xdg_reason: Option<String>) -> Paths {
+        let or = |path: Option<&Path>, default: PathBuf| path.map_or(default, Path::to_owned);
+        let data_dir = or(self.data_dir, defaults.data_dir);
+        Paths {
+            // They are those of one node, and several may run on this machine.
+            pki_dir: or(self.pki_dir, data_dir.join(PKI)),
+            socket: self.socket.unwrap_or_else(|| data_dir.join(SOCKET)),
+            data_dir,
+            backup_path: or(self.backup_path, defaults.backup_path),
+            volume_base_path: or(self.volume_base_path, defaults.volume_base_path),
+            agent_dir: defaults.agent_dir,
+            xdg_reason,
+        }
+    }
+
+    /// Refuses configured paths that cannot be written.
+    fn refuse_unwritable(&self) -> Result<(), Invalid> {
+        let socket_dir = self.socket.as_deref().and_then(Path::parent);
+        for (name, path) in [
+            ("dataDir", self.data_dir),
+            ("backupPath", self.backup_path),
+            ("tls.pkiDir", self.pki_dir),
+            ("volumeBasePath", self.volume_base_path),
+            ("KAT_SOCKET directory", socket_dir),
+        ] {
+            if let Some((path, why)) = path.and_then(|path| Some((path, unwritable(path)?))) {
+                let what = format!("{name} {} cannot be written", path.display());
+                let fix = "make it writable for this user, or give another path";
+                return Err(Problem::new(Kind::PATH, what, fix).because(why).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why one of the default paths that are needed cannot be written, if so.
+    fn unwritable_default(&self, defaults: &Defaults) -> Option<String> {
+        let unset: [(bool, Option<&Path>); 5] = [
+            (self.data_dir.is_none(), Some(&defaults.data_dir)),
+            (self.backup_path.is_none(), Some(&defaults.backup_path)),
+            (self.volume_base_path.is_none(), Some(&defaults.volume_base_path)),
+            (true, Some(&defaults.agent_dir)),
+            (self.socket.is_none(), defaults.runtime_dir.as_deref()),
+        ];
+        unset.into_iter().filter(|(is_unset, _)| *is_unset).find_map(|(_, path)| unwritable(path?))
+    }
+
+    /// Finds the data directory for `run`: returns why it is the user's, if it is.
+    fn find_node(
+        &self,
+        system: &Defaults,
+        own: Option<&Defaults>,
+    ) -> Result<Option<String>, Invalid> {
+        if self.data_dir.is_some() {
+            return Ok(self.unwritable_default(system));
+        }
+        let data_dir = system.data_dir.display();
+        let Err(error) = fs::read_dir(&system.data_dir) else { return Ok(None) };
+        let why = match error.kind() {
+            io::ErrorKind::NotFound => format!("{data_dir} does not exist"),
+            _ => format!("{data_dir} cannot be read: {error}"),
+        };
+        if own.is_some_and(Defaults::has_node) {
+            return Ok(Some(why));
+        }
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            let what = format!("{data_dir} belongs to another user");
+            return Err(Problem::new(Kind::FORBIDDEN, what, BE_ROOT).because(why).into());
+        }
+        let own = own.map(|own| format!(" or {}", own.data_dir.display()));
+        let what = format!("no cluster in {data_dir}{}", own.unwrap_or_default());
+        let fix = "kat-agent init --config cluster.kat   makes a cluster";
+        Err(Problem::new(Kind::NOTHING, what, fix).because(why).into())
+    }
+}
+
+/// Returns why a directory cannot be created or written, if so.
+fn unwritable(path: &Path) -> Option<String> {
+    for at in path.ancestors() {
+        let metadata = match fs::metadata(at) {
+            Ok(metadata) => metadata,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Some(format!("{}: {error}", at.display())),
+        };
+        if !metadata.is_dir() {
+            return Some(format!("{} is not a directory", at.display()));
+        }
+        return match access(at, Access::WRITE_OK | Access::EXEC_OK) {
+            Ok(()) => None,
+            Err(_) if at == path => Some(format!("{} not writable", at.display())),
+            Err(_) => {
+                Some(format!("{} cannot be created: {} not writable", path.display(), at.display()))
+            }
+        };
+    }
+    None
+}
+
+fn variable(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
+    environment.get(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// Splits a variable of systemd that holds one or more directories.
+fn directories(environment: &BTreeMap<String, String>, name: &str) -> Vec<PathBuf> {
+    let value = environment.get(name).map_or("", String::as_str);
+    value.split(':').filter(|path| path.starts_with('/')).map(PathBuf::from).collect()
+}
+
+#[cfg(test)]
+mod tests;

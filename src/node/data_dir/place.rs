@@ -1,0 +1,49 @@
+//! [`Place`]: the data directory that a command means, and what it holds.
+
+use std::fs;
+use std::path::Path;
+use std::time::SystemTime;
+
+use super::paths::{Paths, choose};
+use super::remember::recall;
+use super::state_file::{Contents, inspect};
+use kat_server::config::{Config, Inputs, Purpose, Spec, load};
+use kat_server::errors::Failure;
+
+/// A data directory, found as `kat-agent run` finds it.
+pub(crate) struct Place {
+    /// The configuration of its node, if it holds one.
+    pub(crate) config: Config,
+    pub(crate) paths: Paths,
+    pub(crate) contents: Contents,
+}
+
+/// Finds the data directory, and changes nothing.
+///
+/// # Errors
+/// The configuration is wrong, or the directory cannot be read.
+pub(crate) fn of(inputs: Inputs) -> Result<Place, Failure> {
+    let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    let paths = choose(&look, Purpose::Run, &inputs.environment)?;
+    let contents = inspect(&paths.data_dir)?;
+    let Contents::Node(record) = &contents else {
+        return Ok(Place { config: look, paths, contents });
+    };
+    let mut inputs = Inputs { purpose: Purpose::Look, ..recall(inputs, record) };
+    if Spec::from_cluster_json(&record.cluster_config).is_err() {
+        // `run` also starts without an invalid configuration.
+        inputs.stored = None;
+    }
+    let config = load(&inputs)?;
+    Ok(Place { paths: paths.of_node(&config.spec), config, contents })
+}
+
+/// Returns when a file below a directory was last written.
+pub(crate) fn last_written(directory: &Path) -> Option<SystemTime> {
+    let entries = fs::read_dir(directory).ok()?.flatten();
+    let times = entries.filter_map(|entry| match entry.file_type().ok()?.is_dir() {
+        true => last_written(&entry.path()),
+        false => entry.metadata().ok()?.modified().ok(),
+    });
+    times.max()
+}

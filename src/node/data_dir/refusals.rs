@@ -1,0 +1,186 @@
+//! The failures of `init`, `run`, `recover` and `status` for a data directory that they cannot
+//! use.
+
+use std::path::Path;
+
+use super::paths::Paths;
+use super::state_file::{Record, State};
+use kat_server::errors::{Kind, Report, quoted};
+use kat_server::member::{NODE_RECORD, RECORD_COPY, is_mount_point, member_exists};
+use kat_wire::api::Exclusion;
+
+/// Refuses a node that has no store, or may not use it.
+pub(crate) fn check_state(record: &Record, data_dir: &Path) -> Result<(), Report> {
+    match record.state {
+        State::InitRequested | State::Initialised | State::Joined => Ok(()),
+        // The cluster may need its vote already, and then `join` finds no quorum to go on.
+        State::JoinInProgress if member_exists(data_dir)? => Ok(()),
+        State::InitInProgress => Err(unfinished(data_dir)),
+        State::JoinInProgress | State::JoinRequested => Err(joining(data_dir)),
+        State::Removed => Err(removed(record, data_dir)),
+    }
+}
+
+/// The directory holds no node.
+pub(crate) fn no_cluster(data_dir: &Path) -> Report {
+    let what = format!("there is no cluster in {}", data_dir.display());
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "kat-agent init --config cluster.kat --data-dir {dir}   makes a cluster here\n\
+         kat-agent join URL --token TOKEN --data-dir {dir}   joins one\n\
+         kat-agent run --endpoints URL   uses an external store"
+    );
+    Kind::NO_CLUSTER.report(what, fix).because("run never makes a cluster; init does")
+}
+
+/// The data directory is empty, and this machine had a node.
+pub(crate) fn lost_data(paths: &Paths) -> Report {
+    let what = format!("{} is empty, but this machine had a node", paths.data_dir.display());
+    let dir = quoted(&paths.data_dir);
+    let fix = format!(
+        "mount the disk with the data, if that is what is missing, and start again\n\
+         kat-agent join URL --token TOKEN --data-dir {dir}   joins a cluster\n\
+         kat-agent init --data-dir {dir}   makes a new cluster"
+    );
+    let agents = paths.agent_dir.parent().unwrap_or(&paths.agent_dir);
+    Kind::NO_CLUSTER.report(what, fix).because(format!("{} is not empty", agents.display()))
+}
+
+/// The directory holds a cluster that `init` has not completed.
+pub(crate) fn unfinished(data_dir: &Path) -> Report {
+    let what = format!("the cluster in {} is only partly initialized", data_dir.display());
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "kat-agent init --config cluster.kat --data-dir {dir}   resumes where it was interrupted"
+    );
+    Kind::UNFINISHED.report(what, fix).because("run never makes a cluster")
+}
+
+/// The directory holds the store of a drop-in etcd.
+pub(crate) fn etcd_store(data_dir: &Path) -> Report {
+    let what = format!("{} holds the store of a drop-in etcd", data_dir.display());
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "name another --data-dir, or use the store from outside:\n\
+         kat-agent etcd --data-dir {dir}   serves it\n\
+         kat-agent init --config cluster.kat --endpoints http://127.0.0.1:2379   uses it"
+    );
+    Kind::ETCD_STORE.report(what, fix).because("there is member/ but no kat-state.json")
+}
+
+/// The directory contains unrelated files.
+pub(crate) fn foreign_files(data_dir: &Path, names: &[String]) -> Report {
+    let what = format!("{} contains unrelated files", data_dir.display());
+    let fix = "name another --data-dir, or move the files away";
+    Kind::FOREIGN_FILES.report(what, fix).because(names.join(", "))
+}
+
+/// The directory belongs to a node that has not completed `join`.
+pub(crate) fn joining(data_dir: &Path) -> Report {
+    let what = format!("{} belongs to a node that is joining a cluster", data_dir.display());
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "run the same join again: it resumes where it was interrupted\n\
+         kat-agent join URL --token-file FILE --data-dir {dir}"
+    );
+    Kind::JOINING.report(what, fix).because("a join that is not finished never makes a cluster")
+}
+
+/// The same for a node that has received the store, and has no vote yet.
+pub(crate) fn without_vote(data_dir: &Path) -> Report {
+    let report = joining(data_dir);
+    let dir = quoted(data_dir);
+    let recover = format!("kat-agent recover --data-dir {dir}   if all other nodes are lost");
+    Report { fix: format!("{}\n{recover}", report.fix), ..report }
+}
+
+/// The directory belongs to a node that was removed from its cluster.
+pub(crate) fn removed(record: &Record, data_dir: &Path) -> Report {
+    let Record { cluster_name, node_name, .. } = record;
+    let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
+    let fix = format!(
+        "to come back, {}\n\
+         if this is the last copy of the cluster's data, save it for a restore:\n\
+         kat-agent snapshot save FILE --data-dir {}",
+        join_again(data_dir),
+        quoted(data_dir)
+    );
+    Kind::REMOVED.report(what, fix).because("a removed member never makes a cluster of its own")
+}
+
+/// The cluster of this node was replaced on another one, by `recover` or `snapshot restore`.
+pub(crate) fn replaced(by: &str, data_dir: &Path) -> Report {
+    let what = format!("the cluster of this node was replaced: {by} was recovered or restored");
+    let dir = quoted(data_dir);
+    let fix = format!(
+        "run   kat-agent token create   on {by}, and here\n\
+         kat-agent join URL --token TOKEN --data-dir {dir}\n\
+         do the same on the other nodes of the old cluster\n\
+         if {by} was recovered or restored by mistake, stop it, and on the old nodes compare\n\
+         kat-agent recover --dry-run --data-dir {dir}"
+    );
+    let why = "this node never votes again, or two clusters could take writes; its data is kept";
+    Kind::REPLACED.report(what, fix).because(why)
+}
+
+/// The other members refuse the data directory of this node.
+pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
+    let fix = match why {
+        Exclusion::Copied => "do not start this copy again; for one more node, run   kat-agent \
+                              token create   on another node, and here\n\
+                              kat-agent join URL --token TOKEN --node-name NEW --data-dir EMPTY"
+            .to_owned(),
+        Exclusion::Removed | Exclusion::Outdated => format!(
+            "start this node with its last data directory\nor, if that is lost, {}",
+            join_again(data_dir)
+        ),
+    };
+    let report = Kind::EXCLUDED.report("the other nodes have refused this one", fix);
+    report.because(why.reason())
+}
+
+/// The record of a node is damaged or missing, while its store may be intact.
+pub(crate) fn bad_record(data_dir: &Path, has_copy: bool) -> Report {
+    let [path, copy] = [NODE_RECORD, RECORD_COPY].map(|name| data_dir.join(name));
+    let dir = quoted(data_dir);
+    let fix = if has_copy {
+        let (from, to) = (quoted(&copy), quoted(&path));
+        format!("cp {from} {to}   and then\nkat-agent run --data-dir {dir}")
+    } else if is_mount_point(data_dir) {
+        let below = data_dir.join("etcd");
+        format!("leave all files as they are, and use a directory below: {}", repair(&below))
+    } else {
+        format!("mv {dir} {dir}-damaged   and then: {}", repair(data_dir))
+    };
+    let what = format!("{} does not hold what was written", path.display());
+    Kind::BAD_RECORD.report(what, fix)
+}
+
+/// Adds to the report of a damaged store how its node comes back.
+pub(crate) fn with_repair(report: Report, data_dir: &Path) -> Report {
+    match report.is_damage() {
+        true => Report { fix: format!("nothing was changed; {}", repair(data_dir)), ..report },
+        false => report,
+    }
+}
+
+/// How a node gets its data back. `join` sets a damaged store aside, and so does `restore`.
+pub(crate) fn repair(data_dir: &Path) -> String {
+    let dir = quoted(data_dir);
+    format!(
+        "if other nodes have the data, {}\n\
+         if not, restore a backup, or the store if only the raft log is damaged:\n\
+         kat-agent snapshot save FILE --data-dir {dir}\n\
+         kat-agent snapshot list --data-dir {dir}\n\
+         kat-agent snapshot restore FILE --data-dir {dir}",
+        join_again(data_dir)
+    )
+}
+
+fn join_again(data_dir: &Path) -> String {
+    let dir = quoted(data_dir);
+    format!(
+        "run   kat-agent token create   on another node, and here\n\
+         kat-agent join URL --token TOKEN --data-dir {dir}"
+    )
+}

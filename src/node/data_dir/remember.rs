@@ -1,0 +1,98 @@
+//! Adds what `kat-state.json` has to the configuration, for commands beside a node.
+//!
+//! `init` was given flags and a file that later commands do not have. They read the values
+//! from the record of the node instead.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf, absolute};
+
+use super::paths::choose;
+use super::place;
+use super::state_file::{Contents, Record, inspect};
+use crate::admin::Admin;
+use crate::pki::Pki;
+use kat_server::config::{Inputs, Purpose, Stored, load};
+use kat_server::errors::Failure;
+use kat_server::process::start_command as start;
+
+/// Adds the record of the node in the data directory, if there is one.
+///
+/// # Errors
+/// The configuration is wrong.
+pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
+    let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    let Ok(paths) = choose(&look, Purpose::Look, &inputs.environment) else {
+        return Ok(inputs);
+    };
+    let Ok(Contents::Node(record)) = inspect(&paths.data_dir) else {
+        return Ok(inputs);
+    };
+    Ok(recall(inputs, &record))
+}
+
+/// Adds the record of a node.
+pub(crate) fn recall(inputs: Inputs, record: &Record) -> Inputs {
+    Inputs {
+        stored: Some(Stored {
+            name: record.cluster_name.clone(),
+            cluster_json: record.cluster_config.clone(),
+        }),
+        remembered: record.remembered.clone(),
+        remembered_node_name: Some(record.node_name.clone()),
+        last_address: record.address,
+        port_offset: if inputs.port_offset == 0 { record.port_offset } else { inputs.port_offset },
+        ..inputs
+    }
+}
+
+/// Returns the URL of this node's store. It is one URL, because some commands of etcdctl
+/// refuse several.
+///
+/// # Errors
+/// The configuration is wrong.
+pub fn endpoint(inputs: Inputs) -> Result<String, Failure> {
+    let config = load(&Inputs { purpose: Purpose::Look, ..remember(inputs)? })?;
+    let urls = config.client_urls();
+    Ok(urls.first().map(ToString::to_string).expect("a node has a URL for its clients"))
+}
+
+/// Returns one URL of each member, as the running node of this machine lists them.
+///
+/// # Errors
+/// No node runs here.
+pub async fn endpoints_of_members(inputs: Inputs) -> Result<Vec<String>, Failure> {
+    let admin = Admin::of(&place::of(inputs)?.paths.data_dir);
+    let members: Vec<Vec<String>> = admin.get("/members").await?;
+    Ok(members.into_iter().filter_map(|urls| urls.into_iter().next()).collect())
+}
+
+/// Returns the files with which clients on this machine connect over TLS: the CA, a certificate
+/// and its key.
+///
+/// # Errors
+/// The configuration is wrong.
+pub fn client_certificate(inputs: Inputs) -> Result<[PathBuf; 3], Failure> {
+    Ok(Pki::client_files(&place::of(inputs)?.paths.pki_dir))
+}
+
+/// Returns the command that starts the stopped node of a data directory.
+pub(crate) fn start_command(data_dir: &Path, environment: &BTreeMap<String, String>) -> String {
+    let unusual = unusual_data_dir(data_dir, environment);
+    start(unusual.as_deref().unwrap_or(data_dir), unusual.is_none())
+}
+
+/// Returns the data directory if commands on this machine need `--data-dir` to find it.
+pub(crate) fn unusual_data_dir(
+    data_dir: &Path,
+    environment: &BTreeMap<String, String>,
+) -> Option<PathBuf> {
+    let data_dir = absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let environment = environment.clone();
+    let bare = Inputs { purpose: Purpose::Look, environment, ..Inputs::default() };
+    // The next shell may have neither the file nor the variables of this one.
+    let is_found = load(&bare).is_ok_and(|config| {
+        let paths = choose(&config, Purpose::Look, &bare.environment);
+        config.spec.data_dir.is_none() && paths.is_ok_and(|paths| paths.data_dir == data_dir)
+    });
+    Some(data_dir).filter(|_| !is_found)
+}

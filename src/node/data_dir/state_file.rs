@@ -1,0 +1,305 @@
+//! `kat-state.json`: the record of a node, which it needs before its store runs.
+//!
+//! The file lies in the data directory, so that it moves with the store. Each change
+//! replaces it by a rename and is synced before the step that it allows begins. A second file has
+//! the same text: if the first one is damaged, the operator copies it back. A checksum shows that,
+//! because a node takes its identity from here: one flipped bit can leave valid JSON.
+//! Deliberately not here: what `init` and `run` do in each state.
+
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+
+use crc32c::crc32c;
+use jiff::Timestamp;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::refusals::bad_record;
+use kat_core::engine::synced;
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+use kat_server::errors::{Report, disk};
+use kat_server::member::{
+    LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
+};
+use kat_wire::api::Exclusion;
+
+/// The next version of the file, until it is renamed.
+const NEW_RECORD: &str = "kat-state.json.new";
+
+/// What stands between the fields of a record and their checksum, which is the last field. Files
+/// of earlier versions have none.
+const CHECKSUM: &str = ",\n  \"checksum\": \"";
+
+/// How many foreign files an error names.
+const FOREIGN_MAX: usize = 5;
+
+/// The state of the node in a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum State {
+    /// `init` was requested, and has not begun.
+    #[serde(rename = "init.requested")]
+    InitRequested,
+    /// `init` has begun.
+    #[serde(rename = "init.in-progress")]
+    InitInProgress,
+    /// `init` is complete: this node has created the cluster.
+    #[serde(rename = "initialised")]
+    Initialised,
+    /// `join` was requested, and has not begun.
+    #[serde(rename = "join.requested")]
+    JoinRequested,
+    /// `join` has begun.
+    #[serde(rename = "join.in-progress")]
+    JoinInProgress,
+    /// `join` is complete.
+    #[serde(rename = "joined")]
+    Joined,
+    /// The node was removed from its cluster.
+    #[serde(rename = "removed")]
+    Removed,
+}
+
+/// The last completed step of `init`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Step {
+    /// The data directory is locked.
+    Lock,
+    /// The member is created.
+    Store,
+    /// The keys of the cluster are in the store.
+    Keys,
+    /// The node takes part in the election.
+    Ready,
+}
+
+/// An election key that this node holds, or held when it crashed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct HeldKey {
+    /// The key.
+    pub(crate) key: String,
+    /// The revision at which it was created.
+    pub(crate) create_revision: i64,
+    /// When the node was elected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<Timestamp>,
+}
+
+/// The node that a directory had before its last `join` began. It comes back if the `join` is
+/// undone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Earlier {
+    pub(crate) record: Box<Record>,
+    /// The directory in which its store waits, below the data directory, if it has one.
+    pub(crate) store: Option<String>,
+}
+
+/// The content of the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    /// The state of the node.
+    pub(crate) state: State,
+    /// The last completed step of `init`.
+    pub(crate) step: Step,
+    /// `metadata.name`.
+    pub(crate) cluster_name: String,
+    /// `/kat/config/cluster_uid`.
+    pub(crate) uid: String,
+    /// The member's id, as etcd prints it; empty before the member is created.
+    #[serde(default)]
+    pub(crate) member_id: String,
+    /// The node's name, which does not change with the host name.
+    pub(crate) node_name: String,
+    /// The configuration of the cluster with which the node runs or ran last, as JSON.
+    pub(crate) cluster_config: String,
+    /// A newer configuration in the store, which is tried at the next start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) newer_config: Option<String>,
+    /// The fields of this node that were given to `init`.
+    #[serde(default)]
+    pub(crate) remembered: Map<String, Value>,
+    /// The address at which other nodes reached this one when it last ran.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address: Option<IpAddr>,
+    /// How many members the cluster had when this one last ran; 0 if that is not known.
+    #[serde(default)]
+    pub(crate) members: usize,
+    /// The offset of every port.
+    #[serde(default)]
+    pub(crate) port_offset: u16,
+    /// The election key of this node, if it leads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) election_key: Option<HeldKey>,
+    /// The node before the `join` that is in progress, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) earlier: Option<Earlier>,
+    /// Why the other members have refused this one when it last ran, if they have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) refused: Option<Exclusion>,
+}
+
+/// What a data directory holds.
+#[derive(Debug)]
+pub(crate) enum Contents {
+    /// It is empty or does not exist.
+    Empty,
+    /// The record of a node.
+    Node(Box<Record>),
+    /// A member without a record: the store of a drop-in etcd.
+    EtcdStore,
+    /// Other files; the names of the first few.
+    ForeignFiles(Vec<String>),
+}
+
+/// Reads what a data directory holds, and changes nothing.
+pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
+    let entries = match fs::read_dir(data_dir) {
+        Ok(entries) => entries,
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Contents::Empty),
+        Err(why) => return Err(disk("read", data_dir, &why)),
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(|why| disk("read", data_dir, &why))?;
+        names.push(entry.file_name().to_string_lossy().into_owned());
+    }
+    if names.iter().any(|name| name == NODE_RECORD || name == RECORD_COPY) {
+        return read(data_dir).map(|record| Contents::Node(Box::new(record)));
+    }
+    if names.iter().any(|name| name == MEMBER || name == NEW_MEMBER) {
+        return Ok(Contents::EtcdStore);
+    }
+    // A node that was stopped while it was joining has left the last two.
+    let own = [LOCK, NEW_RECORD, LOST_AND_FOUND, PKI, RESERVE, SOCKET];
+    names.retain(|name| !own.contains(&name.as_str()));
+    names.sort_unstable();
+    names.truncate(FOREIGN_MAX);
+    Ok(if names.is_empty() { Contents::Empty } else { Contents::ForeignFiles(names) })
+}
+
+fn read(data_dir: &Path) -> Result<Record, Report> {
+    parse(&data_dir.join(NODE_RECORD))?.map_err(|why| {
+        let has_copy = matches!(parse(&data_dir.join(RECORD_COPY)), Ok(Ok(_)));
+        bad_record(data_dir, has_copy).because(why)
+    })
+}
+
+/// Reads one of the two files. The inner error says how it is damaged.
+fn parse(path: &Path) -> Result<Result<Record, String>, Report> {
+    match small_file::read(path, CONFIG_BYTES_MAX) {
+        Ok(text) => Ok(decode(&text)),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Err(why.to_string())),
+        Err(why) if why.kind() == io::ErrorKind::FileTooLarge => Ok(Err(why.to_string())),
+        // The disk has lost the block.
+        Err(why) if Errno::from_io_error(&why) == Some(Errno::IO) => Ok(Err(why.to_string())),
+        Err(why) => Err(disk("read", path, &why)),
+    }
+}
+
+fn decode(text: &[u8]) -> Result<Record, String> {
+    let text = str::from_utf8(text).map_err(|why| why.to_string())?;
+    if let Some((fields, rest)) = text.rsplit_once(CHECKSUM)
+        && !rest.starts_with(&checksum(fields))
+    {
+        return Err("its checksum does not match its content".into());
+    }
+    serde_json::from_str(text).map_err(|why| why.to_string())
+}
+
+fn checksum(fields: &str) -> String {
+    format!("{:08x}", crc32c(fields.as_bytes()))
+}
+
+impl Record {
+    fn encode(&self) -> String {
+        let text = serde_json::to_string_pretty(self).expect("a record is plain data");
+        let fields = text.strip_suffix("\n}").expect("a record is an object with fields");
+        format!("{fields}{CHECKSUM}{}\"\n}}\n", checksum(fields))
+    }
+
+    /// Replaces the file and its copy. The new ones are synced when this returns.
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
+        let new = data_dir.join(NEW_RECORD);
+        let text = self.encode();
+        [NODE_RECORD, RECORD_COPY].iter().try_for_each(|name| {
+            let path = data_dir.join(name);
+            synced::replace(&path, &new, text.as_bytes(), 0o600)
+                .map_err(|why| disk("write", &path, &why))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record() -> Record {
+        Record {
+            state: State::InitInProgress,
+            step: Step::Store,
+            cluster_name: "home".into(),
+            uid: "7f3c".into(),
+            member_id: "8e9e".into(),
+            node_name: "node-a".into(),
+            cluster_config: "{}".into(),
+            newer_config: None,
+            remembered: Map::new(),
+            address: None,
+            members: 1,
+            port_offset: 10,
+            election_key: None,
+            earlier: None,
+            refused: None,
+        }
+    }
+
+    #[test]
+    fn a_record_is_read_as_it_was_written() {
+        let folder = tempfile::tempdir().unwrap();
+        record().write(folder.path()).unwrap();
+        let second = Record { step: Step::Ready, state: State::Initialised, ..record() };
+        second.write(folder.path()).unwrap();
+        let Contents::Node(found) = inspect(folder.path()).unwrap() else {
+            panic!("a node is there")
+        };
+        assert_eq!(*found, second);
+        let text = fs::read_to_string(folder.path().join(NODE_RECORD)).unwrap();
+        assert!(text.contains(r#""state": "initialised""#), "{text}");
+    }
+
+    #[test]
+    fn a_flipped_bit_never_changes_what_a_record_says() {
+        let text = record().encode().into_bytes();
+        assert_eq!(decode(&text), Ok(record()));
+        for at in 0..text.len() * 8 {
+            let mut damaged = text.clone();
+            damaged[at / 8] ^= 1 << (at % 8);
+            // A change of the spaces between fields, or of the checksum's name, does no harm.
+            let found = decode(&damaged).unwrap_or_else(|_refused| record());
+            assert_eq!(found, record(), "bit {at}");
+        }
+    }
+
+    #[test]
+    fn a_directory_is_recognised_by_its_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let look = || inspect(folder.path()).unwrap();
+        assert!(matches!(inspect(&folder.path().join("absent")).unwrap(), Contents::Empty));
+        fs::create_dir(folder.path().join("lost+found")).unwrap();
+        assert!(matches!(look(), Contents::Empty));
+        for name in ["f", "e", "d", "c", "b", "a"] {
+            fs::write(folder.path().join(name), "").unwrap();
+        }
+        let Contents::ForeignFiles(names) = look() else { panic!("foreign files are there") };
+        assert_eq!(names, ["a", "b", "c", "d", "e"]);
+        fs::create_dir(folder.path().join("member")).unwrap();
+        assert!(matches!(look(), Contents::EtcdStore));
+        fs::write(folder.path().join(NODE_RECORD), "{").unwrap();
+        assert_eq!(inspect(folder.path()).unwrap_err().exit, 11);
+    }
+}

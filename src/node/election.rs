@@ -1,0 +1,283 @@
+//! [`Election`]: a node takes part in the election of the KAT Leader.
+//!
+//! One task campaigns, and another observes the leader. Scripts read what they log, so the
+//! events and their fields are stable. Deliberately not here: the work of a KAT Leader, and
+//! the protocol of the election, which is in `kat_wire::state`.
+
+use std::collections::hash_map::RandomState;
+use std::hash::BuildHasher as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use sd_notify::NotifyState;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::data_dir::state_file::HeldKey;
+use kat_core::replica::Replica;
+use kat_server::process::notify;
+use kat_wire::state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
+
+/// The pause before a node campaigns again after it lost leadership. A random part of up to
+/// the same length is added.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a node that stops waits for its resignation.
+const RESIGN_WITHIN: Duration = Duration::from_secs(3);
+
+/// The role of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The leader is not known.
+    Unknown,
+    /// This node leads, and holds this key.
+    Leader(HeldKey),
+    /// The node with this name leads.
+    Observer(String),
+}
+
+/// The tasks with which a node takes part in the election.
+pub(super) struct Election {
+    store: Arc<dyn StateStore>,
+    tasks: JoinSet<()>,
+    leaving: CancellationToken,
+    role: watch::Receiver<Role>,
+}
+
+impl Election {
+    /// Starts to campaign and to observe, under the node's name. `member` is that of the node, if
+    /// it has one.
+    pub(super) fn enter(
+        store: Arc<dyn StateStore>,
+        member: Option<Replica>,
+        node: &str,
+        ttl_seconds: i64,
+    ) -> Election {
+        let leaving = CancellationToken::new();
+        let (role_sender, role) = watch::channel(Role::Unknown);
+        let candidate = Candidate {
+            store: store.clone(),
+            member,
+            node: node.to_owned(),
+            ttl_seconds,
+            leaving: leaving.clone(),
+            role: role_sender,
+        };
+        let candidate = Arc::new(candidate);
+        let mut tasks = JoinSet::new();
+        let observer = candidate.clone();
+        tasks.spawn(async move { observer.observe().await });
+        tasks.spawn(async move { candidate.campaign().await });
+        Election { store, tasks, leaving, role }
+    }
+
+    /// The role of the node, and its changes.
+    pub(super) fn role(&self) -> watch::Receiver<Role> {
+        self.role.clone()
+    }
+
+    /// Resigns or withdraws, and closes the connection to the store. This is the first step
+    /// when a node stops, so that the site gets another leader.
+    pub(super) async fn shut_down(mut self) {
+        notify(&[NotifyState::Stopping]);
+        let step = "1/4";
+        if matches!(*self.role.borrow(), Role::Leader(_)) {
+            tracing::info!(event = "shutdown", step, "Shutting down: resigning as KAT Leader");
+        } else {
+            tracing::info!(event = "shutdown", step, "Shutting down: leaving the election");
+        }
+        self.leaving.cancel();
+        let resigned = async {
+            let resigned = self.store.resign().await;
+            resigned.and(self.store.close().await)
+        };
+        match timeout(RESIGN_WITHIN, resigned).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "the lease is left to expire"),
+            Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
+        }
+        let ended = timeout(PAUSE, async { while self.tasks.join_next().await.is_some() {} });
+        if ended.await.is_err() {
+            self.tasks.shutdown().await;
+        }
+    }
+}
+
+/// Removes the election key of this node that a crash has left, so that the site does not
+/// wait until its lease expires.
+pub(super) async fn remove_stale_key(store: &dyn StateStore, held: &HeldKey) {
+    let fence = kat_wire::state::Compare {
+        key: held.key.clone(),
+        expected_version: kat_proto::ids::Revision(held.create_revision),
+    };
+    match store.do_transaction(&[fence], &[Op::delete(held.key.as_str())], &[]).await {
+        Ok(done) if done.committed => {
+            let key = held.key.as_str();
+            tracing::info!(event = "stale_key", key, "removed the key of an earlier run");
+        }
+        Ok(_) => {}
+        Err(error) => tracing::debug!(%error, "an earlier key is left to expire"),
+    }
+}
+
+/// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
+/// the node cannot resign, and the site would wait until its lease expires.
+pub(super) async fn withdraw(store: &dyn StateStore, node: &str) {
+    let withdrawn = async {
+        let candidates = store.list(&format!("{LEADER_ELECTION}/")).await?.items.into_iter();
+        for candidate in candidates.filter(|kv| kv.value == node.as_bytes()) {
+            store.delete(&candidate.key).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = withdrawn.await {
+        tracing::warn!(event = "not_withdrawn", node, %error, "its lease is left to expire");
+    }
+}
+
+struct Candidate {
+    store: Arc<dyn StateStore>,
+    member: Option<Replica>,
+    node: String,
+    ttl_seconds: i64,
+    leaving: CancellationToken,
+    role: watch::Sender<Role>,
+}
+
+impl Candidate {
+    async fn campaign(&self) {
+        loop {
+            let outcome = tokio::select! {
+                biased;
+                () = self.stuck() => None,
+                outcome = self.store.campaign(&self.node, self.ttl_seconds) => Some(outcome),
+            };
+            match outcome {
+                None => {}
+                Some(Ok(leadership)) => self.lead(&leadership).await,
+                Some(Err(Error::Closed)) => return,
+                Some(Err(_)) if self.leaving.is_cancelled() => return,
+                Some(Err(error)) => {
+                    tracing::warn!(event = "no_campaign", %error, "cannot campaign");
+                }
+            }
+            tokio::select! {
+                () = self.leaving.cancelled() => return,
+                () = sleep(PAUSE + random_up_to(PAUSE)) => {}
+            }
+        }
+    }
+
+    /// Leads until the role is lost, or the member is stuck.
+    async fn lead(&self, leadership: &Leadership) {
+        self.on_elected(leadership);
+        tokio::select! {
+            biased;
+            () = leadership.lost.cancelled() => self.on_lost(leadership.lost_reason()),
+            () = self.stuck() => {
+                self.on_lost(Some(LostReason::Resigned));
+                // The other members carry it out, although this one cannot confirm that.
+                self.store.resign().await.ok();
+            }
+        }
+    }
+
+    /// Returns once the member has been stuck for as long as the lease lives, if other voters
+    /// exist. It would go on renewing the lease, which needs no disk.
+    async fn stuck(&self) {
+        let Some(member) = &self.member else { return std::future::pending().await };
+        let ttl = Duration::from_secs(self.ttl_seconds.unsigned_abs());
+        let is_stuck = || member.stall().is_some_and(|stall| stall.lasts >= ttl);
+        while !is_stuck() || member.reader().voters().len() < 2 {
+            sleep(PAUSE).await;
+        }
+    }
+
+    fn on_elected(&self, leadership: &Leadership) {
+        let (node, key) = (self.node.as_str(), leadership.key.as_str());
+        let ttl = format!("{}s", self.ttl_seconds);
+        let event = "became_leader";
+        tracing::info!(event, scope = "kat", node, key, ttl, "Became leader: {node}");
+        let event = "leadership_state";
+        tracing::info!(event, scope = "kat", "leadership state: became leader node={node}");
+        let held = HeldKey {
+            key: leadership.key.clone(),
+            create_revision: leadership.create_revision.0,
+            since: Some(Timestamp::now()),
+        };
+        self.role.send_replace(Role::Leader(held));
+    }
+
+    fn on_lost(&self, reason: Option<LostReason>) {
+        self.role.send_replace(Role::Unknown);
+        let reason = reason.unwrap_or(LostReason::ConnectionLost);
+        let (event, node, word) = ("lost_leadership", self.node.as_str(), reason.as_str());
+        if [LostReason::Resigned, LostReason::Shutdown].contains(&reason) {
+            tracing::info!(
+                event,
+                scope = "kat",
+                node,
+                reason = word,
+                "Lost KAT leadership: {reason}"
+            );
+        } else {
+            tracing::warn!(
+                event,
+                scope = "kat",
+                node,
+                reason = word,
+                "Lost KAT leadership: {reason}"
+            );
+        }
+    }
+
+    async fn observe(&self) {
+        let mut last = None;
+        loop {
+            match self.store.observe().await {
+                Ok(mut leaders) => {
+                    while let Some(Ok(leader)) = leaders.next().await {
+                        if leader != last && !self.leaving.is_cancelled() {
+                            self.on_leader(leader.as_ref());
+                            last = leader;
+                        }
+                    }
+                }
+                Err(Error::Closed) => return,
+                Err(error) => tracing::debug!(%error, "cannot observe the leader"),
+            }
+            tokio::select! {
+                () = self.leaving.cancelled() => return,
+                () = sleep(PAUSE + random_up_to(PAUSE)) => {}
+            }
+        }
+    }
+
+    /// Handles a change of the leader. `on_elected` handles it if this node leads.
+    fn on_leader(&self, leader: Option<&Leader>) {
+        let Some(Leader { id, .. }) = leader else {
+            return tracing::debug!("there is no leader");
+        };
+        if *id == self.node {
+            return tracing::debug!("the leader has this node's name");
+        }
+        let event = "observing_leader";
+        tracing::info!(event, scope = "kat", leader = id.as_str(), "observing leader {id}");
+        self.role.send_if_modified(|role| match role {
+            Role::Leader(_) => false,
+            _ => {
+                *role = Role::Observer(id.clone());
+                true
+            }
+        });
+    }
+}
+
+fn random_up_to(most: Duration) -> Duration {
+    let part = u32::try_from(RandomState::new().hash_one(()) % 1024).expect("below 1024");
+    most * part / 1024
+}

@@ -1,0 +1,94 @@
+//! Removes learners that were added and never came.
+//!
+//! A node that joins connects as soon as it has received the store. If it dies before that, and
+//! its `join` is never repeated, its place in the list of members would stay. Members that were
+//! there once are never removed automatically.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::changes::{change, is_up};
+use crate::context::node::NodeContext;
+use kat_core::store::Request;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::MemberRemove;
+use kat_server::errors::Report;
+
+/// How long a learner may take to connect for the first time, while it receives nothing.
+const PATIENCE: Duration = Duration::from_secs(600);
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// When this raft leader has first seen a learner; `None` once it has connected.
+type Learners = BTreeMap<u64, Option<Instant>>;
+
+/// Removes absent learners while this member is the raft leader. It never returns.
+pub(crate) async fn run(local: NodeContext) {
+    let mut ticks = interval(CHECK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut seen = Learners::new();
+    loop {
+        ticks.tick().await;
+        if !local.replica.status().is_leader {
+            seen.clear();
+            continue;
+        }
+        // A learner with a name has run before.
+        let members = local.replica.reader().members().into_iter();
+        let new = members.filter(|member| member.is_learner && member.name.is_empty());
+        // A transfer may take hours. If it breaks off, the time of the learner begins anew.
+        let new = new.filter(|member| !local.peers.sends_store_to(MemberId(member.id)));
+        let new = new.map(|member| (member.id, is_up(&local.replica, &local.peers, member.id)));
+        for id in absent(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
+            let member = format!("{id:x}");
+            let remove = Request::MemberRemove(MemberRemove { member: id });
+            match change(&local.replica, remove).await {
+                Ok(()) => {
+                    let text = "removed a learner that never connected";
+                    tracing::warn!(event = "absent_learner", member, "{text}");
+                }
+                Err(Report { what, .. }) => {
+                    tracing::warn!(event = "absent_learner", member, what, "cannot remove it");
+                }
+            }
+        }
+    }
+}
+
+/// The learners that have not connected in time; `new` says of each whether it is connected.
+fn absent(seen: &mut Learners, new: &[(u64, bool)], now: Instant) -> Vec<u64> {
+    seen.retain(|id, _| new.iter().any(|(known, _)| known == id));
+    let mut absent = Vec::new();
+    for (id, is_connected) in new {
+        let since = seen.entry(*id).or_insert(Some(now));
+        if *is_connected {
+            *since = None;
+        }
+        if since.is_some_and(|since| now.duration_since(since) >= PATIENCE) {
+            absent.push(*id);
+        }
+    }
+    absent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_learners_that_never_connected_are_removed() {
+        let (begin, mut seen) = (Instant::now(), Learners::new());
+        let mut look = |minutes: u64, new: &[(u64, bool)]| {
+            absent(&mut seen, new, begin + Duration::from_secs(60 * minutes))
+        };
+        assert_eq!(look(0, &[(1, false), (2, false)]), [0; 0]);
+        assert_eq!(look(5, &[(1, true), (2, false), (3, false)]), [0; 0]);
+        assert_eq!(look(10, &[(1, false), (2, false), (3, false)]), [2]);
+        assert_eq!(look(15, &[(1, false), (3, false)]), [3]);
+        // The third one has begun to receive the store, and dies.
+        assert_eq!(look(16, &[(1, false)]), [0; 0]);
+        assert_eq!(look(25, &[(1, false), (3, false)]), [0; 0]);
+        assert_eq!(look(35, &[(1, false), (3, false)]), [3]);
+    }
+}

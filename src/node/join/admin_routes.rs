@@ -1,0 +1,65 @@
+//! The admin socket routes for tokens and members.
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::Json;
+use axum::routing::{get, post};
+use serde::{Deserialize, Serialize};
+
+use super::admission::{self, sealed};
+use super::removal::{self, Removal};
+use super::token::Token;
+use super::tokens;
+use super::wire::{NewToken, TokenRow, TokenWish};
+use crate::admin::Refusal;
+use crate::context::node::NodeContext;
+use crate::pki::Pki;
+
+type Answer<T> = Result<Json<T>, Refusal>;
+
+/// Which member to remove.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RemovalWish {
+    /// Its name or its id.
+    pub(crate) member: String,
+    /// Whether only the result is wanted.
+    pub(crate) is_plan: bool,
+}
+
+/// The routes.
+pub(crate) fn routes() -> Router<NodeContext> {
+    Router::new()
+        .route("/tokens", get(list).post(create))
+        .route("/tokens/delete", post(delete))
+        .route("/members", get(members))
+        .route("/members/remove", post(remove))
+}
+
+async fn create(State(local): State<NodeContext>, Json(wish): Json<TokenWish>) -> Answer<NewToken> {
+    let token = Token::create(Pki::open(&local.paths.pki_dir)?.authority_hash())?;
+    let stored = Token { secret: sealed(&local, &token.secret)?, ..token.clone() };
+    let expires = tokens::create(&*local.state, &stored, wish.is_learner, wish.seconds).await?;
+    let url = local.location.config().api_url().to_string();
+    Ok(Json(NewToken { token: token.to_string(), url, expires }))
+}
+
+async fn list(State(local): State<NodeContext>) -> Answer<Vec<TokenRow>> {
+    Ok(Json(tokens::list(&*local.state).await?))
+}
+
+async fn delete(State(local): State<NodeContext>, Json(id): Json<String>) -> Answer<bool> {
+    Ok(Json(admission::delete_token(&local, &id).await?))
+}
+
+/// The client URLs of each member.
+async fn members(State(local): State<NodeContext>) -> Json<Vec<Vec<String>>> {
+    let members = local.replica.reader().members().into_iter();
+    Json(members.map(|member| member.client_ur_ls).collect())
+}
+
+async fn remove(
+    State(local): State<NodeContext>,
+    Json(wish): Json<RemovalWish>,
+) -> Answer<Removal> {
+    Ok(Json(removal::remove(&local, &wish.member, wish.is_plan).await?))
+}

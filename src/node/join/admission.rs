@@ -1,0 +1,295 @@
+//! Decides whether a new node may join, and changes the members for it.
+//!
+//! Each request may come again: the node repeats it if it has not received the answer. The row
+//! of the token says how far the node has come.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::time::sleep;
+
+use super::changes::{Voters, change, is_up, name, refuse_for_stuck, voters_down, voters_stuck};
+use super::tokens::{self, Holder, Row};
+use super::wire::{Admission, Application, Credentials, Offer, Question, Standing};
+use crate::context::node::NodeContext;
+use crate::pki::{Pki, Subject};
+use kat_core::store::Request;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{MemberId, Revision};
+use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
+use kat_server::errors::{Kind, Report};
+use kat_server::process::START;
+
+/// How many nodes may be joining at the same time. The raft leader sends the store to each.
+const LEARNERS_MAX: u32 = 8;
+
+/// How often a voter without a connection is looked at again: connections of a member that has
+/// just started are new.
+const LOOKS: u32 = 12;
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Finds the token that a node shows.
+async fn find(local: &NodeContext, who: &Credentials) -> Result<(Row, Revision), Report> {
+    let secret = sealed(local, &who.secret)?;
+    tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
+}
+
+/// What the row of a token has the hash of. It includes the key of the CA, so that a snapshot of
+/// another cluster that an operator restores brings no tokens along.
+pub(super) fn sealed(local: &NodeContext, secret: &str) -> Result<String, Report> {
+    Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.authority_key()?))
+}
+
+/// Answers a node that asks whether it may join. Nothing is changed.
+pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Offer, Report> {
+    let (row, _) = find(local, &question.credentials).await?;
+    let replaced = may_join(local, question, &row).await?;
+    let record = local.record()?;
+    Ok(Offer {
+        cluster: record.cluster_name,
+        uid: record.uid,
+        config: record.cluster_config,
+        members: members(local).iter().map(|member| member.id).collect(),
+        is_learner: row.is_learner,
+        replaces: replaced.is_some(),
+    })
+}
+
+/// Adds a node as a learner.
+pub(super) async fn add(
+    local: &NodeContext,
+    application: &Application,
+) -> Result<Admission, Report> {
+    let Application { question, peer_urls, request, hosts } = application;
+    let credentials = &question.credentials;
+    let (row, version) = find(local, credentials).await?;
+    if Pki::requester(request)? != credentials.key {
+        let fix = "run the same version of kat on all nodes";
+        return Err(Kind::TOKEN.report("the certificate request is for another key", fix));
+    }
+    let known = member_of(local, &row);
+    let id = match &known {
+        Some(member) => {
+            if member.peer_ur_ls != *peer_urls {
+                let update = MemberUpdate { member: member.id, peer_urls: peer_urls.clone() };
+                change(&local.replica, Request::MemberUpdate(update)).await?;
+            }
+            member.id
+        }
+        None => {
+            let replaced = may_join(local, question, &row).await?;
+            let replaces = make_way(local, question, peer_urls, replaced.as_ref()).await?;
+            let time = Timestamp::now().as_nanosecond().to_string();
+            let id = MemberId::derived(peer_urls, &time).0;
+            let key = credentials.key.clone();
+            let holder = Some(Holder { key, member: id, node: question.node.clone() });
+            let row = Row { holder, is_spent: false, ..row };
+            tokens::replace(&*local.state, &credentials.token, &row, version).await?;
+            let peer_ur_ls = peer_urls.clone();
+            let member = Member { id, peer_ur_ls, is_learner: true, ..Member::default() };
+            let add = MemberAdd { member: Some(member), learners_max: LEARNERS_MAX, replaces };
+            change(&local.replica, Request::MemberAdd(add)).await?;
+            let (node, member) = (question.node.as_str(), format!("{id:x}"));
+            tracing::info!(event = "node_joins", node, member, "added {node} as a learner");
+            id
+        }
+    };
+    let pki = Pki::open(&local.paths.pki_dir)?;
+    let days = local.config.spec.cert_lifetime_days;
+    let subject = Subject { name: question.node.clone(), hosts: hosts.clone(), days };
+    Ok(Admission {
+        cluster: local.replica.identity().cluster.0,
+        member: id,
+        certificate: pki.sign_request(request, &subject)?,
+        authority_key: pki.authority_key()?,
+        members: members(local).len(),
+    })
+}
+
+/// Tells a node that joins how far the cluster is.
+pub(super) async fn standing(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+    let (row, _) = find(local, who).await?;
+    let is_voter = member_of(local, &row).is_some_and(|member| !member.is_learner);
+    Ok(Standing {
+        commit: local.replica.status().commit.0,
+        voters: local.replica.reader().voters().len(),
+        is_complete: is_voter || row.is_spent,
+    })
+}
+
+/// Lets a node that has caught up vote, in the place of a dead one of the same name. A node
+/// whose token is for a learner stays one.
+pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+    let (row, version) = find(local, who).await?;
+    let member = member_of(local, &row).ok_or_else(removed_meanwhile)?;
+    if member.is_learner && !row.is_learner {
+        let node = row.holder.as_ref().map_or("", |holder| holder.node.as_str());
+        if let Some(dead) = namesake(local, node, member.id)? {
+            tracing::info!(
+                event = "node_replaced",
+                node,
+                old = format!("{:x}", dead.id),
+                "removed"
+            );
+            let remove = MemberRemove { member: dead.id };
+            change(&local.replica, Request::MemberRemove(remove)).await?;
+        }
+        let Voters { total, up } = Voters::now(&local.replica, &local.peers);
+        let then = Voters { total: total + 1, up: up + 1 };
+        if then.tolerance().is_none() {
+            let what = "one more voter now would cost the cluster its quorum";
+            let fix = "start the nodes that are down, and run the same command again";
+            return Err(Kind::UNSAFE.report(what, fix));
+        }
+        let promote = MemberPromote { member: member.id };
+        change(&local.replica, Request::MemberPromote(promote)).await?;
+        tracing::info!(event = "node_joined", node, "{node} is a voter");
+    }
+    if !row.is_spent {
+        let spent = Row { is_spent: true, ..row };
+        tokens::replace(&*local.state, &who.token, &spent, version).await?;
+    }
+    standing(local, who).await
+}
+
+/// Undoes a join that is not complete. The token can be used again.
+pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<Standing, Report> {
+    let (row, version) = find(local, who).await?;
+    let now = standing(local, who).await?;
+    if now.is_complete {
+        return Ok(now);
+    }
+    remove_learner(local, &row).await?;
+    if row.holder.is_some() {
+        let free = Row { holder: None, ..row };
+        tokens::replace(&*local.state, &who.token, &free, version).await?;
+    }
+    Ok(now)
+}
+
+/// Deletes a token; tells whether there was one. A node that is joining with it is removed:
+/// without the token it could neither complete the join nor undo it.
+pub(super) async fn delete_token(local: &NodeContext, id: &str) -> Result<bool, Report> {
+    if let Some((row, _)) = tokens::read(&*local.state, id).await?
+        && !row.is_spent
+    {
+        remove_learner(local, &row).await?;
+    }
+    tokens::delete(&*local.state, id).await
+}
+
+/// Removes the node that is joining with a token, if there is one.
+async fn remove_learner(local: &NodeContext, row: &Row) -> Result<(), Report> {
+    let Some(member) = member_of(local, row).filter(|member| member.is_learner) else {
+        return Ok(());
+    };
+    let remove = MemberRemove { member: member.id };
+    change(&local.replica, Request::MemberRemove(remove)).await?;
+    tracing::info!(event = "join_undone", member = format!("{:x}", member.id), "removed");
+    Ok(())
+}
+
+fn members(local: &NodeContext) -> Vec<Member> {
+    local.replica.reader().members()
+}
+
+/// The member that a token has brought into the cluster.
+fn member_of(local: &NodeContext, row: &Row) -> Option<Member> {
+    let id = row.holder.as_ref()?.member;
+    members(local).into_iter().find(|member| member.id == id)
+}
+
+fn removed_meanwhile() -> Report {
+    let what = "the cluster has removed this node while it was joining";
+    Kind::TOKEN.report(what, "run the same command again")
+}
+
+/// Refuses a node whose name is in use, or that comes while a voter is down. Returns the dead
+/// node that it replaces, if there is one.
+async fn may_join(
+    local: &NodeContext,
+    question: &Question,
+    row: &Row,
+) -> Result<Option<Member>, Report> {
+    if row.is_spent || member_of(local, row).is_some_and(|member| !member.is_learner) {
+        // With an empty store, a voter could elect a raft leader that lacks committed entries.
+        let fix = format!(
+            "{START}   starts the node that has used it\n\
+             kat-agent token create   makes a new one, if that node was removed or has lost its \
+             data"
+        );
+        let why = "a token works once, and its node has joined";
+        return Err(Kind::TOKEN.report("the token is used", fix).because(why));
+    }
+    let own = row.holder.as_ref().map_or(0, |holder| holder.member);
+    let mut looks = 0;
+    loop {
+        looks += 1;
+        let replaced = namesake(local, &question.node, own)?;
+        let is_replaced = |member: &Member| replaced.as_ref().is_some_and(|it| it.id == member.id);
+        let mut down = voters_down(&local.replica, &local.peers);
+        down.retain(|member| !is_replaced(member));
+        if question.allow_degraded {
+            return Ok(replaced);
+        }
+        let Some(first) = down.first() else {
+            let Some(stuck) = voters_stuck(local).await.pop() else { return Ok(replaced) };
+            let otherwise = "\nor accept the risk: --allow-degraded";
+            return Err(refuse_for_stuck("a new member could cost the quorum", &stuck, otherwise));
+        };
+        if looks == LOOKS {
+            let first = name(first);
+            let what = format!("{first} is down: a new member now could cost the quorum");
+            let fix = format!(
+                "start {first} there: {START}\n\
+                 or let the new node take its place: --node-name {first}\n\
+                 or accept the risk: --allow-degraded"
+            );
+            return Err(Kind::UNSAFE.report(what, fix).because("the members were not changed"));
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// The other member with the name of a node. If it is alive, the name is refused.
+fn namesake(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
+    let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
+    match found {
+        Some(member) if is_up(&local.replica, &local.peers, member.id) => {
+            let what = format!("the cluster has a node {node} already, and it is alive");
+            let fix = "choose another name: --node-name NAME";
+            Err(Kind::NAME_TAKEN.report(what, fix).because("the members were not changed"))
+        }
+        found => Ok(found),
+    }
+}
+
+/// Removes learners that an earlier attempt has left behind. Returns the member whose peer URLs
+/// the new one may have, or 0.
+async fn make_way(
+    local: &NodeContext,
+    question: &Question,
+    peer_urls: &[String],
+    replaced: Option<&Member>,
+) -> Result<u64, Report> {
+    let shares_url = |it: &Member| it.peer_ur_ls.iter().any(|url| peer_urls.contains(url));
+    for member in members(local) {
+        let is_in_the_way = shares_url(&member) || member.name == question.node;
+        if !is_in_the_way || replaced.is_some_and(|it| it.id == member.id && !it.is_learner) {
+            continue;
+        }
+        if member.is_learner && !is_up(&local.replica, &local.peers, member.id) {
+            let remove = MemberRemove { member: member.id };
+            change(&local.replica, Request::MemberRemove(remove)).await?;
+            continue;
+        }
+        let (url, name) = (member.peer_ur_ls.join(", "), name(&member));
+        let what = format!("{url} is the address of {name}");
+        let fix = format!(
+            "on the same machine, choose other ports: --port-offset N\n\
+             if {name} is gone, take its place: --node-name {name}"
+        );
+        return Err(Kind::NAME_TAKEN.report(what, fix).because("the members were not changed"));
+    }
+    Ok(replaced.map_or(0, |member| member.id))
+}

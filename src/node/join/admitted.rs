@@ -1,0 +1,25 @@
+//! The names and keys of the nodes that tokens have admitted, for the revocation of others.
+
+use std::collections::BTreeMap;
+
+use super::tokens;
+use crate::context::node::NodeContext;
+use crate::pki::KnownNode;
+use kat_proto::ids::MemberId;
+use kat_server::errors::Report;
+
+/// The nodes that are members or are joining, by member id, as far as their tokens still exist.
+/// The read is linearizable.
+pub(crate) async fn admitted(local: &NodeContext) -> Result<BTreeMap<String, KnownNode>, Report> {
+    let (mut found, reader) = (BTreeMap::new(), local.replica.reader());
+    for listed in tokens::list(&*local.state).await? {
+        let Some((row, _)) = tokens::read(&*local.state, &listed.id).await? else { continue };
+        let Some(holder) = row.holder else { continue };
+        let is_joining = !row.is_spent && !reader.was_removed(MemberId(holder.member));
+        if is_joining || reader.members().iter().any(|member| member.id == holder.member) {
+            let node = KnownNode { name: holder.node, key: Some(holder.key) };
+            found.insert(format!("{:x}", holder.member), node);
+        }
+    }
+    Ok(found)
+}

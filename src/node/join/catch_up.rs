@@ -1,0 +1,250 @@
+//! [`Joining`]: the second half of `kat-agent join`, while the member of the new node runs.
+//!
+//! The node is a learner. It receives the store, follows the log, and becomes a voter once it
+//! keeps up. Until then an error or a signal undoes the membership.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::client::JoinClient;
+use super::wire::{Credentials, Standing};
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::Config;
+use kat_server::errors::{Kind, Report};
+use kat_server::member::{Member, cannot_catch_up};
+use kat_server::process::Stop;
+
+/// How many entries of the log a learner may lack, and for how long, to become a voter.
+const LAG_MAX: u64 = 100;
+const STEADY_FOR: Duration = Duration::from_secs(3);
+/// How often the progress is looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long the raft leader, or the node that helps, may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// What the operator is told while a node joins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinProgress {
+    /// A step is complete, and took so long.
+    Done(String, Duration),
+    /// A step goes on. The next news replaces this one.
+    Progress(String),
+    /// Something that the operator should know.
+    Note(String),
+}
+
+/// Tells the operator.
+pub type OnJoinProgress = Arc<dyn Fn(JoinProgress) + Send + Sync>;
+
+/// A node that has asked the cluster to become a member.
+pub(crate) struct Joining {
+    pub(crate) client: JoinClient,
+    pub(crate) credentials: Credentials,
+    /// Whether the node stays a learner.
+    pub(crate) is_learner: bool,
+    pub(crate) news: OnJoinProgress,
+    pub(crate) end: Mutex<Option<End>>,
+}
+
+/// How a join has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The node is a member.
+    Complete,
+    /// The cluster has the members that it had before.
+    Undone,
+    /// The node may still be a learner, and the same command goes on.
+    Interrupted,
+}
+
+impl Joining {
+    /// Follows the cluster until the join is complete. An error means that it is undone, or says
+    /// why it is not.
+    pub(crate) async fn finish(
+        &self,
+        member: &Member,
+        config: &Config,
+        stop: &Stop,
+    ) -> Result<(), Report> {
+        let mut is_member = true;
+        let outcome = tokio::select! {
+            outcome = self.follow(member, config) => outcome,
+            removed = member.removed() => Err(match removed {
+                Ok(()) => {
+                    is_member = false;
+                    let what = "the cluster has removed this node while it was joining";
+                    Kind::TOKEN.report(what, "run the same command again")
+                }
+                Err(why) => {
+                    let what = "the other nodes refuse this one";
+                    Kind::EXCLUDED.report(what, "run the same command again").because(why.reason())
+                }
+            }),
+            report = cannot_catch_up(member.peers()) => Err(report),
+            () = stop.token.cancelled() => Err(interrupted(stop)),
+        };
+        // The others may count on a voter, even if the answer was lost that it is one.
+        let is_voter = member.replica().reader().voters().contains(&member.id());
+        match outcome {
+            Err(report) if !is_voter => self.undo(report, is_member).await.map_or(Ok(()), Err),
+            Ok(()) | Err(_) => {
+                *self.end.lock() = Some(End::Complete);
+                Ok(())
+            }
+        }
+    }
+
+    /// Undoes the membership after an error. `is_member` tells whether the cluster has added the
+    /// node, as far as this node knows. Returns nothing if the node has become a voter.
+    pub(crate) async fn undo(&self, report: Report, is_member: bool) -> Option<Report> {
+        let unchanged = "the cluster has the members that it had before";
+        let undone = self.client.post::<Standing>("/join/cancel", &self.credentials).await;
+        let (end, text) = match undone {
+            Ok(standing) if standing.is_complete => {
+                *self.end.lock() = Some(End::Complete);
+                return None;
+            }
+            Ok(_) => (End::Undone, unchanged.to_owned()),
+            Err(why) if why.is_about_token() && !is_member => (End::Undone, unchanged.to_owned()),
+            Err(why) => {
+                let next = match why.is_about_token() {
+                    true => "join again with a new token",
+                    false => "run the same command again, with the URL of any node",
+                };
+                let what = format!("it may still be a learner ({})", why.what);
+                (End::Interrupted, format!("{what}: {next}, or remove the node elsewhere"))
+            }
+        };
+        *self.end.lock() = Some(end);
+        let why = report.why.iter().cloned().chain([text]).collect::<Vec<_>>().join("; ");
+        Some(report.because(why))
+    }
+
+    async fn follow(&self, member: &Member, config: &Config) -> Result<(), Report> {
+        let begin = Instant::now();
+        let urls = config.advertised_client_urls();
+        let urls: Vec<String> = urls.iter().map(Endpoint::to_string).collect();
+        tokio::select! {
+            published = member.publish(&config.node_name, &urls) => published?,
+            failed = self.watch_arrival(member, config) => {
+                let Err(report) = failed;
+                return Err(report);
+            }
+        }
+        self.done("Received the store", begin);
+        // The node whose URL the operator gave may stop before the join is complete.
+        let members = member.replica().reader().members().into_iter();
+        let others = members.filter(|it| it.id != member.id().0).flat_map(|it| it.peer_ur_ls);
+        self.client.also_ask(others.filter_map(|url| config.api_url_beside(&url)));
+        let begin = Instant::now();
+        self.catch_up(member).await?;
+        self.done("Caught up with the log", begin);
+        let begin = Instant::now();
+        let standing: Standing = self.client.post("/join/complete", &self.credentials).await?;
+        if self.is_learner {
+            self.done("Stays a learner, as the token specifies", begin);
+            return Ok(());
+        }
+        self.done(&format!("Became voter {} of the cluster", standing.voters), begin);
+        if standing.voters == 2 {
+            let text = "The cluster still tolerates 0 failures, and now either node can stop the \
+                        cluster: add a third";
+            (self.news)(JoinProgress::Note(text.to_owned()));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn done(&self, what: &str, begin: Instant) {
+        (self.news)(JoinProgress::Done(what.to_owned(), begin.elapsed()));
+    }
+
+    /// Shows how much of the store has arrived. Returns only if no member connects.
+    async fn watch_arrival(&self, member: &Member, config: &Config) -> Result<Infallible, Report> {
+        let begin = Instant::now();
+        let mut first = None;
+        loop {
+            match member.peers().snapshot_progress() {
+                Some((arrived, size)) if arrived < size => {
+                    let (since, before) = *first.get_or_insert((Instant::now(), arrived));
+                    let text =
+                        receiving(arrived, size, arrived - before.min(arrived), since.elapsed());
+                    (self.news)(JoinProgress::Progress(text));
+                }
+                Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
+                None if member.replica().status().leader.is_some() => {}
+                None if begin.elapsed() > SILENCE_MAX => {
+                    let urls = config.advertised_peer_urls();
+                    let urls = urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
+                    let what = format!("no member of the cluster reaches this node at {urls}");
+                    let fix = "open the port in the firewall, or give another --advertise-address";
+                    return Err(Kind::UNREACHABLE.report(what, fix));
+                }
+                None => {}
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Returns once this member has had nearly all of the log for a while.
+    async fn catch_up(&self, member: &Member) -> Result<(), Report> {
+        let (mut heard, mut near) = (Instant::now(), None);
+        loop {
+            match self.client.post::<Standing>("/join/standing", &self.credentials).await {
+                Ok(standing) => {
+                    heard = Instant::now();
+                    let applied = member.replica().reader().applied().0;
+                    let lag = standing.commit.saturating_sub(applied);
+                    if lag < LAG_MAX {
+                        let since = *near.get_or_insert_with(Instant::now);
+                        if since.elapsed() >= STEADY_FOR {
+                            return Ok(());
+                        }
+                    } else {
+                        near = None;
+                        let text = format!("Catching up: {lag} entries behind");
+                        (self.news)(JoinProgress::Progress(text));
+                    }
+                }
+                Err(why) if heard.elapsed() > SILENCE_MAX => return Err(why),
+                Err(_) => {}
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+/// The progress of a transfer, of which `recent` bytes took `time`.
+fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
+    let mib = |bytes: u64| bytes >> 20;
+    let text = format!("Receiving a snapshot {}/{} MiB", mib(arrived), mib(size));
+    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let rate = recent.saturating_mul(1000).checked_div(millis).unwrap_or(0);
+    match (size - arrived).checked_div(rate) {
+        Some(left) => format!("{text}  {} MiB/s  {left} s left", mib(rate)),
+        None => text,
+    }
+}
+
+/// A join that the operator has ended.
+pub(crate) fn interrupted(stop: &Stop) -> Report {
+    let report = Kind::INTERRUPTED.report("the join was interrupted", "run the same command again");
+    let signal = stop.signal().and_then(|signal| u8::try_from(signal).ok());
+    Report { exit: signal.map_or(report.exit, |signal| 128 + signal), ..report }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_is_shown_with_its_rate_and_the_time_left() {
+        let text = receiving(312 << 20, 980 << 20, 82 << 20, Duration::from_secs(2));
+        assert_eq!(text, "Receiving a snapshot 312/980 MiB  41 MiB/s  16 s left");
+        let first = receiving(1 << 20, 2 << 20, 0, Duration::ZERO);
+        assert_eq!(first, "Receiving a snapshot 1/2 MiB");
+    }
+}

@@ -1,0 +1,104 @@
+//! Changes of the members, and whether the cluster would survive them.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::context::node::NodeContext;
+use crate::status::stuck_voters;
+use kat_core::replica::{Failure, Replica};
+use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_server::errors::{Kind, Report};
+use kat_wire::api::Transport;
+
+/// How long a change may take. Without a quorum it would take for ever.
+const CHANGE_WITHIN: Duration = Duration::from_secs(15);
+
+/// Changes the members, as the agent: users and roles of the store do not apply.
+pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Report> {
+    let changed = timeout(CHANGE_WITHIN, replica.change_members(&Caller::agent(), request)).await;
+    let no_quorum = |why: &dyn std::fmt::Display| {
+        let what = "the members cannot be changed: the cluster has no quorum";
+        Kind::NO_QUORUM.report(what, "start enough nodes for a quorum, and try again").because(why)
+    };
+    match changed {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(Failure::Rejected(why))) => {
+            let fix = "wait until other changes are complete, and try again";
+            Err(Kind::UNSAFE.report("the cluster refuses to change its members", fix).because(why))
+        }
+        Ok(Err(why)) => Err(no_quorum(&why)),
+        Err(_elapsed) => Err(no_quorum(&"no answer in time")),
+    }
+}
+
+/// The voters that this member cannot reach.
+pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
+    let members = replica.reader().members().into_iter().filter(|member| !member.is_learner);
+    members.filter(|member| !is_up(replica, peers, member.id)).collect()
+}
+
+/// The voters that this member reaches, but that `status` does not count.
+pub(super) async fn voters_stuck(local: &NodeContext) -> Vec<Member> {
+    let stuck = stuck_voters(local).await;
+    let mut members = local.replica.reader().members();
+    members.retain(|member| {
+        let is_voting = !member.is_learner && is_up(&local.replica, &local.peers, member.id);
+        is_voting && stuck.contains(&format!("{:x}", member.id))
+    });
+    members
+}
+
+/// Refuses a change that would rely on a stuck voter.
+pub(super) fn refuse_for_stuck(change: &str, stuck: &Member, otherwise: &str) -> Report {
+    let what = format!("{change}: {} runs, but is behind or partitioned", name(stuck));
+    let fix = format!("correct the cause first: kat-agent status   names it{otherwise}");
+    Kind::UNSAFE.report(what, fix).because("the members were not changed")
+}
+
+/// Whether this member reaches another one, or is it.
+pub(super) fn is_up(replica: &Replica, peers: &Transport, id: u64) -> bool {
+    id == replica.identity().member.0 || peers.active_since(MemberId(id)).is_some()
+}
+
+/// How a member is called in a text.
+pub(super) fn name(member: &Member) -> String {
+    match member.name.as_str() {
+        "" => format!("member {:x}", member.id),
+        name => name.to_owned(),
+    }
+}
+
+/// Some voters, and how many of them are up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Voters {
+    pub(super) total: usize,
+    pub(super) up: usize,
+}
+
+impl Voters {
+    /// Those of the cluster as it is now.
+    pub(super) fn now(replica: &Replica, peers: &Transport) -> Voters {
+        let total = replica.reader().voters().len();
+        Voters { total, up: total - voters_down(replica, peers).len().min(total) }
+    }
+
+    /// How many further voters may fail; `None` if there is no quorum.
+    pub(super) fn tolerance(self) -> Option<usize> {
+        self.up.checked_sub(self.total / 2 + 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tolerance_is_what_a_majority_can_spare() {
+        let tolerance = |total, up| Voters { total, up }.tolerance();
+        assert_eq!([1, 2, 3, 4, 5].map(|n| tolerance(n, n)), [0, 0, 1, 1, 2].map(Some));
+        assert_eq!((tolerance(3, 2), tolerance(3, 1), tolerance(2, 1)), (Some(0), None, None));
+    }
+}

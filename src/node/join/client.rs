@@ -1,0 +1,106 @@
+//! [`JoinClient`]: sends the requests of a new node to a node of the cluster, or to another one
+//! if that node does not answer.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::wire::Greeting;
+use crate::pki::NODE_NAME;
+use kat_proto::endpoint::Endpoint;
+use kat_server::errors::{Kind, Report};
+use kat_server::process::AwaitedAnswer;
+use kat_wire::api::{AgentClient, ClientTls};
+
+/// How long a node of the cluster may take to answer. A change of members needs a quorum.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// The same for the first answer.
+const GREET_WITHIN: Duration = Duration::from_secs(5);
+
+/// The connections to nodes of the cluster, whose certificates must be from the right CA.
+pub(crate) struct JoinClient {
+    /// Where the nodes are; the one that has answered last comes first.
+    urls: Mutex<Vec<String>>,
+    client: AgentClient,
+}
+
+/// Asks for the certificate of the CA. It is not trusted yet, and nothing secret is sent.
+pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
+    let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
+    let url_text = url.to_string();
+    let answer = AgentClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
+    let (_, body) = answer.map_err(|why| unreachable(&url_text, &why))?;
+    serde_json::from_slice(&body).map_err(|why| not_an_agent(url, &why))
+}
+
+impl JoinClient {
+    /// Trusts only nodes whose certificate is from this CA.
+    pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
+        let tls = ClientTls::anonymous(Some(authority.as_bytes()));
+        let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_NAME);
+        Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: AgentClient::new(tls) })
+    }
+
+    /// Adds nodes, which are asked if the others do not answer.
+    pub(crate) fn also_ask(&self, nodes: impl IntoIterator<Item = Endpoint>) {
+        let mut urls = self.urls.lock();
+        for url in nodes.into_iter().map(|url| url.to_string()) {
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+    }
+
+    /// Sends a request, which a node may receive again if its answer was lost. An error may be the
+    /// refusal of the cluster.
+    pub(crate) async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, Report> {
+        let body = serde_json::to_vec(body).expect("a request is plain data");
+        // A join that is interrupted has to learn what the cluster has done, and to undo it.
+        let _awaited = AwaitedAnswer::begin();
+        let (url, (status, body)) = self.ask(path, &body).await?;
+        let garbled = |why: &dyn std::fmt::Display| {
+            let what = format!("{url} sent an unexpected response");
+            Kind::STORE.report(what, "run the same version of kat on all nodes").because(why)
+        };
+        if status.is_success() {
+            return serde_json::from_slice(&body).map_err(|why| garbled(&why));
+        }
+        let refused: Value = serde_json::from_slice(&body).map_err(|why| garbled(&why))?;
+        Err(Report::from_json(&refused).unwrap_or_else(|| garbled(&status)))
+    }
+
+    /// Asks one node after the other until one answers. Returns its URL, too.
+    async fn ask(&self, path: &str, body: &[u8]) -> Result<(String, (StatusCode, Bytes)), Report> {
+        let urls = self.urls.lock().clone();
+        let mut failed = None;
+        for url in urls {
+            match self.client.ask(&url, path, Some(body.to_vec()), ANSWER_WITHIN).await {
+                Ok(answer) => {
+                    self.urls.lock().sort_by_key(|other| *other != url);
+                    return Ok((url, answer));
+                }
+                Err(why) => failed = failed.or_else(|| Some(unreachable(&url, &why))),
+            }
+        }
+        Err(failed.expect("there is a URL from the beginning"))
+    }
+}
+
+fn unreachable(url: &str, why: &dyn std::fmt::Display) -> Report {
+    let fix = "start the node there, open its port in the firewall, or use the URL of another one";
+    Kind::UNREACHABLE.report(format!("no node answers at {url}"), fix).because(why)
+}
+
+fn not_an_agent(url: &Endpoint, why: &dyn std::fmt::Display) -> Report {
+    let fix = "copy the URL from the command that kat-agent token create   prints";
+    Kind::UNREACHABLE.report(format!("{url} is not the join port of a node"), fix).because(why)
+}

@@ -1,0 +1,170 @@
+//! `kat-agent member remove`: which members may be removed, and what is left then.
+
+use serde::{Deserialize, Serialize};
+
+use super::changes::{Voters, change, is_up, name, refuse_for_stuck, voters_down, voters_stuck};
+use crate::context::node::NodeContext;
+use crate::{access, election};
+use kat_core::store::Request;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::kat::log::MemberRemove;
+use kat_server::errors::{Kind, Report};
+
+/// The result of a removal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// The name of the cluster, with which the operator confirms.
+    pub cluster: String,
+    /// The id of the member that leaves, as etcdctl prints it. Another member may get its name.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// How many voters are left.
+    pub voters: usize,
+    /// How many failures the cluster tolerates then.
+    pub tolerates: usize,
+    /// Whether it runs, and so deletes its copy of the CA's key.
+    #[serde(default)]
+    pub deletes_key: bool,
+    /// Whether its certificate is revoked.
+    #[serde(default)]
+    pub is_revoked: bool,
+    /// The members that do not enforce that yet, each with the reason.
+    #[serde(default)]
+    pub pending: Vec<String>,
+}
+
+/// Removes a member, or only says what would be left.
+pub(crate) async fn remove(
+    local: &NodeContext,
+    wanted: &str,
+    is_plan: bool,
+) -> Result<Removal, Report> {
+    let cluster = local.record()?.cluster_name;
+    let members = local.replica.reader().members();
+    let is_up = |member: &Member| is_up(&local.replica, &local.peers, member.id);
+    let Some(member) = find(&members, wanted, is_up) else {
+        let names = members.iter().map(name).collect::<Vec<_>>().join(", ");
+        let what = format!("the cluster has no member {wanted}");
+        return Err(Kind::NO_MEMBER.report(what, format!("choose one of {names}")));
+    };
+    let now = Voters::now(&local.replica, &local.peers);
+    let then = match member.is_learner {
+        true => now,
+        false => Voters { total: now.total - 1, up: now.up - usize::from(is_up(member)) },
+    };
+    let down = voters_down(&local.replica, &local.peers);
+    let mut tolerates = check(member, now, then, &down)?;
+    let mut stuck = voters_stuck(local).await;
+    stuck.retain(|voter| voter.id != member.id);
+    if let Some(first) = stuck.first() {
+        let change = format!("without {} the cluster would lose its quorum", name(member));
+        let left = tolerates.checked_sub(stuck.len());
+        tolerates = left.ok_or_else(|| refuse_for_stuck(&change, first, ""))?;
+    }
+    let deletes_key = is_up(member) && access::is_current(local, member.id).await;
+    let (mut is_revoked, mut pending) = (false, Vec::new());
+    if !is_plan {
+        // The other nodes revoke this one, and cannot be asked afterwards.
+        let is_own = member.id == local.replica.identity().member.0;
+        if is_own {
+            pending = access::laggards(local).await;
+            is_revoked = pending.len() + 1 < members.len();
+        }
+        // One that is out of reach keeps its lease: it may run, and believe that it leads.
+        if is_up(member) {
+            election::withdraw(&*local.state, &member.name).await;
+        }
+        change(&local.replica, Request::MemberRemove(MemberRemove { member: member.id })).await?;
+        let (name, voters) = (name(member), then.total);
+        tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
+        if !is_own {
+            // If this fails, the nodes repeat it. The result says how far they are.
+            access::sync(local).await.ok();
+            let ledger = local.access.ledger();
+            is_revoked = ledger.removed.get(&hex(member)).is_some_and(|it| !it.is_ambiguous);
+            pending = access::laggards(local).await;
+        }
+    }
+    let (id, name, voters) = (hex(member), name(member), then.total);
+    let pending = pending.iter().map(ToString::to_string).collect();
+    Ok(Removal { cluster, id, name, voters, tolerates, deletes_key, is_revoked, pending })
+}
+
+fn hex(member: &Member) -> String {
+    format!("{:x}", member.id)
+}
+
+/// Finds the member with an id, or else one with a name. While a dead node is replaced, two
+/// members have its name, and the dead one is meant.
+fn find<'a>(
+    members: &'a [Member],
+    wanted: &str,
+    is_up: impl Fn(&Member) -> bool,
+) -> Option<&'a Member> {
+    let named = || members.iter().filter(|it| it.name == wanted).min_by_key(|it| is_up(it));
+    members.iter().find(|it| hex(it) == wanted).or_else(named)
+}
+
+/// Refuses a removal that would cost the cluster its quorum. Returns how many failures it
+/// tolerates then.
+fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<usize, Report> {
+    let leaving = name(member);
+    let names = down.iter().map(name).collect::<Vec<_>>().join(", ");
+    if now.tolerance().is_none() {
+        let what = format!("{leaving} cannot be removed: the cluster has no quorum");
+        let fix = format!(
+            "start {names}\n\
+             or, if they are permanently lost, on the node with the newest data: kat-agent recover"
+        );
+        return Err(Kind::NO_QUORUM.report(what, fix));
+    }
+    if then.total == 0 {
+        let what = format!("{leaving} is the last voter, and cannot be removed");
+        let fix = "let another node join first: kat-agent token create   prints the command";
+        return Err(Kind::UNSAFE.report(what, fix));
+    }
+    then.tolerance().ok_or_else(|| {
+        let what = format!("without {leaving} the cluster would lose its quorum: {names} is down");
+        // A dead voter can always go: the others are as many as before.
+        let first = down.first().map(name).unwrap_or_default();
+        let fix = format!(
+            "first start {first}; only if it is permanently lost: kat-agent member remove {first}"
+        );
+        Kind::UNSAFE.report(what, fix).because("the members were not changed")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_confirmed_member_is_removed_and_not_its_successor() {
+        let member = |id, name: &str| Member { id, name: name.to_owned(), ..Member::default() };
+        let found = |members: &[Member], wanted: &str| {
+            find(members, wanted, |it| it.id != 0xc1).map(|it| it.id)
+        };
+        let dead = [member(0xa, "node-a"), member(0xc2, "node-c"), member(0xc1, "node-c")];
+        assert_eq!((found(&dead, "node-c"), found(&dead, "c2")), (Some(0xc1), Some(0xc2)));
+        assert_eq!(found(&dead[..2], "c1"), None, "its successor has another id");
+    }
+
+    #[test]
+    fn the_safe_change_is_named_first() {
+        let member = |name: &str| Member { name: name.to_owned(), ..Member::default() };
+        let voters = |total, up| Voters { total, up };
+        let check = |now, then, down: &[Member]| check(&member("a"), now, then, down);
+        assert_eq!(check(voters(3, 3), voters(2, 2), &[]), Ok(0));
+        assert_eq!(check(voters(5, 5), voters(4, 4), &[]), Ok(1));
+        let last = check(voters(1, 1), voters(0, 0), &[]).unwrap_err();
+        assert!(last.exit == 12 && last.what.contains("last voter"), "{last}");
+        let down = [member("c")];
+        let unsafe_now = check(voters(3, 2), voters(2, 1), &down).unwrap_err();
+        assert!(
+            unsafe_now.exit == 12 && unsafe_now.fix.contains("member remove c"),
+            "{unsafe_now}"
+        );
+        assert_eq!(check(voters(3, 1), voters(2, 1), &down).unwrap_err().exit, 5);
+    }
+}

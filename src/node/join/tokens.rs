@@ -1,0 +1,207 @@
+//! The tokens in the store, under `/kat/join/tokens/`.
+//!
+//! A row has the hash of the secret. It is bound to the first node that uses it, and stays for
+//! a while after that, so that a second node is told why it is refused.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::token::{Token, hash};
+use super::wire::{Credentials, TokenRow};
+use kat_proto::ids::Revision;
+use kat_server::errors::{Kind, Report, store};
+use kat_wire::state::{Compare, KV, Op, StateStore};
+
+/// What clients of the store can read and delete, but not write.
+pub(crate) const KEYS: &str = "/kat/join/";
+pub(crate) const PREFIX: &str = "/kat/join/tokens/";
+
+/// How long a token is kept after it has expired, in seconds.
+const KEPT_SECONDS: i64 = 24 * 3600;
+
+/// A token in the store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Row {
+    pub(super) hash: String,
+    /// In seconds since 1970.
+    pub(super) expires: i64,
+    pub(super) is_learner: bool,
+    /// The node that uses it.
+    #[serde(default)]
+    pub(super) holder: Option<Holder>,
+    /// Whether that node has joined.
+    #[serde(default)]
+    pub(super) is_spent: bool,
+}
+
+/// The node that uses a token.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Holder {
+    /// The hash of its public key.
+    pub(super) key: String,
+    /// Its id in the list of members.
+    pub(super) member: u64,
+    pub(super) node: String,
+}
+
+impl Row {
+    /// Checks who shows a token. The node that has begun to use it may go on after it has
+    /// expired.
+    fn check(&self, credentials: &Credentials, now: i64) -> Result<(), Report> {
+        let refused = |what: &str, why: String| {
+            let fix = "kat-agent token create   on a node of the cluster makes a new one";
+            Err(Kind::TOKEN.report(what, fix).because(why))
+        };
+        if self.hash != hash(&credentials.secret) {
+            return refused("the token is wrong", "its secret does not match its id".to_owned());
+        }
+        match &self.holder {
+            Some(holder) if holder.key == credentials.key => Ok(()),
+            Some(holder) => {
+                let why = format!("a token works once, and {} has used it", holder.node);
+                refused("the token is used", why)
+            }
+            None if now >= self.expires => refused(
+                "the token has expired",
+                format!("it was valid until {}", time(self.expires)),
+            ),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Stores a new token, and removes those that expired long ago.
+pub(super) async fn create(
+    state: &dyn StateStore,
+    token: &Token,
+    is_learner: bool,
+    seconds: u64,
+) -> Result<String, Report> {
+    let now = Timestamp::now().as_second();
+    for (id, row) in rows(state).await? {
+        if row.expires + KEPT_SECONDS < now {
+            delete(state, &id).await?;
+        }
+    }
+    let expires = now.saturating_add_unsigned(seconds);
+    let hash = hash(&token.secret);
+    let row = Row { hash, expires, is_learner, holder: None, is_spent: false };
+    let put = state.put(&key(&token.id), &encode(&row)).await;
+    put.map_err(|why| store("store the token", &why))?;
+    Ok(time(expires))
+}
+
+/// Reads the row of a token, and its revision.
+pub(super) async fn read(
+    state: &dyn StateStore,
+    id: &str,
+) -> Result<Option<(Row, Revision)>, Report> {
+    let found = state.get(&key(id)).await.map_err(|why| store("read the token", &why))?;
+    Ok(found.and_then(|kv| Some((decode(&kv)?, kv.version))))
+}
+
+/// Finds the token that a node shows, and the revision of its row.
+pub(super) async fn find(
+    state: &dyn StateStore,
+    credentials: &Credentials,
+) -> Result<(Row, Revision), Report> {
+    let (row, version) = read(state, &credentials.token).await?.ok_or_else(|| {
+        let fix = "kat-agent token create   on a node of the cluster makes a new one";
+        Kind::TOKEN.report("the cluster does not know the token", fix)
+    })?;
+    row.check(credentials, Timestamp::now().as_second())?;
+    Ok((row, version))
+}
+
+/// Replaces a row if it has not changed since it was read.
+pub(super) async fn replace(
+    state: &dyn StateStore,
+    id: &str,
+    row: &Row,
+    expected_version: Revision,
+) -> Result<(), Report> {
+    let check = [Compare { key: key(id), expected_version }];
+    let done = state.do_transaction(&check, &[Op::put(key(id), encode(row))], &[]).await;
+    match done {
+        Ok(done) if done.committed => Ok(()),
+        Ok(_) => {
+            let what = "two nodes use the token at the same time";
+            Err(Kind::TOKEN.report(what, "kat-agent token create   makes one for each node"))
+        }
+        Err(why) => Err(store("update the token", &why)),
+    }
+}
+
+/// Lists the tokens.
+pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report> {
+    let now = Timestamp::now().as_second();
+    let listed = |(id, row): (String, Row)| TokenRow {
+        id,
+        expires: time(row.expires),
+        is_learner: row.is_learner,
+        state: match &row.holder {
+            Some(_) if row.is_spent => "used",
+            Some(_) => "joining",
+            None if now >= row.expires => "expired",
+            None => "unused",
+        }
+        .to_owned(),
+        node: row.holder.map(|holder| holder.node),
+    };
+    Ok(rows(state).await?.into_iter().map(listed).collect())
+}
+
+/// Deletes a token; tells whether there was one.
+pub(super) async fn delete(state: &dyn StateStore, id: &str) -> Result<bool, Report> {
+    state.delete(&key(id)).await.map_err(|why| store("delete the token", &why))
+}
+
+async fn rows(state: &dyn StateStore) -> Result<Vec<(String, Row)>, Report> {
+    let found = state.list(PREFIX).await.map_err(|why| store("list the tokens", &why))?;
+    let row = |kv: KV| Some((kv.key.strip_prefix(PREFIX)?.to_owned(), decode(&kv)?));
+    Ok(found.items.into_iter().filter_map(row).collect())
+}
+
+fn key(id: &str) -> String {
+    format!("{PREFIX}{id}")
+}
+
+fn encode(row: &Row) -> Vec<u8> {
+    serde_json::to_vec(row).expect("a row is plain data")
+}
+
+fn decode(kv: &KV) -> Option<Row> {
+    serde_json::from_slice(&kv.value).ok()
+}
+
+fn time(seconds: i64) -> String {
+    Timestamp::from_second(seconds).map_or_else(|_| "never".to_owned(), |time| time.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_works_once_and_for_a_while() {
+        let credentials = |secret: &str, key: &str| Credentials {
+            token: "1".into(),
+            secret: secret.into(),
+            key: key.into(),
+        };
+        let holder = Holder { key: "k".into(), member: 7, node: "node-b".into() };
+        let new =
+            Row { hash: hash("s"), expires: 100, is_learner: false, holder: None, is_spent: false };
+        let used = Row { holder: Some(holder), ..new.clone() };
+        let said = |row: &Row, secret: &str, key: &str, now| {
+            row.check(&credentials(secret, key), now).err().map(|report| report.what)
+        };
+        assert_eq!(said(&new, "s", "k", 99), None);
+        assert_eq!(said(&new, "x", "k", 99).unwrap(), "the token is wrong");
+        assert_eq!(said(&new, "s", "k", 100).unwrap(), "the token has expired");
+        assert_eq!(said(&used, "s", "k", 100), None, "its node goes on");
+        assert_eq!(said(&used, "s", "other", 99).unwrap(), "the token is used");
+        assert_eq!(said(&used, "x", "k", 99).unwrap(), "the token is wrong");
+    }
+}

@@ -1,0 +1,175 @@
+//! The keys of a cluster in the store: its UID, its name and its configuration.
+//!
+//! `init` writes them in one transaction, and only if there is no UID yet. A running node
+//! has a copy in its record, and restores keys that a client has deleted. Values that a client
+//! has changed are restored by the KAT Leader alone: if every node did that, two nodes with
+//! different copies would overwrite each other's values without end. Deliberately not here: the
+//! keys of the election.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::time::sleep;
+
+use kat_proto::ids::Revision;
+use kat_server::config::Stored;
+use kat_wire::state::{Compare, Error, KV, Op, OpResult, StateStore};
+
+/// The prefix of the keys.
+const PREFIX: &str = "/kat/config/";
+
+pub(super) const CLUSTER_UID: &str = "/kat/config/cluster_uid";
+pub(super) const CLUSTER_NAME: &str = "/kat/config/cluster_name";
+pub(super) const CLUSTER_CONFIG: &str = "/kat/config/cluster_config";
+
+/// How often a transaction is tried whose response may have been lost.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// The values of the keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Cluster {
+    pub(super) uid: String,
+    pub(super) stored: Stored,
+}
+
+/// How long to wait before keys are read again that cannot be watched.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// Reads the keys; `None` if the store has no UID.
+pub(super) async fn read(store: &dyn StateStore) -> Result<Option<Cluster>, Error> {
+    let ([uid, name, config], _) = get_all(store).await?;
+    let stored = Stored {
+        name: name.as_ref().map(text).unwrap_or_default(),
+        cluster_json: config.as_ref().map_or_else(|| "{}".to_owned(), text),
+    };
+    Ok(uid.map(|uid| Cluster { uid: text(&uid), stored }))
+}
+
+fn text(kv: &KV) -> String {
+    String::from_utf8_lossy(&kv.value).into_owned()
+}
+
+/// Reads the three keys, and the revision at which they had these values.
+async fn get_all(store: &dyn StateStore) -> Result<([Option<KV>; 3], Revision), Error> {
+    let gets = [CLUSTER_UID, CLUSTER_NAME, CLUSTER_CONFIG].map(Op::get);
+    let done = store.do_transaction(&[], &gets, &[]).await?;
+    let mut found = done.results.into_iter().map(|result| match result {
+        OpResult::Get(found) => found,
+        OpResult::Put | OpResult::Delete { .. } => None,
+    });
+    let mut next = || found.next().flatten();
+    Ok(([next(), next(), next()], done.revision))
+}
+
+/// Reads the configuration, and the version of its key; `None` if it was deleted.
+pub(super) async fn read_config(
+    store: &dyn StateStore,
+) -> Result<Option<(String, Revision)>, Error> {
+    let ([_, _, config], _) = get_all(store).await?;
+    Ok(config.map(|config| (text(&config), config.version)))
+}
+
+/// Replaces the configuration unless its key has another version; tells whether it did.
+pub(super) async fn replace_config(
+    store: &dyn StateStore,
+    cluster_json: &str,
+    expected_version: Revision,
+) -> Result<bool, Error> {
+    let checks = [Compare { key: CLUSTER_CONFIG.to_owned(), expected_version }];
+    let puts = [Op::put(CLUSTER_CONFIG, cluster_json)];
+    Ok(store.do_transaction(&checks, &puts, &[]).await?.committed)
+}
+
+/// Restores deleted keys from the copy of a node, and if it leads, changed values of the UID and
+/// the name. Returns the configuration in the store, and the revision at which it was read.
+pub(super) async fn restore(
+    store: &dyn StateStore,
+    copy: &Cluster,
+    is_leader: bool,
+) -> Result<(String, Revision), Error> {
+    let Cluster { uid, stored: Stored { name, cluster_json } } = copy;
+    let wanted = [(CLUSTER_UID, uid), (CLUSTER_NAME, name), (CLUSTER_CONFIG, cluster_json)];
+    loop {
+        let (found, revision) = get_all(store).await?;
+        let (mut checks, mut puts) = (Vec::new(), Vec::new());
+        for ((key, value), found) in wanted.into_iter().zip(&found) {
+            let may_differ = !is_leader || key == CLUSTER_CONFIG;
+            let is_right = |kv: &KV| may_differ || kv.value == value.as_bytes();
+            if !found.as_ref().is_some_and(is_right) {
+                let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);
+                checks.push(Compare { key: key.to_owned(), expected_version });
+                puts.push(Op::put(key, value.as_str()));
+            }
+        }
+        if let ([], [_, _, Some(config)]) = (&*puts, found) {
+            return Ok((text(&config), revision));
+        }
+        // If the keys have changed meanwhile, the transaction fails, and they are read again.
+        if store.do_transaction(&checks, &puts, &[]).await?.committed {
+            let keys = puts.iter().map(|put| put.key.as_str()).collect::<Vec<_>>().join(", ");
+            let event = "keys_restored";
+            tracing::warn!(event, keys, "restored keys that every agent needs: leave them alone");
+        }
+    }
+}
+
+/// Waits until a key may have changed after a revision.
+pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
+    let Some(since) = since else { return sleep(RETRY_AFTER).await };
+    let event = match store.watch_prefix(PREFIX, Revision(since.0 + 1)).await {
+        Ok(mut events) => events.next().await,
+        Err(error) => Some(Err(error)),
+    };
+    if !matches!(event, Some(Ok(_))) {
+        tracing::debug!(?event, "cannot watch the cluster's keys");
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Writes the keys unless the store has a cluster already. Returns the values that the
+/// store has then.
+pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<Cluster, Error> {
+    let checks = [Compare { key: CLUSTER_UID.into(), expected_version: Revision(0) }];
+    let Cluster { uid, stored } = cluster;
+    let puts = [
+        Op::put(CLUSTER_UID, uid.as_str()),
+        Op::put(CLUSTER_NAME, stored.name.as_str()),
+        Op::put(CLUSTER_CONFIG, stored.cluster_json.as_str()),
+    ];
+    let mut attempt = 1;
+    loop {
+        // The comparison makes it safe to repeat a transaction that was carried out.
+        let done = match store.do_transaction(&checks, &puts, &[]).await {
+            Ok(_) => read(store).await,
+            Err(error) => Err(error),
+        };
+        match done {
+            Ok(Some(found)) => {
+                if found.uid == *uid {
+                    log_created(&found);
+                }
+                return Ok(found);
+            }
+            Ok(None) => {}
+            Err(error) if error.is_unavailable() && attempt < ATTEMPTS_MAX => {
+                tracing::debug!(%error, attempt, "storing the cluster's keys again");
+            }
+            Err(error) => return Err(error),
+        }
+        attempt += 1;
+    }
+}
+
+fn log_created(cluster: &Cluster) {
+    let uid = cluster.uid.as_str();
+    tracing::info!(event = "cluster_uid", key = CLUSTER_UID, uid, "Cluster UID stored");
+    let key = CLUSTER_CONFIG;
+    tracing::info!(event = "cluster_config", key, "Cluster configuration stored");
+}
+
+/// Logs that the configuration in the store is not used, and what the operator can do.
+pub(super) fn log_unusable_config(why: &str) {
+    let hint = format!("correct it, or delete it: etcdctl del {CLUSTER_CONFIG}");
+    let event = "config_unusable";
+    tracing::warn!(event, why, hint, "the stored configuration cannot be used, and is ignored");
+}

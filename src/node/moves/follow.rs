@@ -1,0 +1,117 @@
+//! Moves the listeners of a running node when the machine gets another address.
+//!
+//! The member goes on running, and clients on loopback keep their connections. The listeners of
+//! the start stay open: they work again if their address comes back.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{FutureExt as _, join_all};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::node::NodeContext;
+use crate::pki::{NodeTls, log_failure};
+use crate::ports::{Ports, Served};
+use crate::runtime::web_routes::web_routes;
+use crate::{certificates, join};
+use kat_proto::endpoint::Endpoint;
+use kat_proto::ids::MemberId;
+use kat_server::config::{Address, Config, Tracker};
+use kat_server::errors::Report;
+
+/// How often the node checks its address.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Follows the address of the machine until the task is dropped. `tls` is that of the first
+/// listeners: it enforces revocations, and reads a renewed certificate by itself.
+pub(crate) async fn run(local: NodeContext, mut tracker: Tracker, tls: Option<NodeTls>) {
+    let mut served = None;
+    loop {
+        served = tokio::select! {
+            () = serve(&local, served) => return,
+            next = next_move(&local, &mut tracker) => Some(next.secure(tls.as_ref())),
+        };
+    }
+}
+
+/// Waits until the node has moved, and returns the listeners of the new address.
+async fn next_move(local: &NodeContext, tracker: &mut Tracker) -> Ports {
+    let mut failed_at = None;
+    loop {
+        sleep(CHECK_EVERY).await;
+        let Some(address) = check(local, tracker).await else { continue };
+        let (old, new) = (local.location.config().address.ip, address.ip);
+        match move_to(local, address).await {
+            Ok(ports) => {
+                let text = "the address of this node has changed";
+                tracing::warn!(event = "address_changed", %old, %new, "{text}");
+                return ports;
+            }
+            // A new IPv6 address may take a moment to become usable, so it is tried again.
+            Err(Report { what, why, fix, .. }) if failed_at.replace(new) != Some(new) => {
+                let (why, text) = (why.unwrap_or_default(), "cannot move to the new address");
+                tracing::error!(event = "address_unusable", %new, what, why, hint = fix, "{text}");
+            }
+            Err(_logged) => {}
+        }
+    }
+}
+
+/// Returns the address to move to, if any, and records whether the present one is lost.
+async fn check(local: &NodeContext, tracker: &mut Tracker) -> Option<Address> {
+    let (config, is_unreached) = (local.location.config(), local.location.is_unreached());
+    let members = local.replica.reader().members();
+    let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
+    let others: Vec<_> = urls.filter_map(|url| Endpoint::parse(&url).ok()).collect();
+    let mut next = tracker.clone();
+    // The route to a member with a DNS name needs a name server.
+    let checked = spawn_blocking(move || {
+        let address = next.check(&config.address, &others, is_unreached);
+        let listening = config.peer_urls().into_iter().filter_map(|url| url.socket_addr());
+        let lost = listening.map(|it| it.ip()).find(|ip| !Address::is_here(*ip));
+        (next, address, lost)
+    });
+    let (next, address, lost) = checked.await.ok()?;
+    *tracker = next;
+    if let Some(ip) = lost.filter(|_| lost != local.location.lost()) {
+        let text = "this machine does not have the address on which the node listens";
+        tracing::warn!(event = "address_lost", %ip, "{text}");
+    }
+    local.location.set_lost(lost);
+    address
+}
+
+/// Binds the ports at a new address, and renews the certificate of the node for it.
+async fn move_to(local: &NodeContext, address: Address) -> Result<Ports, Report> {
+    let mut config = Config::clone(&local.config);
+    config.address = address;
+    let config = Arc::new(config);
+    let ports = Ports::bind_moved(&config, &local.config).await?;
+    // First, or the periodic renewal would put the old address back into the certificate.
+    local.location.move_to(Arc::clone(&config));
+    // Other nodes accept the old certificate too, and the periodic renewal tries again.
+    local.access.renew(&certificates::subject(&config)).inspect_err(log_failure).ok();
+    Ok(ports)
+}
+
+/// Serves listeners. It never returns; their connections end when it is dropped.
+async fn serve(local: &NodeContext, served: Option<Served>) {
+    let stop = CancellationToken::new();
+    let _stops = stop.clone().drop_guard();
+    let mut servers = Vec::new();
+    if let Some(Served { member, joining }) = served {
+        for listener in member.clients {
+            servers.push(local.api.serve(listener, stop.clone()).boxed());
+        }
+        for listener in member.peers {
+            let routes = web_routes(local).peers;
+            servers.push(local.api.serve_peers(listener, routes, stop.clone()).boxed());
+        }
+        servers.extend(joining.into_iter().map(|it| join::serve(local.clone(), it).boxed()));
+    }
+    join_all(servers).await;
+    pending::<()>().await;
+}

@@ -1,0 +1,125 @@
+//! Writes the current URLs of this node to its row in the list of members.
+//!
+//! The store refuses a URL that another row has, so two nodes that swap addresses would block
+//! each other, and a node that is down would block the one that got its address. Such a URL is
+//! published with a zero before its port. Every version dials it as the same address, and it frees
+//! the old URL of this node. The usual spelling follows as soon as it is free.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::context::node::NodeContext;
+use crate::join::change;
+use kat_core::replica::Replica;
+use kat_core::store::{Caller, Request};
+use kat_proto::endpoint::Endpoint;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
+use kat_server::errors::Report;
+
+/// How often the row is compared with the address.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long the node waits for the result of a proposal. A node that needs a snapshot gets none,
+/// although the others apply the proposal.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Keeps the row up to date until the task is dropped. After each move the peer URLs are written
+/// until they are in the list once, so `etcdctl member update` counts until the next start.
+pub(crate) async fn run(local: NodeContext) {
+    let mut moves = local.location.subscribe();
+    let (mut is_listed, mut has_moved) = (false, false);
+    loop {
+        sleep(CHECK_EVERY).await;
+        if moves.has_changed().unwrap_or(false) {
+            moves.mark_unchanged();
+            (is_listed, has_moved) = (false, true);
+        }
+        if local.replica.status().leader.is_none() {
+            continue;
+        }
+        if !is_listed {
+            // This does not wait until the node has caught up: a raft leader of an older version
+            // sends a snapshot to the listed URL only.
+            let urls = local.location.peer_urls();
+            peer_urls(&local.replica, &urls).await;
+            is_listed = local.replica.linearize().await.is_ok()
+                && own_row(&local.replica).is_some_and(|row| row.peer_ur_ls == urls);
+        }
+        if has_moved {
+            client_urls(&local).await;
+        }
+    }
+}
+
+/// Makes one attempt to publish the peer URLs of this member, if its row has others.
+pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
+    let Some(own) = own_row(replica) else { return };
+    let members = replica.reader().members();
+    let others = members.iter().filter(|member| member.id != own.id);
+    let taken: Vec<String> = others.flat_map(|member| member.peer_ur_ls.clone()).collect();
+    let peer_urls: Vec<_> = urls.iter().map(|url| free_spelling(url, &taken)).collect();
+    if own.peer_ur_ls == peer_urls {
+        return;
+    }
+    let (event, old, new) = ("address", own.peer_ur_ls.join(","), peer_urls.join(","));
+    let update = Request::MemberUpdate(MemberUpdate { member: own.id, peer_urls });
+    match timeout(RESULT_TIMEOUT, change(replica, update)).await {
+        Ok(Ok(())) => tracing::info!(event, old, new, "other members reach this one at {new}"),
+        Ok(Err(Report { what, why, .. })) => {
+            let (why, text) = (why.unwrap_or_default(), "cannot publish the new address yet");
+            tracing::warn!(event, old, new, what, why, "{text}");
+        }
+        Err(_elapsed) => tracing::debug!(event, old, new, "the new address is not confirmed yet"),
+    }
+}
+
+/// Makes one attempt to publish the client URLs, if the row has others.
+async fn client_urls(local: &NodeContext) {
+    let config = local.location.config();
+    let client_urls: Vec<_> =
+        config.advertised_client_urls().iter().map(Endpoint::to_string).collect();
+    let Some(own) = own_row(&local.replica).filter(|own| own.client_ur_ls != client_urls) else {
+        return;
+    };
+    let attributes =
+        MemberAttributes { member: own.id, name: config.node_name.clone(), client_urls };
+    let request = Request::MemberAttributes(attributes);
+    if let Err(why) = local.replica.propose(&Caller::default(), request).await {
+        tracing::debug!(%why, "cannot publish the new client URLs yet");
+    }
+}
+
+fn own_row(replica: &Replica) -> Option<Member> {
+    let me = replica.identity().member.0;
+    replica.reader().members().into_iter().find(|member| member.id == me)
+}
+
+/// Puts zeros before the port of a URL until it differs from all that are taken.
+fn free_spelling(url: &str, taken: &[String]) -> String {
+    let mut url = url.to_owned();
+    while let Some(colon) = url.rfind(':').filter(|_| taken.contains(&url)) {
+        url.insert(colon + 1, '0');
+    }
+    url
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_taken_url_gets_another_spelling_of_the_same_address() {
+        for url in ["https://192.0.2.1:2380", "https://[2001:db8::1]:2380"] {
+            let mut taken = Vec::new();
+            for _ in 0..3 {
+                let free = free_spelling(url, &taken);
+                assert_eq!(free == url, taken.is_empty());
+                assert!(!taken.contains(&free));
+                assert_eq!(Endpoint::parse(&free), Endpoint::parse(url));
+                taken.push(free);
+            }
+        }
+    }
+}

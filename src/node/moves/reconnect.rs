@@ -1,0 +1,151 @@
+//! `kat-agent reconnect`: gives the running node the new address of another node.
+//!
+//! The command changes no data and no membership, and an address that is wrong does no harm: only
+//! a member of this cluster, with a certificate of its CA, is ever dialled.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::search::{Contact, round};
+use crate::admin::Admin;
+use crate::context::node::NodeContext;
+use crate::data_dir::place;
+use crate::status::reason;
+use kat_proto::endpoint::{Endpoint, Socket};
+use kat_proto::ids::MemberId;
+use kat_server::config::Inputs;
+use kat_server::errors::{Failure, Kind, Report};
+
+/// The route of the admin socket.
+pub(crate) const ROUTE: &str = "/reconnect";
+
+/// The result of the command.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Reconnection {
+    /// The other members.
+    pub(crate) nodes: Vec<Other>,
+    /// Whether this node and those that answer are a majority of the voters.
+    pub(crate) has_majority: bool,
+}
+
+/// Another member.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Other {
+    pub(crate) name: String,
+    /// The URL at which it answers, if it does.
+    pub(crate) url: Option<String>,
+}
+
+/// Lets the node of this machine look for the other nodes at these addresses.
+///
+/// # Errors
+/// No node runs here, an address is invalid, or no other member answers at any of them.
+pub(crate) async fn reconnect(
+    inputs: Inputs,
+    addresses: &[String],
+) -> Result<Reconnection, Failure> {
+    Admin::of(&place::of(inputs)?.paths.data_dir).post(ROUTE, &addresses).await
+}
+
+/// Carries out the command in the running node.
+pub(crate) async fn carry_out(
+    local: &NodeContext,
+    addresses: &[String],
+) -> Result<Reconnection, Report> {
+    let (me, members) = (local.replica.identity().member, local.replica.reader().members());
+    let listed = members.iter().flat_map(|member| &member.peer_ur_ls);
+    let ports = listed.filter_map(|url| Endpoint::parse(url).ok()?.port());
+    let ports: BTreeSet<u16> = ports.chain([local.config.spec.etcd_peer_port]).collect();
+    let mut given = Vec::new();
+    for address in addresses {
+        given.extend(candidates(address, &ports)?);
+    }
+    let contacts = round(local, given.clone()).await;
+    let tried: Vec<_> = contacts.iter().filter(|it| given.contains(&it.url)).collect();
+    if !tried.iter().any(|it| it.member.as_ref().is_ok_and(|member| *member != me)) {
+        return Err(not_found(addresses, &tried));
+    }
+    let url_of = |id: u64| {
+        let found = contacts.iter().find(|it| it.member == Ok(MemberId(id)));
+        found.map(|contact| contact.url.clone())
+    };
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let up = voters.clone().filter(|voter| voter.id == me.0 || url_of(voter.id).is_some());
+    let has_majority = up.count() > voters.count() / 2;
+    let others = members.iter().filter(|member| member.id != me.0);
+    let mut nodes: Vec<_> = others
+        .map(|member| match member.name.as_str() {
+            "" => Other { name: MemberId(member.id).to_string(), url: url_of(member.id) },
+            name => Other { name: name.to_owned(), url: url_of(member.id) },
+        })
+        .collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Reconnection { nodes, has_majority })
+}
+
+fn not_found(addresses: &[String], tried: &[&Contact]) -> Report {
+    let line = |contact: &&Contact| match &contact.member {
+        Ok(_) => format!("{}: it is this node", contact.url),
+        Err(why) => format!("{}: {}", contact.url, reason(why)),
+    };
+    let why = match tried {
+        [] => "that is the address of this node".to_owned(),
+        tried => tried.iter().map(line).collect::<Vec<_>>().join("\n"),
+    };
+    let what = format!("no other node of this cluster answers at {}", addresses.join(", "));
+    let fix = "kat-agent status   on another node shows its address; nothing was changed";
+    Kind::UNREACHABLE.report(what, fix).because(why)
+}
+
+/// Returns the peer URLs that an address may mean. It is a host, a host and a port, or a URL. The
+/// peer ports of the cluster are tried in any case: the operator may have copied another port.
+fn candidates(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<String>, Report> {
+    let text = address.trim().trim_end_matches('/');
+    let text = text.split_once("://").map_or(text, |(_, rest)| rest);
+    // `ip address` prints the length of the prefix too.
+    let bare = text.split_once('/').filter(|(_, bits)| bits.parse::<u8>().is_ok());
+    let socket = match bare.map_or(text, |(ip, _)| ip).parse::<IpAddr>() {
+        Ok(ip) => Some(Socket::Tcp(ip.to_string(), 0)),
+        Err(_) => Endpoint::parse_or_port(&format!("https://{text}"), 0).ok().map(|it| it.socket),
+    };
+    let (host, port) = match socket {
+        Some(Socket::Tcp(host, port)) if !host.is_empty() => (host, port),
+        _ => {
+            let fix = "give the IP address or the name of another node, such as 192.0.2.11";
+            return Err(Report::usage(format!("{address:?} is not an address"), fix));
+        }
+    };
+    let ports = peer_ports.iter().copied().chain([port]).filter(|port| *port != 0);
+    let mut urls = Vec::new();
+    for port in ports.collect::<BTreeSet<_>>() {
+        let url = Endpoint { is_secure: true, socket: Socket::Tcp(host.clone(), port) };
+        if url.is_local() {
+            urls.push(Endpoint { is_secure: false, ..url.clone() }.to_string());
+        }
+        urls.push(url.to_string());
+    }
+    Ok(urls)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_read_in_the_forms_in_which_tools_print_it() {
+        let read = |text: &str| candidates(text, &BTreeSet::from([2380]));
+        for text in ["192.0.2.1", "192.0.2.1/24", "192.0.2.1:2380", "https://192.0.2.1:2380/"] {
+            assert_eq!(read(text).unwrap(), ["https://192.0.2.1:2380"], "{text}");
+        }
+        for text in ["2001:db8::1", "2001:DB8:0::1/64", "[2001:db8::1]", "[2001:db8::1]:2380"] {
+            assert_eq!(read(text).unwrap(), ["https://[2001:db8::1]:2380"], "{text}");
+        }
+        assert_eq!(read("https://b:9115").unwrap(), ["https://b:2380", "https://b:9115"]);
+        for text in ["", ":2380", "a b", "b:port", "https://b/path"] {
+            assert_eq!(read(text).unwrap_err().exit, 2, "{text}");
+        }
+    }
+}

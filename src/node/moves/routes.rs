@@ -1,0 +1,38 @@
+//! The HTTP routes about addresses: one for other nodes, and one for commands on this machine.
+
+use axum::extract::{DefaultBodyLimit, State};
+use axum::routing::post;
+use axum::{Json, Router};
+
+use super::reconnect::{self, Reconnection};
+use super::search::{self, Announcement, Reply};
+use crate::admin::Refusal;
+use crate::context::node::NodeContext;
+
+/// The largest announcement; a larger one is refused.
+const REQUEST_BYTES_MAX: usize = 8 << 10;
+
+/// Returns the routes of the peer port.
+pub(crate) fn for_members() -> Router<NodeContext> {
+    let route = post(announcement).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX));
+    Router::new().route(search::ROUTE, route)
+}
+
+/// Returns the routes of the admin socket.
+pub(crate) fn for_commands() -> Router<NodeContext> {
+    Router::new().route(reconnect::ROUTE, post(command))
+}
+
+async fn announcement(
+    State(local): State<NodeContext>,
+    Json(sent): Json<Announcement>,
+) -> Json<Reply> {
+    Json(search::receive(&local, &sent).await)
+}
+
+async fn command(
+    State(local): State<NodeContext>,
+    Json(addresses): Json<Vec<String>>,
+) -> Result<Json<Reconnection>, Refusal> {
+    Ok(Json(reconnect::carry_out(&local, &addresses).await?))
+}

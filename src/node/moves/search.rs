@@ -1,0 +1,167 @@
+//! Tells the other nodes where this one is, and finds out where they are.
+//!
+//! A round has two waves. The first goes to every URL in the list of members, also to the old one
+//! of this node, which another node may have now. The second goes to the URLs that the replies
+//! name and that were not asked yet.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::context::node::NodeContext;
+use kat_proto::endpoint::Endpoint;
+use kat_proto::ids::MemberId;
+
+/// The route of the peer port that takes an [`Announcement`].
+pub(super) const ROUTE: &str = "/kat/address";
+
+/// The pause between two rounds while a member is not connected, or this one has moved.
+const SEARCH_EVERY: Duration = Duration::from_secs(1);
+/// The pause otherwise. Only a reply shows that the others cannot connect to this node.
+const CONFIRM_EVERY: Duration = Duration::from_secs(10);
+
+/// URLs of one member that are probed; further ones are ignored.
+const MEMBER_URLS_MAX: usize = 8;
+/// URLs in one wave; further ones are ignored.
+const WAVE_URLS_MAX: usize = 128;
+
+/// The current URLs of the sender.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Announcement {
+    cluster: u64,
+    member: u64,
+    peer_urls: Vec<String>,
+}
+
+/// The response to an [`Announcement`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Reply {
+    /// The current URLs of the node that replies.
+    peer_urls: Vec<String>,
+    /// The URLs of the members to which it is connected.
+    others: Vec<String>,
+    /// Whether it can connect to the sender; `None` if its list does not have the sender.
+    reaches_sender: Option<bool>,
+}
+
+/// The result of asking one URL.
+pub(super) struct Contact {
+    pub(super) url: String,
+    /// The member that answers there, or why none does.
+    pub(super) member: Result<MemberId, String>,
+    reply: Reply,
+}
+
+/// Searches until the task is dropped.
+pub(crate) async fn run(local: NodeContext) {
+    let (mut searched, mut is_in_doubt) = (Instant::now(), true);
+    loop {
+        if is_in_doubt || !is_settled(&local) || searched.elapsed() >= CONFIRM_EVERY {
+            let contacts = round(&local, Vec::new()).await;
+            let verdicts: BTreeSet<_> =
+                contacts.iter().filter_map(|contact| contact.reply.reaches_sender).collect();
+            is_in_doubt = verdicts.contains(&false) && !verdicts.contains(&true);
+            local.location.set_unreached(is_in_doubt);
+            searched = Instant::now();
+        }
+        sleep(SEARCH_EVERY).await;
+    }
+}
+
+/// Tells whether all other members are connected, and the list has the URLs of this one.
+fn is_settled(local: &NodeContext) -> bool {
+    let (me, own) = (local.replica.identity().member, local.location.peer_urls());
+    local.replica.reader().members().iter().all(|member| match MemberId(member.id) {
+        id if id == me => member.peer_ur_ls == own,
+        id => local.peers.active_since(id).is_some(),
+    })
+}
+
+/// Announces this node at all known URLs and at `more`, and then at those that the replies name.
+pub(super) async fn round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
+    let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
+    let members = local.replica.reader().members();
+    let mut urls = more;
+    // A node that is alone has none to find at its old address.
+    for member in members.iter().filter(|_| members.len() > 1) {
+        urls.extend(local.peers.dialled_urls(MemberId(member.id)));
+        urls.extend(member.peer_ur_ls.iter().cloned());
+    }
+    let mut contacts = wave(local, &urls, &mut asked).await;
+    let named: Vec<_> = contacts.iter().flat_map(|it| it.reply.others.iter().cloned()).collect();
+    contacts.extend(wave(local, &named, &mut asked).await);
+    contacts
+}
+
+async fn wave(local: &NodeContext, urls: &[String], asked: &mut BTreeSet<String>) -> Vec<Contact> {
+    let new = usable(urls).filter(|url| asked.insert(url.clone())).take(WAVE_URLS_MAX);
+    let new: Vec<String> = new.collect();
+    join_all(new.into_iter().map(|url| announce(local, url))).await
+}
+
+async fn announce(local: &NodeContext, url: String) -> Contact {
+    let identity = local.replica.identity();
+    let announcement = Announcement {
+        cluster: identity.cluster.0,
+        member: identity.member.0,
+        peer_urls: local.location.peer_urls(),
+    };
+    let json = serde_json::to_vec(&announcement).expect("an announcement is plain data");
+    let (member, body) = match local.peers.contact(&url, ROUTE, json).await {
+        Ok(answer) => answer,
+        Err(why) => return Contact { url, member: Err(why.to_string()), reply: Reply::default() },
+    };
+    // An older version does not have the route. Its response still shows where it is.
+    let reply: Reply = body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+    let advertised: Vec<_> = usable(&reply.peer_urls).take(MEMBER_URLS_MAX).collect();
+    if advertised.is_empty() || local.peers.relocate(member, &advertised).await == Some(false) {
+        local.peers.relocate(member, std::slice::from_ref(&url)).await;
+    }
+    Contact { url, member: Ok(member), reply }
+}
+
+/// Takes the announcement of another node. One from another cluster learns nothing.
+pub(super) async fn receive(local: &NodeContext, announcement: &Announcement) -> Reply {
+    if announcement.cluster != local.replica.identity().cluster.0 {
+        return Reply::default();
+    }
+    let sender = MemberId(announcement.member);
+    let urls: Vec<_> = usable(&announcement.peer_urls).take(MEMBER_URLS_MAX).collect();
+    let reaches_sender = local.peers.relocate(sender, &urls).await;
+    let ids = local.replica.reader().members().into_iter().map(|member| MemberId(member.id));
+    let connected = ids.filter(|id| *id != sender && local.peers.active_since(*id).is_some());
+    let others = connected.flat_map(|id| local.peers.dialled_urls(id)).collect();
+    Reply { peer_urls: local.location.peer_urls(), others, reaches_sender }
+}
+
+/// Keeps the URLs on which a node can listen, in their usual spelling: TCP, and plaintext on
+/// loopback only.
+fn usable(urls: &[String]) -> impl Iterator<Item = String> {
+    let urls = urls.iter().filter_map(|url| Endpoint::parse(url).ok());
+    let urls = urls.filter(|url| url.port().is_some() && (url.is_secure || url.is_local()));
+    urls.map(|url| url.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_member_is_dialled_in_plaintext_over_a_network() {
+        let urls = [
+            "https://192.0.2.1:02380",
+            "http://192.0.2.1:2380",
+            "http://127.0.0.1:2380",
+            "unix:///run/socket",
+            "https://a.example:2380/path",
+            "",
+        ];
+        let kept: Vec<_> = usable(&urls.map(str::to_owned)).collect();
+        assert_eq!(kept, ["https://192.0.2.1:2380", "http://127.0.0.1:2380"]);
+    }
+}

@@ -1,0 +1,276 @@
+//! [`Access`]: the ledger of a running node, on disk and in force on its listeners.
+//!
+//! All changes of the node's files go through one lock here. A revocation is in force before it
+//! is written, and stays so if the write fails.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::Notify;
+
+use super::authority::Subject;
+use super::bundle::{Bundle, Ca};
+use super::clients::record_of;
+use super::identity::Holder;
+use super::ledger::{Ledger, Phase, Progress, Step};
+use super::pki::{NodeTls, Pki, replace_key};
+use super::reports::{delete, retired_authority};
+use super::saved::{Saved, spooled};
+use super::{rotation, signer, succession};
+use kat_server::errors::Report;
+use kat_wire::api::{OnRevoked, Revocations};
+
+/// The ledger of a node.
+pub(crate) struct Access {
+    dir: PathBuf,
+    state: Mutex<State>,
+    revocations: Revocations,
+    /// Whether the node has started with certificates. If not, its TLS ports are closed.
+    pub(crate) has_tls: bool,
+    /// A hash of the revocations in force. It is read without waiting for the disk.
+    digest: ArcSwap<String>,
+    /// Signals a change of the ledger or the files to the task that acts on it.
+    pub(crate) changed: Notify,
+    /// The keys of the node and of its CAs when it last connected to the other members.
+    connected_with: tokio::sync::Mutex<BTreeSet<String>>,
+}
+
+struct State {
+    saved: Saved,
+    is_written: bool,
+}
+
+impl Access {
+    /// Reads the ledger, and puts it in force on the listeners of the node.
+    pub(crate) fn open(dir: &Path, tls: Option<&NodeTls>) -> Access {
+        let read = Saved::read(dir).inspect_err(|Report { what, why, .. }| {
+            let text = "the revocations are read from the store again";
+            tracing::warn!(event = "ledger_damaged", why, "{what}: {text}");
+        });
+        let state = State { is_written: read.is_ok(), saved: read.unwrap_or_default() };
+        let access = Access {
+            dir: dir.to_owned(),
+            state: Mutex::new(state),
+            revocations: Revocations::default(),
+            has_tls: tls.is_some(),
+            digest: ArcSwap::default(),
+            changed: Notify::new(),
+            connected_with: keys_in(dir).unwrap_or_default().into(),
+        };
+        access.enforce(&access.ledger());
+        if let Some(tls) = tls {
+            tls.clients.enforce(&access.revocations, OnRevoked::Close);
+            tls.members.enforce(&access.revocations, OnRevoked::Explain);
+        }
+        access
+    }
+
+    /// A copy of the state.
+    pub(crate) fn saved(&self) -> Saved {
+        self.state.lock().saved.clone()
+    }
+
+    /// A copy of the ledger.
+    pub(crate) fn ledger(&self) -> Ledger {
+        self.saved().ledger
+    }
+
+    /// A hash that is the same on nodes which enforce the same revocations.
+    pub(crate) fn digest(&self) -> String {
+        String::clone(&self.digest.load())
+    }
+
+    /// Changes the state. An error means that the change is in force, but not on disk.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Saved)) -> Result<(), Report> {
+        self.update_locked(&mut self.state.lock(), change)
+    }
+
+    fn update_locked(
+        &self,
+        state: &mut State,
+        change: impl FnOnce(&mut Saved),
+    ) -> Result<(), Report> {
+        let before = state.saved.clone();
+        change(&mut state.saved);
+        if state.saved != before {
+            state.is_written = false;
+            self.enforce(&state.saved.ledger);
+            self.changed.notify_one();
+        }
+        if !state.is_written {
+            state.saved.write(&self.dir)?;
+            state.is_written = true;
+        }
+        Ok(())
+    }
+
+    fn enforce(&self, ledger: &Ledger) {
+        let retired: Vec<_> = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok()).collect();
+        let (revoked, removed) = (ledger.revoked.clone(), ledger.removed.clone());
+        // Nodes of 0.2.0 compute the same hash.
+        let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
+        let replaced_keys = ledger.replaced_keys.clone();
+        let rules = Ledger { revoked, removed, replaced_keys, ..Ledger::default() };
+        self.revocations.set(move |certificate| {
+            if rules.revokes(certificate) {
+                return Some("its certificate is revoked");
+            }
+            let is_retired = retired.iter().any(|ca| certificate.is_signed_by(&ca.facts));
+            is_retired.then_some("its CA was replaced")
+        });
+        self.digest.store(Arc::new(hex::encode(Sha256::digest(text))));
+    }
+
+    /// Records the client certificates that commands have issued here, and those that clients
+    /// have presented: older versions kept no record.
+    pub(crate) fn record_clients(&self) -> Result<(), Report> {
+        let (files, mut records): (Vec<_>, Vec<_>) = spooled(&self.dir).into_iter().unzip();
+        let mut seen = self.revocations.take_seen();
+        let known = self.ledger().clients;
+        seen.retain(|it| Holder::of(it) == Holder::Client);
+        seen.retain(|it| !known.contains_key(&hex::encode(it.serial())));
+        if !seen.is_empty() {
+            let bundle = Bundle::read(&self.dir)?;
+            for certificate in &seen {
+                let issuer = bundle.0.iter().find(|ca| certificate.is_signed_by(&ca.facts));
+                records.extend(issuer.map(|ca| record_of(certificate, ca)));
+            }
+        }
+        self.update(|saved| {
+            records.into_iter().for_each(|(serial, client)| saved.ledger.record(serial, client));
+        })?;
+        files.iter().try_for_each(|file| delete(file))
+    }
+
+    /// Renews the CA and the certificate of the node if they are due.
+    pub(crate) fn renew(&self, node: &Subject) -> Result<(), Report> {
+        let state = self.state.lock();
+        let authority = signer::keep_valid(&self.dir, Timestamp::now());
+        let mut pki = Pki::open(&self.dir)?;
+        pki.renew_if_due(node).and(authority)?;
+        match state.saved.ledger.has_retired(&pki.ca().key) {
+            true => Err(retired_authority(&self.dir)),
+            false => Ok(()),
+        }
+    }
+
+    /// Replaces the key of a node that is a member, if a revocation covers it: the files of a
+    /// restored node may be those of a removed one.
+    pub(crate) fn renew_if_revoked(&self, node: &Subject) -> Result<(), Report> {
+        let state = self.state.lock();
+        match Pki::open(&self.dir) {
+            Ok(pki) if state.saved.ledger.revokes(pki.node()) => {
+                replace_key(&self.dir, node, Timestamp::now())
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether this node has had to renew its CA.
+    pub(crate) fn has_renewed(&self, pki: &Pki) -> bool {
+        signer::original(&self.dir, pki.ca()).is_some()
+    }
+
+    /// Begins a rotation with a new CA.
+    pub(crate) fn begin_rotation(&self, cluster: &str) -> Result<(), Report> {
+        let mut state = self.state.lock();
+        let rotation = rotation::begin(&self.dir, cluster, &state.saved.ledger)?;
+        self.update_locked(&mut state, |saved| saved.ledger.merge_rotation(rotation))
+    }
+
+    /// Does the steps of a rotation that are due on this node. Returns the last one that is done.
+    pub(crate) fn follow_rotation(
+        &self,
+        node: &Subject,
+        member: &str,
+    ) -> Result<Option<Step>, Report> {
+        let mut state = self.state.lock();
+        // First the records that need the old keys.
+        let key = rotation::old_key(&self.dir, &state.saved.ledger);
+        let endorsement = succession::endorse(&self.dir, &state.saved.ledger);
+        self.update_locked(&mut state, |saved| {
+            saved.ledger.node_keys.extend(key.map(|key| (key, member.to_owned())));
+            saved.ledger.successors.extend(endorsement);
+        })?;
+        rotation::follow(&self.dir, &state.saved.ledger, node)
+    }
+
+    /// Creates a CA if that of this node is retired: its files are an old copy. Only a node that is
+    /// alone may do that.
+    pub(crate) fn replace_retired_ca(&self, cluster: &str, node: &Subject) -> Result<(), Report> {
+        let state = self.state.lock();
+        match signer::current(&self.dir) {
+            Ok(ca) if state.saved.ledger.has_retired(&ca.key) => {
+                rotation::start_over(&self.dir, cluster, node)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Awaits `reconnect` if the node has replaced its key or dropped a CA since the last call.
+    /// Other callers wait for it too.
+    pub(crate) async fn if_keys_changed(&self, reconnect: impl Future<Output = ()>) {
+        let mut before = self.connected_with.lock().await;
+        let Some(now) = keys_in(&self.dir) else { return };
+        if !before.is_subset(&now) {
+            reconnect.await;
+        }
+        *before = now;
+    }
+
+    /// Notes a step in the ledger, and the keys that the node has given up. The other nodes then
+    /// close the connections that use them.
+    pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
+        let mut state = self.state.lock();
+        let key = Pki::open(&self.dir)?.node_key();
+        self.update_locked(&mut state, |Saved { ledger, .. }| {
+            let replaced = ledger.kept_keys(member).into_iter().filter(|old| *old != key);
+            ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
+            let Some(rotation) = &mut ledger.rotation else { return };
+            let report = match rotation.members.get(member) {
+                Some(known) if known.step > step || known.step == step && known.url == url => {
+                    return;
+                }
+                Some(known) => known.report.saturating_add(1),
+                // The node has joined after the rotation.
+                None if rotation.phase == Phase::Done => return,
+                None => 0,
+            };
+            let progress = Progress { step, report, url: url.to_owned() };
+            rotation.members.insert(member.to_owned(), progress);
+        })
+    }
+
+    /// Whether a ledger, whose writer had the CA with the key `authority`, is about a CA that this
+    /// node trusts.
+    pub(crate) fn shares_ca(&self, ledger: &Ledger, authority: &str) -> bool {
+        let is_shared = |ca: &Ca| ca.key == authority || ledger.mentions(&ca.key);
+        Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
+    }
+
+    /// The key of the new CA as PEM, if a rotation is open and this node has the key.
+    pub(crate) fn new_key(&self) -> Result<Option<String>, Report> {
+        let state = self.state.lock();
+        let new = state.saved.ledger.open_rotation().and_then(|it| Ca::parse(&it.new).ok());
+        new.map_or(Ok(None), |new| rotation::key_of_new(&self.dir, &new))
+    }
+
+    /// Stores the key of the new CA, which another node has sent.
+    pub(crate) fn receive_key(&self, key: &str) -> Result<(), Report> {
+        let state = self.state.lock();
+        rotation::receive(&self.dir, &state.saved.ledger, key)?;
+        self.changed.notify_one();
+        Ok(())
+    }
+}
+
+/// The hashes of the node's key and of the keys of the CAs that it trusts.
+fn keys_in(dir: &Path) -> Option<BTreeSet<String>> {
+    let pki = Pki::open(dir).ok()?;
+    Some(pki.trusted().ok()?.into_iter().map(|ca| ca.key).chain([pki.node_key()]).collect())
+}

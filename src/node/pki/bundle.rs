@@ -1,0 +1,60 @@
+//! [`Bundle`]: the CAs in `ca.crt`. There are two during a rotation.
+
+use std::path::Path;
+
+use super::identity::key_of;
+use super::reports::{AUTHORITY, bad_authority, require};
+use kat_server::errors::Report;
+use kat_wire::api::{BadTls, CertificateFacts};
+
+const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const END: &str = "-----END CERTIFICATE-----";
+
+/// The certificate of one CA.
+#[derive(Clone, Debug)]
+pub(crate) struct Ca {
+    pub(crate) pem: String,
+    pub(crate) facts: CertificateFacts,
+    /// The hash of its key, which stays when its certificate is renewed.
+    pub(crate) key: String,
+}
+
+impl Ca {
+    /// Reads the first certificate of a text.
+    pub(crate) fn parse(pem: &str) -> Result<Ca, BadTls> {
+        let facts = CertificateFacts::of_pem(pem.as_bytes())?;
+        Ok(Ca { pem: pem.to_owned(), key: key_of(&facts), facts })
+    }
+}
+
+/// The CAs that a node trusts; at least one.
+#[derive(Clone, Debug)]
+pub(super) struct Bundle(pub(super) Vec<Ca>);
+
+impl Bundle {
+    /// Reads `ca.crt` of a directory.
+    pub(super) fn read(dir: &Path) -> Result<Bundle, Report> {
+        Bundle::parse(&require(&dir.join(AUTHORITY))?).map_err(|why| bad_authority(dir, &why))
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Bundle, BadTls> {
+        let block = |part: &str| Some(format!("{}\n", &part[part.find(BEGIN)?..]));
+        let blocks = text.split_inclusive(END).filter_map(block);
+        let found = blocks.map(|pem| Ca::parse(&pem)).collect::<Result<Vec<_>, _>>()?;
+        if found.is_empty() {
+            // For the reason why the text is no certificate.
+            return Ca::parse(text).map(|ca| Bundle(vec![ca]));
+        }
+        Ok(Bundle(found))
+    }
+
+    /// The CA with a key.
+    pub(super) fn find(&self, key: &str) -> Option<&Ca> {
+        self.0.iter().find(|ca| ca.key == key)
+    }
+
+    /// The text of the file.
+    pub(super) fn pem(&self) -> String {
+        self.0.iter().map(|ca| ca.pem.as_str()).collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! Signs certificates for clients.
+
+use std::path::Path;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use rcgen::KeyPair;
+
+use super::authority::{Subject, Terms};
+use super::bundle::{Bundle, Ca};
+use super::identity::issued;
+use super::ledger::{Client, Ledger, Phase};
+use super::reports::{AUTHORITY_KEY, NEXT_KEY, retired_authority, unusable};
+use super::saved::{read_ledger, spool};
+use super::signer::{hash_of_key, signer_with, validity};
+use kat_server::errors::{Kind, Report};
+use kat_wire::api::CertificateFacts;
+
+/// A certificate that is not on record yet.
+pub(crate) struct NewClient {
+    /// The certificate, its key, and the trusted CAs, as PEM.
+    pub(crate) certificate: String,
+    pub(crate) key: String,
+    pub(crate) authorities: String,
+    pub(crate) serial: String,
+    pub(crate) record: Client,
+    /// The keys of the present and the earlier CAs of the cluster.
+    lineage: Vec<String>,
+}
+
+impl NewClient {
+    /// Signs a certificate that is valid for `ttl`, or else for the days of the subject.
+    pub(crate) fn sign(
+        dir: &Path,
+        subject: &Subject,
+        ttl: Option<Duration>,
+    ) -> Result<NewClient, Report> {
+        let (ledger, bundle) = (read_ledger(dir)?, Bundle::read(dir)?);
+        let (authority, ca) = signer_with(dir, key_file(dir, &ledger))?;
+        if ledger.has_retired(&ca.key) {
+            return Err(retired_authority(dir));
+        }
+        let mut terms = Terms::of(subject, Timestamp::now());
+        terms.issued = ledger.issue_time(&subject.name, terms.now);
+        if !(ca.facts.not_before..ca.facts.not_after).contains(&terms.now) {
+            let what = format!("the CA is expired or not yet valid: it is valid {}", validity(&ca));
+            let fix = "check the clock, and start or restart this node: it renews the CA";
+            return Err(Kind::CERTIFICATES.report(what, fix));
+        }
+        if let Some(ttl) = ttl {
+            terms.lifetime = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
+            if terms.lifetime > ca.facts.not_after - terms.now {
+                let what = format!("--ttl exceeds the CA's validity: {}", validity(&ca));
+                let fix = "choose a shorter time, or first run: kat-agent cert rotate-ca";
+                return Err(Report::usage(what, fix));
+            }
+        }
+        let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
+        let certificate =
+            authority.sign(subject, &key, terms).map_err(|why| unusable(dir, &why))?;
+        let facts = CertificateFacts::of_pem(certificate.as_bytes());
+        let (serial, record) = record_of(&facts.map_err(|why| unusable(dir, &why))?, &ca);
+        let retired = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok());
+        let lineage = retired.chain(bundle.0.clone()).map(|ca| ca.key).collect();
+        let (key, authorities) = (key.serialize_pem(), bundle.pem());
+        Ok(NewClient { certificate, key, authorities, serial, record, lineage })
+    }
+
+    /// Whether a file holds only CAs of this cluster, present or earlier ones.
+    pub(crate) fn supersedes(&self, authorities: &str) -> bool {
+        let found = Bundle::parse(authorities);
+        found.is_ok_and(|found| found.0.iter().all(|ca| self.lineage.contains(&ca.key)))
+    }
+
+    /// Leaves the record for the node.
+    pub(crate) fn put_on_record(&self, dir: &Path) -> Result<(), Report> {
+        spool(dir, &self.serial, &self.record)
+    }
+}
+
+/// The new CA signs as soon as every node trusts it.
+fn key_file(dir: &Path, ledger: &Ledger) -> &'static str {
+    let trusted = ledger.rotation.as_ref().filter(|it| it.phase >= Phase::Trusted);
+    let new = trusted.and_then(|it| Ca::parse(&it.new).ok()).map(|ca| ca.key);
+    match new.is_some() && hash_of_key(&dir.join(NEXT_KEY)) == new {
+        true => NEXT_KEY,
+        false => AUTHORITY_KEY,
+    }
+}
+
+/// The serial number and the record of a client's certificate.
+pub(super) fn record_of(certificate: &CertificateFacts, ca: &Ca) -> (String, Client) {
+    let client = Client {
+        name: certificate.common_name.clone(),
+        issued: issued(certificate),
+        expires: certificate.not_after,
+        authority: ca.key.clone(),
+    };
+    (hex::encode(certificate.serial()), client)
+}

@@ -1,0 +1,56 @@
+//! Writes certificates and keys, so that a crash leaves the old file or the new one.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use kat_core::engine::synced;
+use kat_proto::small_file;
+
+/// The size limit of a file of the directory.
+const BYTES_MAX: u64 = 16 << 20;
+
+/// The mode of a certificate.
+pub(super) const PUBLIC: u32 = 0o644;
+/// The mode of a key.
+pub(super) const SECRET: u32 = 0o600;
+
+/// Replaces a file. The new one is on disk when this returns.
+pub(super) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+    replace_all(&[(path, text, mode)])
+}
+
+/// Replaces files of one directory, in their order. All are written before the first is renamed,
+/// so a full disk changes none, and a reader hardly ever sees a mixture.
+pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
+    let directory = files.first().and_then(|(path, ..)| path.parent()).unwrap_or(Path::new("."));
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    for (path, text, mode) in files {
+        let new = staged(path);
+        // A file that a crash has left may have another mode.
+        match fs::remove_file(&new) {
+            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
+            Ok(()) | Err(_) => {}
+        }
+        synced::create(&new, text.as_bytes(), *mode)?;
+    }
+    files.iter().try_for_each(|(path, ..)| fs::rename(staged(path), path))?;
+    synced::sync_directory(directory)
+}
+
+/// The name of a file while it is written.
+pub(super) fn staged(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".new");
+    name.into()
+}
+
+/// Reads a file; `None` if it does not exist.
+pub(super) fn read(path: &Path) -> io::Result<Option<String>> {
+    match small_file::read_text(path, BYTES_MAX) {
+        Ok(text) => Ok(Some(text)),
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(why) => Err(why),
+    }
+}

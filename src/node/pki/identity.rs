@@ -1,0 +1,63 @@
+//! Reads from a certificate what revocation needs: its kind, its key and its time of issue.
+//!
+//! A revocation covers the certificates of a name that were issued until some time, so it needs
+//! no list of them. The start of a certificate's validity is too vague for that, because it is
+//! backdated. So the serial number carries the time of issue.
+
+use sha2::{Digest as _, Sha256};
+
+use kat_wire::api::CertificateFacts;
+
+/// A name in the certificate of every node, and of no client.
+pub(crate) const NODE_NAME: &str = "node.kat.internal";
+
+/// How much earlier than now a certificate becomes valid: clocks differ.
+pub(super) const BACKDATED_SECONDS: i64 = 3600;
+
+/// A serial number: this mark, the time of issue in five bytes, and random bytes.
+const MARK: &[u8; 4] = b"kat1";
+const SERIAL_BYTES: usize = 20;
+
+/// The kind of owner of a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Holder {
+    Node,
+    Client,
+}
+
+impl Holder {
+    pub(super) fn of(certificate: &CertificateFacts) -> Holder {
+        match certificate.hosts.iter().any(|host| host == NODE_NAME) {
+            true => Holder::Node,
+            false => Holder::Client,
+        }
+    }
+}
+
+/// Makes the serial number of a certificate that is issued at this time.
+pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error> {
+    let mut serial = [0; SERIAL_BYTES];
+    serial[..4].copy_from_slice(MARK);
+    serial[4..9].copy_from_slice(&issued.max(0).to_be_bytes()[3..]);
+    getrandom::fill(&mut serial[9..])?;
+    Ok(serial)
+}
+
+/// The time of issue, in seconds since 1970. Without one in the serial number, a node's
+/// certificate is from an older version, which has backdated it. A client's may be from another
+/// tool, so the earliest possible time counts.
+pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
+    let serial = certificate.serial();
+    if serial.len() == SERIAL_BYTES && serial.starts_with(MARK) {
+        return serial[4..9].iter().fold(0, |time, byte| (time << 8) | i64::from(*byte));
+    }
+    match Holder::of(certificate) {
+        Holder::Node => certificate.not_before.saturating_add(BACKDATED_SECONDS),
+        Holder::Client => certificate.not_before,
+    }
+}
+
+/// The hash of the public key in a certificate.
+pub(super) fn key_of(certificate: &CertificateFacts) -> String {
+    hex::encode(Sha256::digest(certificate.public_key()))
+}

@@ -1,0 +1,89 @@
+//! The names of the files in the directory of certificates, and the failures to use them.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use super::files::{read, replace, replace_all};
+use kat_server::errors::{Kind, Report, disk, quoted};
+
+pub(super) const AUTHORITY: &str = "ca.crt";
+pub(super) const AUTHORITY_KEY: &str = "ca.key";
+pub(super) const NEXT_KEY: &str = "ca-next.key";
+pub(super) const EXPIRED: &str = "ca-expired.crt";
+pub(super) const NODE: &str = "node.crt";
+pub(super) const NODE_KEY: &str = "node.key";
+pub(super) const ACCESS: &str = "access.json";
+
+/// Reads a file; `None` if it does not exist.
+pub(super) fn optional(path: &Path) -> Result<Option<String>, Report> {
+    read(path).map_err(|why| disk("read", path, &why))
+}
+
+/// Deletes a file if it exists.
+pub(super) fn delete(path: &Path) -> Result<(), Report> {
+    match fs::remove_file(path) {
+        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(disk("remove", path, &why)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
+    replace(path, text, mode).map_err(|why| disk("write", path, &why))
+}
+
+pub(super) fn write_all(dir: &Path, files: &[(&Path, &str, u32)]) -> Result<(), Report> {
+    replace_all(files).map_err(|why| disk("write to", dir, &why))
+}
+
+pub(super) fn require(path: &Path) -> Result<String, Report> {
+    optional(path)?.ok_or_else(|| missing(path))
+}
+
+/// Logs that the certificate of this node is not renewed.
+pub(crate) fn log_failure(report: &Report) {
+    let Report { what, why, fix, .. } = report;
+    let (why, event) = (why.as_deref().unwrap_or_default(), "no_certificate");
+    tracing::error!(event, why, hint = fix, "the certificate of this node is not renewed: {what}");
+}
+
+pub(super) fn missing(path: &Path) -> Report {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let what = format!("{} is missing", path.display());
+    let from = quoted(path.parent().unwrap_or(path));
+    let fix = format!("copy {name} from another node, or from a backup, into {from}, and restart");
+    Kind::CERTIFICATES.report(what, fix)
+}
+
+pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
+    let what = format!("the certificates in {} cannot be used", path.display());
+    let fix = "move node.crt and node.key away, and restart this node: it generates new ones";
+    Kind::CERTIFICATES.report(what, fix).because(why)
+}
+
+/// A node cannot make a CA that the other nodes accept.
+pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
+    let what = format!("the CA in {} cannot be used", dir.display());
+    let fix = format!(
+        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node, or from a backup, into {}, and \
+         restart",
+        quoted(dir)
+    );
+    Kind::CERTIFICATES.report(what, fix).because(why)
+}
+
+/// The files of this node are a copy from before a rotation.
+pub(super) fn retired_authority(dir: &Path) -> Report {
+    let what =
+        format!("the CA in {} was replaced, and its certificates are refused", dir.display());
+    let fix = format!(
+        "copy {AUTHORITY} and {AUTHORITY_KEY} from another node into {}, and restart",
+        quoted(dir)
+    );
+    Kind::CERTIFICATES.report(what, fix)
+}
+
+pub(super) fn bad_request(why: &dyn std::fmt::Display) -> Report {
+    let fix = "run the same version of kat on all nodes";
+    Kind::CERTIFICATES.report("the certificate request cannot be used", fix).because(why)
+}

@@ -1,0 +1,163 @@
+//! Finds the CA that signs, creates the first one, and renews a CA whose time is over.
+//!
+//! The key decides which certificate in `ca.crt` signs, so the two files need not change at the
+//! same moment.
+
+use std::path::Path;
+
+use jiff::Timestamp;
+use rcgen::KeyPair;
+
+use super::authority::{Authority, SECONDS_OF_DAY, key_hash};
+use super::bundle::{Bundle, Ca};
+use super::files::{PUBLIC, SECRET};
+use super::reports::{
+    AUTHORITY, AUTHORITY_KEY, EXPIRED, bad_authority, delete, optional, require, unusable, write,
+};
+use kat_server::errors::{Kind, Report};
+
+/// A CA that has less time left is renewed. The status has asked for a rotation long before.
+const LEFT_SECONDS_MIN: i64 = SECONDS_OF_DAY;
+
+/// The CA whose key is `ca.key`; the first one if that key cannot be read.
+pub(super) fn current(dir: &Path) -> Result<Ca, Report> {
+    let bundle = Bundle::read(dir)?;
+    let own = hash_of_key(&dir.join(AUTHORITY_KEY)).and_then(|key| bundle.find(&key));
+    Ok(own.unwrap_or(&bundle.0[0]).clone())
+}
+
+/// The hash of the key in a file, if there is one.
+pub(super) fn hash_of_key(path: &Path) -> Option<String> {
+    Some(key_hash(&KeyPair::from_pem(&optional(path).ok()??).ok()?))
+}
+
+/// The CA that signs for nodes.
+pub(super) fn signer(dir: &Path) -> Result<Authority, Report> {
+    Ok(signer_with(dir, AUTHORITY_KEY)?.0)
+}
+
+/// The CA whose key is in this file.
+pub(super) fn signer_with(dir: &Path, key_file: &str) -> Result<(Authority, Ca), Report> {
+    let (bundle, key) = (Bundle::read(dir)?, require(&dir.join(key_file))?);
+    let pair = KeyPair::from_pem(&key).map_err(|why| bad_authority(dir, &why))?;
+    let other = || bad_authority(dir, &format!("{key_file} is not the key of a CA in {AUTHORITY}"));
+    let ca = bundle.find(&key_hash(&pair)).ok_or_else(other)?;
+    let authority = Authority::read(&ca.pem, &key).map_err(|why| bad_authority(dir, &why))?;
+    Ok((authority, ca.clone()))
+}
+
+/// Creates the CA of a new cluster.
+pub(super) fn create(dir: &Path, cluster: &str, now: Timestamp) -> Result<(), Report> {
+    let (key, path) = (key_in(&dir.join(AUTHORITY_KEY))?, dir.join(AUTHORITY));
+    let certificate = Authority::create(format!("kat cluster {cluster}"), &key, now);
+    write(&path, &certificate.map_err(|why| unusable(&path, &why))?, PUBLIC)?;
+    let path = dir.display().to_string();
+    tracing::info!(event = "ca_created", path, "created a CA for the cluster");
+    Ok(())
+}
+
+/// Reads a key, or makes one if there is none.
+pub(super) fn key_in(path: &Path) -> Result<KeyPair, Report> {
+    if let Some(text) = optional(path)? {
+        return KeyPair::from_pem(&text).map_err(|why| unusable(path, &why));
+    }
+    let key = KeyPair::generate().map_err(|why| unusable(path, &why))?;
+    write(path, &key.serialize_pem(), SECRET)?;
+    Ok(key)
+}
+
+/// The original certificate of a CA that this node has renewed.
+pub(super) fn original(dir: &Path, ca: &Ca) -> Option<Ca> {
+    let original = Ca::parse(&optional(&dir.join(EXPIRED)).ok()??).ok()?;
+    (original.key == ca.key).then_some(original)
+}
+
+/// Renews the certificate of a CA that ends, has ended or has not begun. Its name and key stay,
+/// so each node does that by itself, when nodes can no longer connect to agree on anything.
+/// If a wrong clock was the cause, the original comes back once the clock is right.
+pub(super) fn keep_valid(dir: &Path, now: Timestamp) -> Result<(), Report> {
+    // Files that cannot be read are reported where they are used.
+    let Ok(ca) = current(dir) else { return Ok(()) };
+    let original = original(dir, &ca);
+    if let Some(original) = original.as_ref().filter(|it| is_valid_at(it, now)) {
+        put_first(dir, original)?;
+        return delete(&dir.join(EXPIRED));
+    }
+    if is_valid_at(&ca, now) {
+        return Ok(());
+    }
+    let renewed = sign_again(dir, &ca, now)?;
+    if original.is_none() {
+        write(&dir.join(EXPIRED), &ca.pem, PUBLIC)?;
+    }
+    put_first(dir, &renewed)?;
+    let (event, valid) = ("ca_renewed", validity(&ca));
+    let hint = "check the clock; clients elsewhere need the new ca.crt of this node";
+    tracing::warn!(event, valid, hint, "the CA is expired or not yet valid, and was renewed");
+    Ok(())
+}
+
+/// Tells whether [`keep_valid`] has nothing to do for the current CA.
+pub(super) fn is_kept_valid(dir: &Path, ca: &Ca, now: Timestamp) -> bool {
+    is_valid_at(ca, now) && original(dir, ca).is_none_or(|it| !is_valid_at(&it, now))
+}
+
+fn is_valid_at(ca: &Ca, now: Timestamp) -> bool {
+    (ca.facts.not_before..ca.facts.not_after - LEFT_SECONDS_MIN).contains(&now.as_second())
+}
+
+fn sign_again(dir: &Path, ca: &Ca, now: Timestamp) -> Result<Ca, Report> {
+    let failed = |why: &dyn std::fmt::Display| {
+        let what = format!("the CA is valid only {}, and cannot be renewed", validity(ca));
+        let fix = format!(
+            "check the clock; or sign the CA's certificate again with its issuer, and put it \
+             into {} on every node",
+            dir.join(AUTHORITY).display()
+        );
+        Kind::CERTIFICATES.report(what, fix).because(why)
+    };
+    let key = require(&dir.join(AUTHORITY_KEY))?;
+    let key = KeyPair::from_pem(&key).map_err(|why| failed(&why))?;
+    let pem = Authority::create(ca.facts.common_name.clone(), &key, now);
+    let renewed = Ca::parse(&pem.map_err(|why| failed(&why))?).map_err(|why| failed(&why))?;
+    match ca.facts.is_signed_by(&renewed.facts) {
+        true => Ok(renewed),
+        false => Err(failed(&"it was made by another program, or ca.key is not its key")),
+    }
+}
+
+/// Replaces the certificate of a CA in `ca.crt`.
+fn put_first(dir: &Path, ca: &Ca) -> Result<(), Report> {
+    let mut bundle = Bundle::read(dir)?;
+    bundle.0.retain(|other| other.key != ca.key);
+    bundle.0.insert(0, ca.clone());
+    write(&dir.join(AUTHORITY), &bundle.pem(), PUBLIC)
+}
+
+/// The period of a CA, for a message.
+pub(super) fn validity(ca: &Ca) -> String {
+    let time = |seconds| Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
+    format!("from {} until {}", time(ca.facts.not_before), time(ca.facts.not_after))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_is_renewed_outside_its_period_and_comes_back_with_the_clock() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        let year = |year: i64| Timestamp::from_second((year - 1970) * 365 * SECONDS_OF_DAY);
+        create(dir, "home", year(2030).unwrap()).unwrap();
+        let first = current(dir).unwrap();
+        for (now, is_renewed) in [(2035, false), (2045, true), (2001, true), (2031, false)] {
+            keep_valid(dir, year(now).unwrap()).unwrap();
+            let ca = current(dir).unwrap();
+            assert_eq!(ca.pem != first.pem, is_renewed, "{now}");
+            assert_eq!(original(dir, &ca).is_some(), is_renewed, "{now}");
+            let period = ca.facts.not_before..ca.facts.not_after;
+            assert!(ca.key == first.key && period.contains(&year(now).unwrap().as_second()));
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! Random sequences of rotations, revocations, removals, recoveries and restores, with nodes off.
+//!
+//! A node is a real directory with its [`Access`]; the store is one ledger. A thief copies the
+//! files of nodes and clients, keeps connections open, and sees every certificate that a node
+//! shows. After each step, real handshakes check that no node lets in what was locked out.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use futures::FutureExt as _;
+use jiff::Timestamp;
+use tempfile::TempDir;
+use tokio::io::AsyncReadExt as _;
+
+use super::ledger::{Phase, Step};
+use super::{Access, Ledger, NODE_NAME, NewClient, NewNode, NodeTls, Pki, RemovedNode, Subject};
+use super::{copy_certificates, descendants};
+use kat_wire::api::{ClientTls, TlsOptions};
+use kat_wire::net::tls::Verdict;
+
+const SEEDS: u64 = 24;
+const STEPS: usize = 24;
+
+fn subject(name: &str) -> Subject {
+    Subject { name: name.to_owned(), hosts: vec![NODE_NAME.to_owned()], days: 90 }
+}
+
+struct Node {
+    name: String,
+    id: String,
+    dir: PathBuf,
+    tls: NodeTls,
+    access: Access,
+    is_up: bool,
+}
+
+/// Returns whether an open connection still works.
+type Connection = Box<dyn FnMut() -> bool>;
+
+impl Node {
+    fn start(name: &str, id: String, dir: PathBuf) -> Node {
+        let tls = Pki::prepare(&dir, "home", &subject(name), true).unwrap().tls().unwrap();
+        let access = Access::open(&dir, Some(&tls));
+        Node { name: name.to_owned(), id, dir, tls, access, is_up: true }
+    }
+
+    fn pki(&self) -> Pki {
+        Pki::open(&self.dir).unwrap()
+    }
+
+    /// Connects to the client port.
+    async fn connect(&self, cert_file: &Path, key_file: &Path) -> Option<Connection> {
+        let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
+        let options = TlsOptions { cert_file, key_file, trusts_all: true, ..TlsOptions::default() };
+        let (client, (near, far)) = (ClientTls::new(&options).ok()?, tokio::io::duplex(64 << 10));
+        let server = &self.tls.clients;
+        let (_, accepted) = tokio::join!(client.connect(near, "a"), server.accept(far, "", None));
+        let Verdict::Accepted(registration) = server.admit(&accepted?.stream, "") else {
+            return None;
+        };
+        let mut stream = registration.guard(tokio::io::repeat(0));
+        Some(Box::new(move || !matches!(stream.read_u8().now_or_never(), Some(Err(_)))))
+    }
+}
+
+/// A certificate and its key in the hands of the thief.
+struct Loot {
+    name: String,
+    cert: PathBuf,
+    key: PathBuf,
+    /// The key of its CA.
+    authority: String,
+    connections: Vec<(String, Connection)>,
+    /// The revocations that cover it, by their numbers.
+    revocations: BTreeSet<usize>,
+}
+
+/// A copy of the ledger, and the revocations and retired CAs that it must know.
+#[derive(Clone, Default)]
+struct Known {
+    ledger: Ledger,
+    revocations: BTreeSet<usize>,
+    retired: BTreeSet<String>,
+}
+
+struct World {
+    folder: TempDir,
+    random: u64,
+    count: usize,
+    nodes: Vec<Node>,
+    /// What each node has seen of the store, in the order of `nodes`.
+    seen: Vec<Known>,
+    /// The directories of former members.
+    former: Vec<PathBuf>,
+    store: Known,
+    snapshots: Vec<Known>,
+    copies: Vec<(PathBuf, Known)>,
+    loot: Vec<Loot>,
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        // Most of the time would be spent in syncs.
+        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let first = Node::start("a", "a".to_owned(), folder.path().join("a"));
+        World {
+            folder,
+            random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            count: 0,
+            nodes: vec![first],
+            seen: vec![Known::default()],
+            former: Vec::new(),
+            store: Known::default(),
+            snapshots: Vec::new(),
+            copies: Vec::new(),
+            loot: Vec::new(),
+        }
+    }
+
+    fn below(&mut self, bound: usize) -> usize {
+        self.random ^= self.random << 13;
+        self.random ^= self.random >> 7;
+        self.random ^= self.random << 17;
+        usize::try_from(self.random >> 40).unwrap() % bound
+    }
+
+    fn path(&mut self) -> PathBuf {
+        self.count += 1;
+        self.folder.path().join(self.count.to_string())
+    }
+
+    /// The work of `access/replicate.rs`, until nothing changes.
+    fn settle(&mut self) {
+        let ids: Vec<_> = self.nodes.iter().map(|node| node.id.clone()).collect();
+        loop {
+            let before = self.store.ledger.clone();
+            let key = self.nodes.iter().find_map(|node| node.access.new_key().unwrap());
+            for (node, seen) in self.nodes.iter().zip(&mut self.seen).filter(|it| it.0.is_up) {
+                let (access, owner, store) = (&node.access, subject(&node.name), &mut self.store);
+                access.update(|saved| saved.ledger.merge(store.ledger.clone())).unwrap();
+                key.iter().for_each(|key| drop(access.receive_key(key)));
+                access.renew_if_revoked(&owner).unwrap();
+                match access.follow_rotation(&owner, &node.id).unwrap() {
+                    Some(step) => access.report_step(step, &node.id, "url").unwrap(),
+                    None if ids.len() == 1 => access.replace_retired_ca("home", &owner).unwrap(),
+                    None => {}
+                }
+                access.update(|saved| saved.ledger.advance(&ids)).unwrap();
+                store.ledger = access.ledger();
+                let done = store.ledger.rotation.iter().filter(|it| it.phase == Phase::Done);
+                store.retired.extend(done.map(|it| super::Ca::parse(&it.old).unwrap().key));
+                store.retired.extend(seen.retired.clone());
+                store.revocations.extend(&seen.revocations);
+                *seen = store.clone();
+            }
+            if self.store.ledger == before {
+                return;
+            }
+        }
+    }
+
+    async fn steal(&mut self, name: String, cert: PathBuf, key: PathBuf, authority: String) {
+        let mut connections = Vec::new();
+        for node in self.nodes.iter().filter(|node| node.is_up) {
+            connections.extend(node.connect(&cert, &key).await.map(|it| (node.id.clone(), it)));
+        }
+        assert!(!connections.is_empty(), "new files of {name} work");
+        let revocations = BTreeSet::new();
+        self.loot.push(Loot { name, cert, key, authority, connections, revocations });
+    }
+
+    /// Copies the files of a node: the operator for a restore, and the thief.
+    async fn back_up(&mut self) {
+        let (dir, node) = (self.path(), &self.nodes[0]);
+        copy_certificates(&node.dir, &dir).unwrap();
+        self.copies.push((dir.clone(), self.seen[0].clone()));
+        let (name, authority) = (node.name.clone(), node.pki().ca().key.clone());
+        self.steal(name, dir.join("node.crt"), dir.join("node.key"), authority).await;
+    }
+
+    async fn issue(&mut self) {
+        let (name, cert, key) = (format!("client-{}", self.below(2)), self.path(), self.path());
+        let owner = Subject { hosts: Vec::new(), ..subject(&name) };
+        let new = NewClient::sign(&self.nodes[0].dir, &owner, None).unwrap();
+        fs::write(&cert, &new.certificate).unwrap();
+        fs::write(&key, &new.key).unwrap();
+        let record = new.record.clone();
+        self.nodes[0].access.update(|saved| saved.ledger.record(new.serial, record)).unwrap();
+        self.steal(name, cert, key, new.record.authority).await;
+    }
+
+    /// Changes the ledger so that the present certificates of a name are revoked.
+    fn revoke(&mut self, name: &str, change: impl FnOnce(&mut Ledger, i64)) {
+        self.count += 1;
+        let now = Timestamp::now().as_second();
+        self.nodes[0].access.update(|saved| change(&mut saved.ledger, now)).unwrap();
+        self.seen[0].revocations.insert(self.count);
+        let ledger = self.nodes[0].access.ledger();
+        for loot in self.loot.iter_mut().filter(|loot| loot.name == name) {
+            let facts = kat_wire::api::CertificateFacts::of_pem(&fs::read(&loot.cert).unwrap());
+            // Steps are faster than the clock, so one that a restore has undone may be dated later.
+            if super::identity::issued(&facts.unwrap()) <= now.max(ledger.issue_time(name, 0) - 1) {
+                loot.revocations.insert(self.count);
+            }
+        }
+    }
+
+    fn rotate(&mut self, finishes: bool) {
+        let access = &self.nodes[0].access;
+        let goes_on =
+            access.ledger().open_rotation().is_some() && access.new_key().unwrap().is_some();
+        if !goes_on && self.nodes.iter().all(|node| node.is_up) {
+            access.begin_rotation("home").unwrap();
+        }
+        self.settle();
+        let finish = |saved: &mut super::Saved| {
+            saved.ledger.rotation.iter_mut().for_each(|rotation| rotation.finishes |= finishes);
+        };
+        self.nodes[0].access.update(finish).unwrap();
+    }
+
+    /// Lets a node join, with the old files of a former member if there is one.
+    fn join(&mut self) {
+        let fresh = self.path();
+        let (dir, name) = (self.former.pop().unwrap_or(fresh), format!("node-{}", self.count));
+        let pki = self.nodes[0].pki();
+        let (authority, key) = (pki.authority().unwrap(), pki.authority_key().unwrap());
+        let new = NewNode::begin(&dir, &authority).unwrap();
+        let certificate = pki.sign_request(&new.request().unwrap(), &subject(&name)).unwrap();
+        new.write_key(&dir, &authority).unwrap();
+        new.write_certificate(&dir, &certificate, &key).unwrap();
+        self.nodes.push(Node::start(&name, name.clone(), dir));
+        self.seen.push(Known::default());
+    }
+
+    fn remove(&mut self, at: usize) {
+        let Node { name, id, dir, .. } = self.nodes.remove(at);
+        self.seen.remove(at);
+        self.former.push(dir);
+        self.revoke(&name, |ledger, now| {
+            let (at, spared) = (ledger.issue_time(&name, now), BTreeSet::new());
+            let name = name.clone();
+            ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous: false });
+        });
+    }
+
+    /// Replaces the cluster by one node with these files and this store.
+    fn replace(&mut self, name: &str, (dir, seen): (PathBuf, Known), store: Known) {
+        let others = self.nodes.drain(..).map(|node| node.dir).filter(|other| *other != dir);
+        self.former.extend(others);
+        self.count += 1;
+        self.nodes = vec![Node::start(name, format!("id-{}", self.count), dir)];
+        (self.seen, self.store) = (vec![seen], store);
+    }
+
+    async fn step(&mut self) {
+        let at = self.below(self.nodes.len());
+        let (name, own) = (self.nodes[at].name.clone(), self.nodes[at].dir.clone());
+        let own = (own, self.seen[at].clone());
+        // The first node is always up, and takes the commands.
+        if self.nodes[at].is_up {
+            self.nodes.swap(0, at);
+            self.seen.swap(0, at);
+        }
+        match self.below(20) {
+            0..3 => self.back_up().await,
+            3..5 => self.issue().await,
+            5..7 => self.revoke("client-0", |ledger, now| ledger.revoke("client-0", true, now)),
+            7..10 => self.rotate(true),
+            10 => self.rotate(false),
+            11..13 if self.nodes.len() < 3 => self.join(),
+            13 if at > 0 => self.remove(at),
+            11..16 if at > 0 => self.nodes[at].is_up ^= true,
+            16 => self.replace(&name, own.clone(), own.1),
+            17 | 18 if !self.snapshots.is_empty() && !self.copies.is_empty() => {
+                let (snapshot, copy) =
+                    (self.below(self.snapshots.len()), self.below(self.copies.len()));
+                let ((from, known), dir) = (self.copies[copy].clone(), self.path());
+                copy_certificates(&from, &dir).unwrap();
+                let files = if self.below(2) == 0 { own } else { (dir, known) };
+                self.replace(&name, files, self.snapshots[snapshot].clone());
+            }
+            _ => self.snapshots.push(self.store.clone()),
+        }
+        self.settle();
+    }
+
+    /// Returns how many stolen files are locked out.
+    async fn check(&mut self, context: &str) -> usize {
+        let mut locked_out = 0;
+        let up: Vec<_> = self.nodes.iter().filter(|node| node.is_up).collect();
+        for loot in &mut self.loot {
+            let is_rotated = self.store.retired.contains(&loot.authority);
+            if !is_rotated && loot.revocations.is_disjoint(&self.store.revocations) {
+                continue;
+            }
+            locked_out += 1;
+            let context = format!("{context}: {} in {}", loot.name, loot.key.display());
+            for node in &up {
+                let mut open = loot.connections.iter_mut().filter(|(id, _)| *id == node.id);
+                assert!(open.all(|(_, works)| !works()), "{context} stays connected");
+                assert!(node.connect(&loot.cert, &loot.key).await.is_none(), "{context} works");
+                let stolen = super::signer::hash_of_key(&loot.key);
+                assert!(!is_rotated || stolen != Some(node.pki().node_key()), "{context} is kept");
+            }
+        }
+        for node in &up {
+            assert!(!self.store.retired.contains(&node.pki().ca().key), "{context}: an old CA");
+            let [_, cert, key] = Pki::client_files(&node.dir);
+            assert!(node.connect(&cert, &key).await.is_some(), "{context}: a member is refused");
+        }
+        locked_out
+    }
+}
+
+#[tokio::test]
+async fn what_was_locked_out_stays_out() {
+    let mut locked_out = 0;
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        for step in 0..STEPS {
+            world.step().await;
+            locked_out += world.check(&format!("seed {seed}, step {step}")).await;
+        }
+    }
+    assert!(locked_out > 100, "the sequences lock something out: {locked_out}");
+}
+
+#[tokio::test]
+async fn a_key_that_an_older_version_has_kept_is_replaced_and_refused() {
+    let mut world = World::new(1);
+    let (dir, kept) = (world.nodes[0].dir.clone(), world.path());
+    copy_certificates(&dir, &kept).unwrap();
+    world.rotate(true);
+    world.settle();
+    // The files as release 0.2.0 leaves them: the old key, with a certificate of the new CA.
+    let old = NewNode::begin(&kept, &Pki::open(&kept).unwrap().authority().unwrap()).unwrap();
+    let shown = world.nodes[0].pki().sign_request(&old.request().unwrap(), &subject("a")).unwrap();
+    fs::write(kept.join("node.crt"), shown).unwrap();
+    let [_, cert, key] = Pki::client_files(&kept);
+    fs::copy(&cert, dir.join("node.crt")).unwrap();
+    fs::copy(&key, dir.join("node.key")).unwrap();
+    world.store.ledger.replaced_keys.clear();
+    world.nodes[0].access.update(|saved| saved.ledger.replaced_keys.clear()).unwrap();
+    let mut works = world.nodes[0].connect(&cert, &key).await.unwrap();
+    assert_eq!(world.store.ledger.kept_keys("a"), [old.id()]);
+
+    world.settle();
+    assert_ne!(world.nodes[0].pki().node_key(), old.id());
+    assert!(!works() && world.nodes[0].connect(&cert, &key).await.is_none());
+    assert_eq!(world.store.ledger.rotation.unwrap().step_of("a"), Some(Step::Dropped));
+}
+
+#[test]
+fn a_crash_between_the_new_key_and_its_certificate_is_repaired_at_the_start() {
+    let world = World::new(1);
+    let dir = &world.nodes[0].dir;
+    fs::write(dir.join("node.key"), rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    Pki::prepare(dir, "home", &subject("a"), false).unwrap().tls().unwrap();
+}
+
+#[test]
+fn only_an_endorsement_by_a_trusted_ca_makes_a_successor() {
+    let (mut world, stranger) = (World::new(1), World::new(2));
+    let trusted = |world: &World| world.nodes[0].pki().trusted().unwrap();
+    let first = trusted(&world);
+    // A client's certificate is signed by the CA too, for a key that its owner can make a CA of.
+    let owner = Subject { hosts: Vec::new(), ..subject("successor.kat.internal") };
+    let client = NewClient::sign(&world.nodes[0].dir, &owner, None).unwrap();
+    let key = rcgen::KeyPair::from_pem(&client.key).unwrap();
+    let forged = super::authority::Authority::create("a".into(), &key, Timestamp::now()).unwrap();
+    for _ in 0..2 {
+        world.rotate(true);
+        world.settle();
+    }
+    let mut successors = world.store.ledger.successors.clone();
+    successors.insert(forged, client.certificate);
+    let found = super::bundle::Bundle::parse(&descendants(first, &successors)).unwrap();
+    assert!(found.0.len() == 2 && found.find(&trusted(&world)[0].key).is_some());
+    assert_eq!(descendants(trusted(&stranger), &successors), "");
+}

@@ -1,0 +1,232 @@
+//! [`Ports`]: the listeners of a node, all bound before anything is written to disk.
+//!
+//! A port in use is the most frequent reason why a node does not start, so the error
+//! names the process that uses it, if the kernel shows it.
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+
+use rustix::net::sockopt::set_ip_freebind;
+use tokio::net::{TcpListener, TcpSocket};
+
+use crate::pki::NodeTls;
+use kat_proto::endpoint::Endpoint;
+use kat_server::config::Config;
+use kat_server::errors::{Kind, Report};
+use kat_server::member::Listeners;
+use kat_server::process::check_open_files;
+use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
+
+/// Connections that may wait for a listener that is not served yet.
+const WAITING_MAX: u32 = 1024;
+
+/// Bound ports. Connections wait until they are served.
+pub(super) struct Ports {
+    clients: Vec<Bound>,
+    peers: Vec<Bound>,
+    joining: Vec<Bound>,
+    metrics: Vec<Bound>,
+}
+
+struct Bound {
+    listener: Listener,
+    is_secure: bool,
+}
+
+/// The listeners of a node, with TLS where it is needed.
+pub(super) struct Served {
+    /// Those of its member.
+    pub(super) member: Listeners,
+    /// Those for nodes that join.
+    pub(super) joining: Vec<Listener>,
+}
+
+impl Ports {
+    /// Binds every port of a configuration.
+    pub(super) async fn bind(config: &Config) -> Result<Ports, Report> {
+        check_open_files()?;
+        Ports::bind_new(config, None).await
+    }
+
+    /// Binds the ports of a node that has moved, except those that it has had since its start.
+    pub(super) async fn bind_moved(config: &Config, start: &Config) -> Result<Ports, Report> {
+        Ports::bind_new(config, Some(start)).await
+    }
+
+    async fn bind_new(config: &Config, start: Option<&Config>) -> Result<Ports, Report> {
+        let mut bound = Vec::new();
+        if let Some(start) = start {
+            let urls = start.client_urls().into_iter().chain(start.peer_urls());
+            bound.extend(urls.filter_map(|url| url.socket_addr()));
+            bound.extend(start.metrics_address().into_iter().chain([start.api_address()]));
+        }
+        let new = |mut places: Vec<(SocketAddr, bool)>| {
+            places.retain(|(address, _)| !bound.contains(address));
+            places
+        };
+        let tcp = |urls: Vec<Endpoint>| -> Result<Vec<(SocketAddr, bool)>, Report> {
+            let address = |url: &Endpoint| {
+                let address = url.socket_addr().ok_or_else(|| {
+                    let fix = "use an http:// address on loopback";
+                    Report::usage(format!("{url}: unix sockets are not served yet"), fix)
+                });
+                address.map(|address| (address, url.is_secure))
+            };
+            urls.iter().map(address).collect()
+        };
+        let metrics = config.metrics_address().map(|address| (address, false));
+        Ok(Ports {
+            clients: bind_all(&new(tcp(config.client_urls())?), config).await?,
+            peers: bind_all(&new(tcp(config.peer_urls())?), config).await?,
+            joining: bind_all(&new(vec![(config.api_address(), true)]), config).await?,
+            metrics: bind_all(&new(Vec::from_iter(metrics)), config).await?,
+        })
+    }
+
+    /// Adds TLS. Without certificates, the ports that need them are closed.
+    pub(super) fn secure(self, tls: Option<&NodeTls>) -> Served {
+        Served {
+            member: Listeners {
+                clients: secure(self.clients, tls.map(|tls| &tls.clients)),
+                peers: secure(self.peers, tls.map(|tls| &tls.members)),
+                metrics: secure(self.metrics, None),
+            },
+            joining: secure(self.joining, tls.map(|tls| &tls.joining)),
+        }
+    }
+}
+
+fn secure(ports: Vec<Bound>, tls: Option<&Tls>) -> Vec<Listener> {
+    let secure = |Bound { listener, is_secure }| match (is_secure, tls) {
+        (false, _) => Some(listener),
+        (true, None) => None,
+        (true, Some(tls)) => Some(listener.with(ListenerConfig {
+            accepts_plain: false,
+            tls: Some(tls.clone()),
+            protocols: Protocols::All,
+        })),
+    };
+    ports.into_iter().filter_map(secure).collect()
+}
+
+/// Binds all addresses. A machine may have no IPv6 loopback address: that one is left
+/// out if there is another address.
+async fn bind_all(places: &[(SocketAddr, bool)], config: &Config) -> Result<Vec<Bound>, Report> {
+    let mut bound: Vec<Bound> = Vec::new();
+    for (at, (address, is_secure)) in places.iter().enumerate() {
+        if places[..at].iter().any(|(before, _)| before == address) {
+            continue;
+        }
+        // The network of this machine may come up later than the node.
+        let listener = match address.ip() == config.address.ip && !address.ip().is_loopback() {
+            true => bind_early(*address),
+            false => TcpListener::bind(address).await,
+        };
+        match listener {
+            Ok(listener) => {
+                bound.push(Bound { listener: listener.into(), is_secure: *is_secure });
+            }
+            Err(why) if is_absent(*address, &why) && places.len() > 1 => {
+                tracing::debug!(%address, "this machine does not have the address");
+            }
+            Err(why) => return Err(refused(*address, &why)),
+        }
+    }
+    Ok(bound)
+}
+
+/// Binds an address that this machine may not have yet.
+fn bind_early(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    // Without this option, an address that this machine lacks is refused below.
+    set_ip_freebind(&socket, true).ok();
+    socket.bind(address)?;
+    socket.listen(WAITING_MAX)
+}
+
+fn is_absent(address: SocketAddr, why: &io::Error) -> bool {
+    let kinds = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::Unsupported];
+    address.is_ipv6() && address.ip().is_loopback() && kinds.contains(&why.kind())
+}
+
+fn refused(address: SocketAddr, why: &io::Error) -> Report {
+    match why.kind() {
+        io::ErrorKind::PermissionDenied => {
+            let what = format!("this user may not listen on {address}");
+            let fix = "choose a port above 1023, or let the service have \
+                       AmbientCapabilities=CAP_NET_BIND_SERVICE";
+            Kind::NO_ACCESS.report(what, fix).because(why)
+        }
+        io::ErrorKind::AddrInUse => {
+            let port = address.port();
+            let (process, remedy) = match process_on(port) {
+                Some((id, name)) => {
+                    (format!("process {id} ({name})"), format!("stop that process: kill {id}"))
+                }
+                None => (
+                    "another process".to_owned(),
+                    format!("find that process, as root: ss -ltnp sport = :{port}"),
+                ),
+            };
+            let what = format!("Port-{port}-Free: {address} is in use by {process}");
+            let fix = format!("{remedy}\nor give a new cluster other ports: --port-offset N");
+            Kind::PORT_TAKEN.report(what, fix)
+        }
+        _ => {
+            let what = format!("cannot listen on {address}");
+            let fix = "correct the address or the port in cluster.kat";
+            Kind::PORT_TAKEN.report(what, fix).because(why)
+        }
+    }
+}
+
+/// Names the process that listens on a port, if this user may see it.
+fn process_on(port: u16) -> Option<(u32, String)> {
+    let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
+        fs::read_to_string(table).ok()?.lines().skip(1).find_map(|line| {
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            let (_, local) = columns.get(1)?.rsplit_once(':')?;
+            // State 0A is LISTEN.
+            let is_it = u16::from_str_radix(local, 16) == Ok(port) && columns.get(3) == Some(&"0A");
+            is_it.then(|| columns.get(9).map(|inode| format!("socket:[{inode}]"))).flatten()
+        })
+    })?;
+    for process in fs::read_dir("/proc").ok()?.flatten() {
+        let name = process.file_name().to_string_lossy().into_owned();
+        let Ok(number) = name.parse::<u32>() else { continue };
+        let Ok(files) = fs::read_dir(process.path().join("fd")) else { continue };
+        let mut links = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
+        if links.any(|link| link.as_os_str() == inode.as_str()) {
+            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
+            return Some((number, name.trim().to_owned()));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_server::config::{Inputs, Purpose, load};
+
+    #[test]
+    fn a_privileged_port_is_a_matter_of_permission() {
+        let address = "127.0.0.1:79".parse().unwrap();
+        assert_eq!(refused(address, &io::ErrorKind::PermissionDenied.into()).exit, 4);
+    }
+
+    #[tokio::test]
+    async fn a_port_in_use_is_reported_with_its_process() {
+        let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = first.local_addr().unwrap();
+        let environment = [("CONFIGURATION_DIRECTORY".to_owned(), "/dev/null".to_owned())].into();
+        let inputs = Inputs { purpose: Purpose::Look, environment, ..Inputs::default() };
+        let config = load(&inputs).unwrap();
+        let report = bind_all(&[(address, false)], &config).await.err().unwrap();
+        assert_eq!(report.exit, 7);
+        let me = format!("process {}", std::process::id());
+        assert!(report.what.contains(&me), "{}", report.what);
+    }
+}

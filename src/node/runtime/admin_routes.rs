@@ -1,0 +1,47 @@
+//! Serves the admin socket, with the routes that each feature provides.
+
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::access;
+use crate::admin::{link, listener};
+use crate::apply;
+use crate::backup;
+use crate::context::node::NodeContext;
+use crate::join;
+use crate::moves;
+use crate::status;
+use kat_wire::api::{ETCD_VERSION, serve_calls};
+
+fn routes() -> Router<NodeContext> {
+    let routes = Router::new().route("/version", get(version)).merge(apply::routes());
+    let routes = routes.merge(moves::for_commands());
+    let routes = routes.merge(access::for_admin());
+    routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
+}
+
+async fn version() -> Json<Value> {
+    Json(json!({"kat": env!("CARGO_PKG_VERSION"), "etcd": ETCD_VERSION}))
+}
+
+/// Serves the socket until the task is dropped.
+pub(crate) async fn serve(local: NodeContext) {
+    match listener(&local.paths.data_dir) {
+        Ok(listener) => {
+            if let Err(why) = link(&local.paths.data_dir, &local.paths.socket) {
+                let (path, why) = (local.paths.socket.display().to_string(), why.to_string());
+                tracing::warn!(event = "no_socket_link", path, why, "KAT_SOCKET has no effect");
+            }
+            let routes = routes().with_state(local);
+            // Some responses take long, such as a snapshot.
+            serve_calls(listener, routes, CancellationToken::new()).await;
+        }
+        // The store matters more than the commands.
+        Err(error) => {
+            let hint = "commands cannot connect to this node";
+            tracing::warn!(event = "no_admin_socket", what = error.what, hint, "no admin socket");
+        }
+    }
+}

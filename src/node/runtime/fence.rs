@@ -1,0 +1,150 @@
+//! Stops a node permanently once it learns that `recover` or `snapshot restore` has replaced its
+//! cluster. Otherwise a majority of the old nodes would take writes beside the new cluster.
+//!
+//! A node asks the members to which it has no connection. It believes only a response
+//!
+//! - from a peer URL in its own list of members, never a request that was sent to it;
+//! - over TLS, which takes a node certificate of the cluster's CA, or over loopback, where any
+//!   process can write to the store anyway;
+//! - that names this cluster or that member as replaced (`survivors.rs`). A node of another cluster
+//!   at the address, or a copy that was restored elsewhere, stops nothing.
+//!
+//! A revocation does not keep a node from asking. After a rotation in the new cluster, no handshake
+//! on the peer port succeeds; the node then asks on the join port beside it, and trusts the CAs
+//! that descend from its own.
+//!
+//! The node disconnects from raft at once, but answers on its peer port a little longer: old nodes
+//! that cannot reach the new cluster learn it from there.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::Uri;
+use tokio::time::sleep;
+
+use crate::access::SUCCESSORS;
+use crate::context::node::NodeContext;
+use crate::data_dir::lineage::record_replacement;
+use crate::data_dir::refusals::replaced;
+use crate::pki::{NODE_NAME, Pki, descendants};
+use crate::survivors::{Answer, ON_JOIN_PORT, PAGE};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_server::errors::Report;
+use kat_wire::api::{AgentClient, ClientTls};
+
+/// The pause between two rounds of requests; shorter than an election timeout.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The time that a member has to respond.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The time for which the other old nodes can ask; more than one of their rounds takes.
+const PASS_ON_FOR: Duration = Duration::from_secs(4);
+
+/// Runs a node until it ends, or until it learns that its cluster was replaced.
+pub(crate) async fn unless_replaced<T>(
+    local: NodeContext,
+    node: impl Future<Output = Result<T, Report>>,
+) -> Result<T, Report> {
+    tokio::select! {
+        outcome = node => outcome,
+        report = await_replacement(local) => Err(report),
+    }
+}
+
+/// Returns the reason to exit when the cluster was replaced. The member does not vote then.
+async fn await_replacement(local: NodeContext) -> Report {
+    let by = loop {
+        match ask_all(&local).await {
+            Some(by) => break by,
+            None => sleep(ASK_EVERY).await,
+        }
+    };
+    let data_dir = &local.paths.data_dir;
+    // First the file: a signal may end this task at any later point.
+    let recorded = record_replacement(data_dir, &by);
+    local.memory.note(|findings| findings.replaced_by = Some(by.clone()));
+    local.peers.stop().await;
+    let report = replaced(&by, data_dir);
+    tracing::error!(event = "cluster_replaced", by, hint = report.fix, "{}", report.what);
+    if let Err(Report { what, why, .. }) = recorded {
+        let text = "this node will not remember that its cluster was replaced: do not start it";
+        tracing::error!(event = "replacement_not_recorded", what, why, "{text}");
+    }
+    if local.replica.reader().members().len() > 2 {
+        sleep(PASS_ON_FOR).await;
+    }
+    report
+}
+
+/// Asks the members that are not connected, and returns the first proof of a replacement.
+async fn ask_all(local: &NodeContext) -> Option<String> {
+    let me = local.replica.identity().member.0;
+    let mut members = local.replica.reader().members();
+    members.retain(|it| it.id != me && local.peers.active_since(MemberId(it.id)).is_none());
+    let mut requests = FuturesUnordered::new();
+    for member in &members {
+        for url in member.peer_ur_ls.iter().filter(|url| is_authenticated(url)) {
+            requests.push(ask(local, member, url));
+        }
+    }
+    while let Some(answer) = requests.next().await {
+        if answer.is_some() {
+            return answer;
+        }
+    }
+    None
+}
+
+async fn ask(local: &NodeContext, member: &Member, url: &str) -> Option<String> {
+    let own = local.replica.identity();
+    let path = format!("{PAGE}{}?{}", own.cluster, own.member);
+    let body = match local.peers.read_route(url, &path, ANSWER_WITHIN).await {
+        // The kind of a failed handshake.
+        Err(why) if why.kind() == ErrorKind::InvalidData => ask_after_rotation(local, url).await,
+        answer => answer.ok()?,
+    };
+    Answer::parse(&body?, member).ok()?.replacement(member)
+}
+
+/// Asks the node beside a peer URL, if its CA descends from one that this node trusts.
+async fn ask_after_rotation(local: &NodeContext, peer_url: &str) -> Option<Bytes> {
+    let url = local.config.api_url_beside(peer_url)?.to_string();
+    let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;
+    let trusted = Pki::open(&local.paths.pki_dir).and_then(|pki| pki.trusted()).ok()?;
+    let later = descendants(trusted, &serde_json::from_slice(&successors).ok()?);
+    let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_NAME);
+    get(tls, &url, &format!("{ON_JOIN_PORT}{}", local.replica.identity().cluster)).await
+}
+
+async fn get(tls: ClientTls, url: &str, path: &str) -> Option<Bytes> {
+    let (status, body) = AgentClient::new(tls).ask(url, path, None, ANSWER_WITHIN).await.ok()?;
+    status.is_success().then_some(body)
+}
+
+/// Whether only a node of this cluster's CA, or a process of this machine, can serve a URL.
+fn is_authenticated(url: &str) -> bool {
+    let Ok(url) = url.parse::<Uri>() else { return false };
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    url.scheme_str() == Some("https")
+        || host == "localhost"
+        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_from_another_machine_is_not_believed() {
+        for url in ["https://192.0.2.1:2380", "http://127.0.0.1:2380", "http://[::1]:2380"] {
+            assert!(is_authenticated(url), "{url}");
+        }
+        for url in ["http://192.0.2.1:2380", "http://localhost.example:2380", ""] {
+            assert!(!is_authenticated(url), "{url}");
+        }
+    }
+}

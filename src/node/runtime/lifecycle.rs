@@ -1,0 +1,451 @@
+//! [`Node`]: runs a node with a member, from its first log line to its last.
+//!
+//! ```text
+//!   start: certificates ─ open the store ─ serve ─ publish the member ─ keys ─ election ─ ready
+//!   stop:  resign ─ hand over ─ finish open requests ─ flush the store ─ release the lock
+//! ```
+//!
+//! Leadership is given up first, so that no node stays leader that no longer answers.
+//! The store is closed last, so that every acknowledged write is flushed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sd_notify::NotifyState;
+
+use super::web_routes::web_routes;
+use super::{fence, tasks};
+use crate::context::location::Location;
+use crate::context::node::NodeContext;
+use crate::data_dir::lineage;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::refusals::{refused, removed, repair, with_repair};
+use crate::data_dir::remember::unusual_data_dir;
+use crate::data_dir::state_file::{Record, State, Step};
+use crate::election::{self, Election, Role};
+use crate::join::{self, Joining};
+use crate::keys::{self, Cluster};
+use crate::moves::{self};
+use crate::options::{api_options, history, quota, replica_options};
+use crate::pki::{Access, NodeTls};
+use crate::ports::{Ports, Served};
+use crate::{access, certificates, space};
+use kat_proto::endpoint::Endpoint;
+use kat_proto::ids::Revision;
+use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences};
+use kat_server::errors::{Failure, Report, store};
+use kat_server::log;
+use kat_server::member::{Lifecycle, Listeners, Lock, Member, Upkeep, open_blocking, transport};
+use kat_server::process::{Stop, notify, set_repair};
+use kat_wire::api::Exclusion;
+use kat_wire::state::{EtcdStore, StateStore};
+
+/// How long another member may take to take over the raft leadership.
+const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
+
+/// What the operator is told once the node is ready.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ready {
+    /// `metadata.name`.
+    pub cluster: String,
+    /// The cluster's UID.
+    pub uid: String,
+    /// The node's name.
+    pub node: String,
+    /// The URLs for clients.
+    pub client_urls: Vec<String>,
+    /// What other commands need as `--data-dir` to find this node, if anything.
+    pub data_dir: Option<PathBuf>,
+}
+
+/// Called once, when the node is ready.
+pub type OnReady = Box<dyn FnOnce(&Ready) + Send>;
+
+/// A node that is about to start: its listeners are bound and its lock is taken.
+pub(crate) struct Node {
+    /// What the configuration was made from, to read it again at SIGHUP.
+    pub(crate) inputs: Inputs,
+    pub(crate) config: Config,
+    pub(crate) paths: Paths,
+    pub(crate) record: Record,
+    pub(crate) ports: Ports,
+    pub(crate) lock: Lock,
+    /// What is left to do if the node is joining a cluster.
+    pub(crate) joining: Option<Arc<Joining>>,
+}
+
+/// Starts the log, with the notes on the configuration as its first lines.
+pub(crate) fn start_log(config: &Config, paths: &Paths) {
+    log::start(config.spec.log_format, &config.spec.log_level);
+    if let Some(source) = &config.source {
+        let path = source.display().to_string();
+        tracing::info!(event = "config_file", path, "Using configuration file");
+    }
+    for note in &config.notes {
+        tracing::info!(event = "config_note", "{note}");
+    }
+    if let Some(reason) = &paths.xdg_reason {
+        let data = paths.data_dir.display().to_string();
+        tracing::info!(event = "xdg_paths", data, reason, "Using user paths");
+    }
+    if !config.differences.is_empty() {
+        let differ = |each: &Difference| {
+            format!("{}: file {}, stored {}", each.field, each.file, each.stored)
+        };
+        let diff = config.differences.iter().map(differ).collect::<Vec<_>>().join("; ");
+        let hint = "kat-agent config print --show-origin   shows what is in effect";
+        let text = "the file differs from the store, whose values are in effect";
+        tracing::warn!(event = "config_differs", diff, hint, "{text}");
+    }
+}
+
+impl Node {
+    /// Runs the node until it is asked to stop, or is removed from its cluster.
+    pub(crate) async fn run(self, stop: &Stop, on_ready: OnReady) -> Result<(), Report> {
+        let begin = Instant::now();
+        let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
+        lineage::check_not_replaced(&paths.data_dir)?;
+        let tracker = Tracker::new(&config, inputs.last_address);
+        let (member, tls) = open(&config, &paths, &record).await?;
+        let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
+        let local = NodeContext {
+            config: Arc::new(config.clone()),
+            location: Arc::new(Location::new(&config)),
+            paths: Arc::new(paths.clone()),
+            replica: member.replica().clone(),
+            api: member.api().clone(),
+            has_unfinished_join: joining.is_none() && record.state == State::JoinInProgress,
+            peers: member.peers().clone(),
+            state: Arc::new(EtcdStore::over(&member.api().agent_channel())),
+            access: Arc::new(Access::open(&paths.pki_dir, tls.as_ref())),
+            memory: Arc::default(),
+            samples: Arc::default(),
+        };
+        access::prepare(&local);
+        let Listeners { clients, peers, metrics } = listeners;
+        let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
+        member.connect();
+        space::yield_to_snapshots(&local);
+        let lifecycle =
+            Lifecycle::start(member, lock, peers, metrics, &web_routes(&local), &upkeep);
+        let member = &lifecycle.member;
+        if let Some(joining) = joining {
+            if let Err(report) = joining.finish(member, &config, stop).await {
+                drop(local);
+                lifecycle.stop_serving().await;
+                // Its files are removed now.
+                member.peers().refuse_snapshots().await;
+                lifecycle.stop().await;
+                return Err(report);
+            }
+            record.state = State::Joined;
+            record.write(&paths.data_dir)?;
+        }
+        lifecycle.serve_clients(clients);
+        let environment = inputs.environment.clone();
+        tasks::start(&lifecycle, &local, inputs);
+        lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
+        for listener in for_new_nodes {
+            lifecycle.spawn(join::serve(local.clone(), listener));
+        }
+        let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
+        let serving = Serving {
+            environment,
+            config,
+            location: Arc::clone(&local.location),
+            paths,
+            record,
+            lifecycle: &lifecycle,
+            state,
+            stop,
+            begin,
+            seen: None,
+        };
+        let outcome = fence::unless_replaced(local, serving.run(on_ready)).await;
+        tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
+        lifecycle.stop_serving().await;
+        certificates::delete_if_removed(&directories);
+        tracing::info!(event = "shutdown", step = "4/4", "Shutting down: syncing and closing");
+        lifecycle.stop().await;
+        outcome
+    }
+}
+
+/// Opens the member of a node, and its certificates.
+async fn open(
+    config: &Config,
+    paths: &Paths,
+    record: &Record,
+) -> Result<(Member, Option<NodeTls>), Report> {
+    // It becomes one line of the log, in which three spaces end a command.
+    set_repair(repair(&paths.data_dir).replace('\n', "   "));
+    if !certificates::are_prepared(config, paths) {
+        // The member needs them to open, and a refused start changes no file.
+        on_member(paths, Member::check).await?;
+    }
+    let tls = certificates::prepare(config, paths, record);
+    let (options, api) = (replica_options(config, &paths.data_dir), api_options(config));
+    let others = tls.as_ref().map(|tls| tls.others.clone());
+    let open =
+        move |data_dir: &Path| Member::open(data_dir, &options, api, transport(others, None)?);
+    Ok((on_member(paths, open).await?, tls))
+}
+
+/// Runs work that blocks on the data directory, and adds the node's advice to a refusal.
+async fn on_member<T: Send + 'static>(
+    paths: &Paths,
+    work: impl FnOnce(&Path) -> Result<T, Report> + Send + 'static,
+) -> Result<T, Report> {
+    let data_dir = paths.data_dir.clone();
+    open_blocking(move || work(&data_dir))
+        .await
+        .map_err(|report| with_repair(report, &paths.data_dir))
+}
+
+/// A node whose member serves clients.
+struct Serving<'a> {
+    environment: BTreeMap<String, String>,
+    config: Config,
+    location: Arc<Location>,
+    paths: Paths,
+    record: Record,
+    lifecycle: &'a Lifecycle,
+    state: Arc<EtcdStore>,
+    stop: &'a Stop,
+    begin: Instant,
+    /// The revision at which the keys of the cluster were last complete.
+    seen: Option<Revision>,
+}
+
+impl Serving<'_> {
+    /// Takes part in the election until the node is asked to stop.
+    async fn run(mut self, on_ready: OnReady) -> Result<(), Report> {
+        let token = self.stop.token.clone();
+        let state = Arc::clone(&self.state);
+        let member = &self.lifecycle.member;
+        tokio::select! {
+            joined = self.join_cluster(&*state) => joined?,
+            removed = member.removed() => return self.on_removed(removed),
+            () = token.cancelled() => return Ok(()),
+        }
+        let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
+        let replica = Some(member.replica().clone());
+        let election = Election::enter(state.clone(), replica, &self.config.node_name, ttl);
+        notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
+        let outcome = tokio::select! {
+            outcome = self.keep_record(&election, &*state, on_ready) => outcome,
+            removed = member.removed() => self.on_removed(removed),
+            () = token.cancelled() => Ok(()),
+        };
+        election.shut_down().await;
+        // A disk that hangs would hold up the stop. The next start removes a stale key.
+        if self.record.election_key.take().is_some() && member.replica().stall().is_none() {
+            self.record.write(&self.paths.data_dir)?;
+        }
+        hand_over(self.lifecycle).await;
+        outcome
+    }
+
+    /// Records that the cluster has removed this node, so that it does not start again, or why
+    /// the other members refuse it, for `kat-agent status`.
+    fn on_removed(&mut self, outcome: Result<(), Exclusion>) -> Result<(), Report> {
+        let data_dir = &self.paths.data_dir;
+        if let Err(why) = outcome {
+            self.record.refused = Some(why);
+            self.record.write(data_dir)?;
+            return Err(refused(why, data_dir));
+        }
+        self.record.state = State::Removed;
+        self.record.election_key = None;
+        self.record.write(data_dir)?;
+        Err(removed(&self.record, data_dir))
+    }
+
+    /// Publishes the member, and brings the keys of the cluster and the record in line.
+    async fn join_cluster(&mut self, state: &dyn StateStore) -> Result<(), Report> {
+        let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
+        let client_urls = urls(self.config.advertised_client_urls());
+        let member = &self.lifecycle.member;
+        member.publish(&self.config.node_name, &client_urls).await?;
+        self.record.member_id = member.id().to_string();
+        self.record.refused = None;
+        let peer_urls = self.location.peer_urls();
+        moves::publish_peer_urls(member.replica(), &peer_urls).await;
+        self.record.members = member.replica().reader().members().len();
+        self.log_ready(&urls(self.config.client_urls()), &peer_urls);
+        if let Some(held) = self.record.election_key.take() {
+            election::remove_stale_key(state, &held).await;
+        }
+        if self.record.step < Step::Keys {
+            let found = keys::create(state, &self.cluster()).await;
+            let found = found.map_err(|why| store("store the cluster's keys", &why))?;
+            self.record.uid = found.uid;
+            self.record.cluster_name = found.stored.name;
+        }
+        self.sync_keys(state).await;
+        let is_voter = member.replica().reader().voters().contains(&member.id());
+        self.record.state = match self.record.state {
+            // The same `join` goes on with a learner.
+            State::JoinInProgress if !is_voter => State::JoinInProgress,
+            State::Joined | State::JoinInProgress => State::Joined,
+            _ => State::Initialised,
+        };
+        if self.record.state == State::Joined {
+            self.record.earlier = None;
+        }
+        self.record.step = self.record.step.max(Step::Keys);
+        self.record.write(&self.paths.data_dir)
+    }
+
+    /// The keys of the cluster, as the record has them.
+    fn cluster(&self) -> Cluster {
+        let Record { uid, cluster_name, cluster_config, .. } = self.record.clone();
+        Cluster { uid, stored: Stored { name: cluster_name, cluster_json: cluster_config } }
+    }
+
+    /// Restores keys of the cluster (`keys.rs`), and takes a new configuration from the store
+    /// into the record. Returns whether the record has changed.
+    async fn sync_keys(&mut self, state: &dyn StateStore) -> bool {
+        let is_leader = self.record.election_key.is_some();
+        let found = keys::restore(state, &self.cluster(), is_leader).await;
+        self.seen = found.as_ref().ok().map(|(_, revision)| *revision);
+        let newer = match found {
+            Ok((json, _)) => self.take_config(json),
+            Err(error) => {
+                tracing::warn!(event = "keys_unknown", %error, "cannot read the cluster's keys");
+                return false;
+            }
+        };
+        let has_changed = newer != self.record.newer_config;
+        if has_changed && let Some(newer) = &newer {
+            let changed = differences(&self.record.cluster_config, newer);
+            let fields = |effect| {
+                let fields = changed.iter().filter(|change| change.effect == effect);
+                fields.map(|change| change.field.as_str()).collect::<Vec<_>>().join(", ")
+            };
+            let (now, at_restart) = (fields(Effect::Now), fields(Effect::Restart));
+            let event = "config_changed";
+            tracing::info!(event, now, at_restart, "the configuration of the cluster has changed");
+        }
+        self.record.newer_config = newer;
+        has_changed
+    }
+
+    /// Applies what takes effect at once in a configuration from the store. Returns the
+    /// configuration if the node is to start with it next time, and not with the present one.
+    fn take_config(&self, json: String) -> Option<String> {
+        let spec = match Spec::from_cluster_json(&json) {
+            Ok(spec) => spec,
+            Err(why) => {
+                keys::log_unusable_config(&Failure::from(why).summary());
+                return None;
+            }
+        };
+        let reader = self.lifecycle.member.replica().reader();
+        let quota = quota(spec.store_quota_mib, &self.paths.data_dir);
+        let is_known = json == self.record.cluster_config;
+        if !is_known && quota <= reader.sizes().in_use {
+            keys::log_unusable_config("storeQuotaMiB: the store is larger than that");
+            return None;
+        }
+        reader.set_quota(quota);
+        (!is_known).then_some(json)
+    }
+
+    fn log_ready(&self, client_urls: &[String], peer_urls: &[String]) {
+        let (member, client, peer) =
+            (self.lifecycle.member.id().to_string(), client_urls.join(","), peer_urls.join(","));
+        let took = format!("{}ms", self.begin.elapsed().as_millis());
+        let event = "store_ready";
+        tracing::info!(event, member, client, peer, took, "Successfully initialized etcd");
+        if self.config.client_urls().iter().any(|url| !url.is_secure) {
+            let hint = "keep other users off this machine, or set tls.clientTLS: always";
+            let text = "any local user can read and write the store: loopback is plaintext";
+            tracing::warn!(event = "plaintext_loopback", hint, "{text}");
+        }
+    }
+
+    /// Updates the record when the election or the keys of the cluster change. It returns
+    /// only with an error.
+    async fn keep_record(
+        &mut self,
+        election: &Election,
+        state: &dyn StateStore,
+        on_ready: OnReady,
+    ) -> Result<(), Report> {
+        let mut role = election.role();
+        let mut on_ready = Some(on_ready);
+        let replica = self.lifecycle.member.replica();
+        let mut members = replica.reader().members();
+        let mut moves = self.location.subscribe();
+        moves.mark_changed();
+        loop {
+            let now = role.borrow_and_update().clone();
+            let key = match &now {
+                Role::Leader(held) => Some(held.clone()),
+                Role::Unknown | Role::Observer(_) => None,
+            };
+            let is_taking_part = now != Role::Unknown;
+            if key != self.record.election_key || is_taking_part && self.record.step < Step::Ready {
+                self.record.election_key = key;
+                self.record.step = if is_taking_part { Step::Ready } else { self.record.step };
+                if self.record.election_key.is_some() {
+                    // Values may have changed while no node was the leader.
+                    self.sync_keys(state).await;
+                }
+                self.record.write(&self.paths.data_dir)?;
+            }
+            if is_taking_part && let Some(on_ready) = on_ready.take() {
+                on_ready(&self.ready());
+            }
+            tokio::select! {
+                changed = role.changed() => if changed.is_err() {
+                    return std::future::pending().await;
+                },
+                () = keys::changed(state, self.seen) => if self.sync_keys(state).await {
+                    self.record.write(&self.paths.data_dir)?;
+                },
+                Ok(()) = moves.changed() => {
+                    let ip = self.location.config().address.ip;
+                    if self.record.address.replace(ip) != Some(ip) {
+                        self.record.write(&self.paths.data_dir)?;
+                    }
+                },
+                now = replica.members_changed(&members) => {
+                    let Some(now) = now else {
+                        // The store has stopped.
+                        return std::future::pending().await;
+                    };
+                    self.record.members = now.len();
+                    self.record.write(&self.paths.data_dir)?;
+                    members = now;
+                },
+            }
+        }
+    }
+
+    fn ready(&self) -> Ready {
+        Ready {
+            cluster: self.record.cluster_name.clone(),
+            uid: self.record.uid.clone(),
+            node: self.record.node_name.clone(),
+            client_urls: self.config.client_urls().iter().map(Endpoint::to_string).collect(),
+            data_dir: unusual_data_dir(&self.paths.data_dir, &self.environment),
+        }
+    }
+}
+
+/// Lets another voter lead the raft group, so that the others need not elect one.
+async fn hand_over(lifecycle: &Lifecycle) {
+    let is_alone = lifecycle.member.replica().reader().voters().len() <= 1;
+    let text = match is_alone {
+        true => "no other voter takes over the raft leader role",
+        false => "handing over the raft leader role",
+    };
+    tracing::info!(event = "shutdown", step = "2/4", "Shutting down: {text}");
+    if !is_alone && !lifecycle.hand_over(HAND_OVER_WITHIN).await {
+        tracing::warn!("no other member has taken over the raft leadership in time");
+    }
+}

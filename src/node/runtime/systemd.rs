@@ -1,0 +1,64 @@
+//! Reports a running node to the service manager (systemd).
+//!
+//! A node that cannot serve counts as started after a while, so that `systemctl start` returns: it
+//! answers commands, and the service manager may start other services, or other nodes, only then.
+//! `systemctl status` shows the summary of `kat-agent status` unless that is OK. The watchdog is
+//! fed while the raft loop answers and the member is not stuck.
+
+use std::time::Duration;
+
+use sd_notify::{NotifyState, watchdog_enabled};
+use tokio::time::{sleep, timeout};
+
+use crate::context::node::NodeContext;
+use kat_core::replica::Replica;
+use kat_server::log::printable;
+use kat_server::process::notify;
+
+/// The seconds for which the service manager waits at most, such as for a quorum or a snapshot.
+const START_SECONDS_MAX: u64 = 60;
+/// The same for a node that has a raft leader, and receives no snapshot.
+const CATCH_UP_SECONDS_MAX: u64 = 10;
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Reports a node to the service manager. The node itself reports when it serves.
+pub(crate) async fn report(local: NodeContext) {
+    tokio::join!(report_state(&local), feed_watchdog(&local.replica));
+}
+
+async fn report_state(local: &NodeContext) {
+    let (replica, mut seconds_with_leader) = (&local.replica, 0);
+    while local.memory.up_seconds() < START_SECONDS_MAX
+        && seconds_with_leader < CATCH_UP_SECONDS_MAX
+    {
+        sleep(CHECK_EVERY).await;
+        let is_importing = replica.counters().imports.get() > 0;
+        seconds_with_leader += u64::from(replica.status().leader.is_some() && !is_importing);
+    }
+    // If the node has reported this already, the repetition has no effect.
+    notify(&[NotifyState::Ready]);
+    let mut reported = None;
+    loop {
+        let complaint = local.memory.findings().complaint;
+        if reported.as_ref() != Some(&complaint) {
+            notify(&[NotifyState::Status(&printable(complaint.as_deref().unwrap_or("serving")))]);
+            reported = Some(complaint);
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Does nothing unless the service has a watchdog.
+async fn feed_watchdog(replica: &Replica) {
+    let Some(limit) = watchdog_enabled().filter(|limit| !limit.is_zero()) else { return };
+    loop {
+        // The driver of raft answers this between two of its turns.
+        if timeout(limit, replica.matched()).await.is_ok() && replica.stall().is_none() {
+            notify(&[NotifyState::Watchdog]);
+            sleep(limit / 3).await;
+        } else {
+            // Two short stalls at two checks must not add up to the limit.
+            sleep(CHECK_EVERY.min(limit / 3)).await;
+        }
+    }
+}

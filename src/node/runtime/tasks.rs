@@ -1,0 +1,28 @@
+//! The background tasks of a node. Each feature implements its own.
+
+use super::{admin_routes, reload, systemd};
+use crate::context::node::NodeContext;
+use crate::context::samples;
+use crate::{access, backup, certificates, join, moves, space, status};
+use kat_server::config::Inputs;
+use kat_server::member::{Lifecycle, watch_health};
+
+/// Starts the tasks. They end when the member stops serving.
+pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) {
+    lifecycle.spawn(moves::search(local.clone()));
+    lifecycle.spawn(moves::publish(local.clone()));
+    lifecycle.spawn(reload::reload_on_signal(inputs));
+    lifecycle.spawn(watch_health(local.replica.clone(), space::FULL_STORE_HINT));
+    lifecycle.spawn(status::log_on_signal(local.clone()));
+    lifecycle.spawn(status::run(local.clone()));
+    lifecycle.spawn(admin_routes::serve(local.clone()));
+    lifecycle.spawn(backup::run(local.clone()));
+    lifecycle.spawn(systemd::report(local.clone()));
+    lifecycle.spawn(certificates::keep(local.clone()));
+    lifecycle.spawn(access::run(local.clone()));
+    lifecycle.spawn(join::run(local.clone()));
+    lifecycle.spawn(space::run(local.clone()));
+    if local.config.metrics_address().is_some() {
+        lifecycle.spawn(samples::run(local.replica.clone(), local.samples.clone()));
+    }
+}

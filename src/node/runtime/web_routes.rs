@@ -1,0 +1,20 @@
+//! Collects the HTTP routes that the features add to a node's other listeners.
+//!
+//! The routes on the metrics listener are for local browsers; the API checks host and origin as it
+//! does for its own routes. They are omitted if the listener is reachable from other machines.
+
+use crate::context::node::NodeContext;
+use crate::{access, dashboard, moves, status, survivors};
+use kat_server::member::Routes;
+
+/// The routes of a node.
+pub(crate) fn web_routes(local: &NodeContext) -> Routes {
+    Routes {
+        local: dashboard::routes().with_state(local.clone()),
+        peers: status::for_members()
+            .merge(moves::for_members())
+            .merge(access::for_members())
+            .merge(survivors::for_members())
+            .with_state(local.clone()),
+    }
+}

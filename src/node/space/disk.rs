@@ -1,0 +1,222 @@
+//! [`Disk`]: the file system that holds the store, and the reserve file on it.
+//!
+//! On a full disk nothing can be deleted: a deletion is an entry in the raft log. So a node
+//! keeps a file of 64 MiB, and removes it when the disk is nearly full. There is room for
+//! deletions and compactions then, while other writes are refused.
+//!
+//! | available | reserve | outcome |
+//! |---|---|---|
+//! | less than half of the reserve's size | there or not | it is released; the disk is short |
+//! | in between | - | as before |
+//! | at least 1.6 times that, for 5 s | missing | it is created; the disk is not short |
+//! | at least twice that | missing | the same, at once |
+//!
+//! The third limit is low, so that a disk recovers when another program has filled it and gives the
+//! space back: the released reserve is all that is free then beyond what was free before. Once the
+//! reserve is made, 0.6 times its size is left, which is more than the first limit. But while the
+//! store itself writes much, its compactions free as much for a moment, and need it again.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+
+use crate::context::facts::DiskSpace;
+use kat_server::member::RESERVE;
+
+/// The size of the reserve file; on a small file system it is a third of that.
+pub(super) const RESERVE_BYTES: u64 = 64 << 20;
+
+/// How many checks in a row must find enough space: ten take a second on such a disk.
+const CALM_CHECKS: u32 = 50;
+
+/// The disk of a node.
+pub(super) struct Disk {
+    directory: PathBuf,
+    /// The size of the reserve.
+    reserve_bytes: u64,
+    /// Whether a reserve can be made at all.
+    can_reserve: bool,
+    is_short: bool,
+    /// How many checks in a row have found enough space.
+    calm_checks: u32,
+}
+
+/// Returns the size of a file system, and the bytes that this user can still write. Some FUSE
+/// mounts report no blocks at all, which is an error here and does not mean full.
+pub(in super::super) fn measure(directory: &Path) -> io::Result<(u64, u64)> {
+    let found = statvfs(directory)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    match bytes(found.f_blocks) {
+        0 => Err(io::Error::other("the file system does not report its size")),
+        size => Ok((size, bytes(found.f_bavail))),
+    }
+}
+
+/// Tells whether two directories are on one file system, or will be when they are created.
+pub(in super::super) fn are_on_one_disk(first: &Path, second: &Path) -> bool {
+    let device = |path: &Path| path.ancestors().find_map(|at| Some(fs::metadata(at).ok()?.dev()));
+    device(first) == device(second)
+}
+
+/// Returns the size of the reserve; 0 if there is none.
+pub(super) fn reserved(data_dir: &Path) -> u64 {
+    fs::metadata(data_dir.join(RESERVE)).map_or(0, |found| found.len())
+}
+
+/// Releases the reserve if the disk is full, so that a node can start. The caller knows that
+/// no node runs in the directory.
+pub(in super::super) fn make_room(data_dir: &Path) {
+    // An error shows again when the store is opened.
+    let Ok(mut disk) = Disk::of(data_dir) else { return };
+    if let Ok((_, available)) = measure(data_dir)
+        && available < disk.reserve_bytes / 2
+    {
+        disk.release();
+    }
+}
+
+/// Removes the reserve, if there is one.
+pub(in super::super) fn remove_reserve(data_dir: &Path) -> io::Result<()> {
+    match fs::remove_file(data_dir.join(RESERVE)) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+impl Disk {
+    /// The disk of a data directory. It is short until there is a reserve.
+    pub(super) fn of(data_dir: &Path) -> io::Result<Disk> {
+        let (size, _) = measure(data_dir)?;
+        let mut disk = Disk {
+            directory: data_dir.to_owned(),
+            reserve_bytes: RESERVE_BYTES.min(size / 3),
+            can_reserve: true,
+            is_short: false,
+            calm_checks: 0,
+        };
+        disk.is_short = !disk.has_reserve();
+        Ok(disk)
+    }
+
+    /// Measures the free space, and releases the reserve or, if it may, creates it.
+    pub(super) fn check(&mut self, may_reserve: bool) -> io::Result<DiskSpace> {
+        let (_, available) = measure(&self.directory)?;
+        let is_enough = available >= self.reserve_bytes / 5 * 8;
+        self.calm_checks = if is_enough { self.calm_checks.saturating_add(1) } else { 0 };
+        if available < self.reserve_bytes / 2 {
+            self.release();
+            self.is_short = true;
+        } else if available / 2 >= self.reserve_bytes || self.calm_checks >= CALM_CHECKS {
+            self.is_short = false;
+            if may_reserve && self.can_reserve && !self.has_reserve() {
+                self.create();
+            }
+        }
+        Ok(DiskSpace { free_bytes: available, is_short: self.is_short })
+    }
+
+    /// Whether there is a whole reserve: one that was interrupted is shorter.
+    fn has_reserve(&self) -> bool {
+        reserved(&self.directory) >= self.reserve_bytes
+    }
+
+    fn release(&mut self) {
+        let path = self.directory.join(RESERVE);
+        match fs::remove_file(&path) {
+            Ok(()) => {
+                let (event, path) = ("reserve_released", path.display().to_string());
+                tracing::info!(event, path, "the disk is full: released the reserve");
+            }
+            Err(why) if why.kind() == io::ErrorKind::NotFound => {}
+            Err(why) => {
+                let path = path.display().to_string();
+                tracing::warn!(event = "reserve", path, %why, "cannot remove the reserve");
+            }
+        }
+    }
+
+    fn create(&mut self) {
+        let path = self.directory.join(RESERVE);
+        let allocate = || {
+            let mut options = File::options();
+            let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+            // Unlike a longer length alone, this takes blocks.
+            match fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => fill(&file, self.reserve_bytes),
+                allocated => Ok(allocated?),
+            }
+        };
+        if let Err(why) = allocate() {
+            fs::remove_file(&path).ok();
+            if why.kind() == io::ErrorKind::StorageFull && self.calm_checks < CALM_CHECKS {
+                // Another writer has taken the space since it was measured.
+                return;
+            }
+            self.can_reserve = false;
+            let (event, path) = ("no_reserve", path.display().to_string());
+            let hint = "if the disk is full, delete other files on it";
+            tracing::warn!(event, path, %why, hint, "no space can be reserved for deletions");
+        }
+    }
+}
+
+/// Writes a reserve where fallocate(2) is missing, as on ZFS and NFS 3. The bytes are random,
+/// because such a file system may compress zeros.
+fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
+    let mut chunk = vec![0; 1 << 20];
+    for _ in 0..bytes.div_ceil(chunk.len() as u64) {
+        getrandom::fill(&mut chunk).map_err(|why| io::Error::other(why.to_string()))?;
+        file.write_all(&chunk)?;
+    }
+    file.sync_data()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserve_takes_blocks_and_is_released_when_the_disk_is_full() {
+        let folder = tempfile::tempdir().unwrap();
+        let reserve = folder.path().join(RESERVE);
+        let mut disk = Disk::of(folder.path()).unwrap();
+        assert!(disk.is_short, "there is no reserve yet");
+        fs::write(&reserve, "interrupted").unwrap();
+        disk.reserve_bytes = 1 << 20;
+        assert!(!disk.check(true).unwrap().is_short);
+        let blocks = fs::metadata(&reserve).unwrap().blocks();
+        assert!(blocks * 512 >= 1 << 20, "{blocks}");
+        assert!(disk.has_reserve());
+
+        disk.reserve_bytes = u64::MAX / 2;
+        assert!(disk.check(true).unwrap().is_short);
+        assert!(!reserve.exists());
+        // It stays short while there is no room for another reserve.
+        disk.reserve_bytes = measure(folder.path()).unwrap().1;
+        assert!(disk.check(true).unwrap().is_short);
+        disk.reserve_bytes = 1 << 20;
+        assert!(!disk.check(true).unwrap().is_short);
+        assert!(disk.has_reserve());
+        remove_reserve(folder.path()).unwrap();
+        assert!(!reserve.exists() && remove_reserve(folder.path()).is_ok());
+    }
+
+    #[test]
+    fn a_disk_recovers_when_a_little_more_than_its_reserve_is_free() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut disk = Disk::of(folder.path()).unwrap();
+        // This test takes no space.
+        disk.can_reserve = false;
+        let available = measure(folder.path()).unwrap().1;
+        disk.reserve_bytes = available / 14 * 10;
+        assert!(disk.check(true).unwrap().is_short, "1.4 times the reserve is free");
+        disk.reserve_bytes = available / 18 * 10;
+        assert!(disk.check(true).unwrap().is_short, "1.8 times the reserve is free for a moment");
+        let last = (1..CALM_CHECKS).map(|_| disk.check(true).unwrap().is_short).last();
+        assert_eq!(last, Some(false), "it stays free");
+    }
+}

@@ -1,0 +1,119 @@
+//! The quota of a store for which none is configured.
+//!
+//! A member that has fallen behind receives a whole store beside its old one, and keeps its newest
+//! backup. So the disk must hold two copies of the store, or three if the backups are on it, and
+//! the raft log. The quota is the size at which they just fit.
+//!
+//! Earlier versions allowed 80% of the disk. A store that is too large for the lower quota keeps
+//! that one, because it would refuse writes otherwise, and the status warns. Once the store is
+//! small enough, the lower quota is recorded in a file, and stays.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::disk::{are_on_one_disk, measure};
+use crate::context::node::NodeContext;
+use kat_server::config::Spec;
+use kat_server::member::MEMBER;
+
+/// The part of its quota that a store may use without a warning, in percent.
+pub(in super::super) const SIZE_PERCENT_MAX: i64 = 80;
+
+/// The file with the number of copies, in the directory of the member.
+const COPIES: &str = "quota-copies";
+/// The least quota that is chosen for a file system.
+const QUOTA_MIN: u64 = 16 << 20;
+/// Space for the raft log and for files that the engine rewrites. A small disk gives 3/8 of its
+/// size instead, and a large one a fifth.
+const HEADROOM_BYTES: u64 = 512 << 20;
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Returns the default quota. Without an answer from the file system there is no limit.
+pub(in super::super) fn share(data_dir: &Path) -> u64 {
+    disk_size(data_dir).map_or(u64::MAX, |size| quota(size, recorded(data_dir)))
+}
+
+fn disk_size(data_dir: &Path) -> io::Result<u64> {
+    let (size, _) = measure(&data_dir.join(MEMBER)).or_else(|_missing| measure(data_dir))?;
+    Ok(size)
+}
+
+/// The quota on a disk that holds this many copies; `None` is the rule of earlier versions.
+fn quota(disk_bytes: u64, copies: Option<u64>) -> u64 {
+    let headroom = (disk_bytes / 8 * 3).min(HEADROOM_BYTES).max(disk_bytes / 5);
+    copies.map_or(disk_bytes / 5 * 4, |copies| (disk_bytes - headroom) / copies).max(QUOTA_MIN)
+}
+
+fn recorded(data_dir: &Path) -> Option<u64> {
+    let text = fs::read_to_string(data_dir.join(MEMBER).join(COPIES)).ok()?;
+    text.trim().parse().ok().filter(|copies| *copies > 0)
+}
+
+/// Lowers the default quota as soon as the store allows it. It never returns.
+pub(super) async fn keep(local: &NodeContext) {
+    let paths = local.paths.clone();
+    // The disk of backups may not answer.
+    let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
+    let Ok(has_backups) = tokio::task::spawn_blocking(look).await else { return };
+    let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
+    let (data_dir, reader) = (&local.paths.data_dir, local.replica.reader());
+    let Ok(size) = disk_size(data_dir) else { return };
+    let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
+    let defaults = [None, Some(2), Some(3)].map(signed);
+    let fits = || reader.sizes().in_use < signed(Some(copies)) / 100 * SIZE_PERCENT_MAX;
+    let mut current = recorded(data_dir);
+    loop {
+        let is_higher = current.is_some_and(|current| current > copies);
+        // The store of the cluster counts: this member may be far behind.
+        if current != Some(copies)
+            && (is_higher || fits() && local.replica.linearize().await.is_ok() && fits())
+        {
+            // The quota counts space that was needed once, until the store has settled.
+            if reader.sizes().total >= signed(Some(copies)) / 100 * SIZE_PERCENT_MAX {
+                local.replica.settle().await;
+            }
+            current = Some(copies);
+            if let Err(why) = fs::write(data_dir.join(MEMBER).join(COPIES), format!("{copies}\n")) {
+                tracing::debug!(%why, "cannot record the default quota");
+            }
+        }
+        // A quota that is no default was configured a moment ago: the record follows.
+        let in_effect = reader.sizes().quota;
+        if in_effect != signed(current) && defaults.contains(&in_effect) && is_default(local) {
+            reader.set_quota(signed(current));
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Tells whether `storeQuotaMiB` is 0 in the newest configuration.
+fn is_default(local: &NodeContext) -> bool {
+    let Ok(record) = local.record() else { return false };
+    let json = record.newer_config.unwrap_or(record.cluster_config);
+    Spec::from_cluster_json(&json).is_ok_and(|spec| spec.store_quota_mib == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_wire::api::Transport;
+
+    #[test]
+    fn a_store_at_its_quota_fits_beside_the_other_copies() {
+        for disk in (8..30).map(|power| 1_u64 << (20 + power)).flat_map(|it| [it, it / 2 * 3]) {
+            for copies in [2, 3] {
+                let store = quota(disk, Some(copies));
+                let free = disk - (copies - 1) * store;
+                // The raft log keeps up to a quarter of the free space, and a write-ahead log.
+                let log = (free / 5).min(256 << 20) + (32 << 20);
+                assert!(Transport::largest_snapshot(free - log) >= store, "{disk} {copies}");
+            }
+        }
+        assert_eq!([Some(2), Some(3), None].map(|it| quota(30 << 30, it) >> 30), [12, 8, 24]);
+        assert_eq!(quota(1 << 20, Some(3)), QUOTA_MIN);
+    }
+}

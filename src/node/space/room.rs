@@ -1,0 +1,87 @@
+//! Makes room for a snapshot from the raft leader, and measures how large one could be.
+//!
+//! The reserve gives way first, because nothing is lost with it, and then old backups. They also
+//! give way to a store that grows, but not to other programs: one that fills the disk would take
+//! all history, and then the space that was freed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::disk::{RESERVE_BYTES, measure, remove_reserve, reserved};
+use crate::backup::{reclaim, reclaimable};
+use crate::context::node::NodeContext;
+use crate::data_dir::paths::Paths;
+use kat_server::config::Config;
+use kat_server::member::MEMBER;
+use kat_wire::api::Transport;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Checks between two looks at the backups, while the disk has much space.
+const CHECKS_PER_LOOK: u32 = 10;
+/// Old backups give way to a growing store when less than this is free.
+const LOW_BYTES: u64 = RESERVE_BYTES;
+/// The least growth for which they do.
+const GROWTH_BYTES_MIN: u64 = 8 << 20;
+
+/// Lets snapshots that arrive from now on take the space of the reserve and of old backups.
+pub(in super::super) fn yield_to_snapshots(local: &NodeContext) {
+    // The transport keeps the function, which therefore must not keep the transport.
+    let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
+    let is_space_held = Mutex::new(false);
+    local.peers.on_short_disk(move |needed| {
+        // An earlier call may still wait for the disk of backups.
+        let Some(mut is_space_held) = is_space_held.try_lock() else { return };
+        if remove_reserve(&paths.data_dir).is_ok() {
+            delete_backups(&config, &paths, needed, &mut is_space_held);
+        }
+    });
+}
+
+/// Deletes old backups, if `needed` bytes are free then.
+fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &mut bool) {
+    let missing = || Ok(needed.saturating_sub(measure(&paths.data_dir.join(MEMBER))?.1));
+    if let Err(why) = reclaim(paths, &config.spec, missing, is_space_held) {
+        tracing::debug!(%why, "cannot delete old backups");
+    }
+}
+
+/// Publishes the size of the largest snapshot that fits, and makes room for a growing store. It
+/// never returns.
+pub(super) async fn watch(local: &NodeContext) {
+    let in_use = || local.replica.reader().sizes().in_use.unsigned_abs();
+    let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
+    for check in 0_u32.. {
+        let Ok((_, free)) = measure(&local.paths.data_dir.join(MEMBER)) else { return };
+        let store = in_use();
+        smallest = smallest.min(store);
+        let grown = Some(store - smallest).filter(|it| free < LOW_BYTES && *it >= GROWTH_BYTES_MIN);
+        let room = |backups| free + reserved(&local.paths.data_dir) + backups;
+        if check.is_multiple_of(CHECKS_PER_LOOK) || room(0) < 4 * store || grown.is_some() {
+            let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
+            let look = move || {
+                if let Some(grown) = grown {
+                    let needed = free + grown.min(LOW_BYTES);
+                    delete_backups(&config, &paths, needed, &mut is_space_held);
+                }
+                (reclaimable(&paths), is_space_held)
+            };
+            let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
+            (backups, is_space_held) = found;
+        }
+        if grown.is_some() {
+            smallest = store;
+        } else if !local.peers.is_receiving_snapshot() {
+            publish(local, Transport::largest_snapshot(room(backups)));
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+fn publish(local: &NodeContext, bytes: u64) {
+    local.memory.note(|findings| findings.snapshot_room_bytes = Some(bytes));
+    let help = "Size of the largest snapshot for which the disk has space.";
+    local.api.export("kat_snapshot_room_bytes", help, i64::try_from(bytes).unwrap_or(i64::MAX));
+}

@@ -1,0 +1,76 @@
+//! The CA in the status: what a node says about it, and the problems that follow.
+
+use jiff::Timestamp;
+
+use crate::context::facts::AuthorityFacts;
+use kat_server::units::duration;
+
+const DAY: i64 = 24 * 3600;
+/// The end of a CA is mentioned a year before, and is a fault for the last 90 days: every client
+/// needs new files.
+const NOTICE_SECONDS: i64 = 365 * DAY;
+const FAULT_SECONDS: i64 = 90 * DAY;
+
+/// How serious a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Notice,
+    Fault,
+    Outage,
+}
+
+/// The findings about the CA, from the nodes by name: each with its text and its fix.
+pub(super) fn findings(
+    nodes: &[(&str, &AuthorityFacts)],
+    now: Timestamp,
+) -> Vec<(Urgency, String, String)> {
+    let mut found = Vec::new();
+    let mut add = |urgency, text: String, fix: &str| found.push((urgency, text, fix.to_owned()));
+    let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
+    let first_end = nodes.iter().filter_map(|(_, facts)| facts.ends).min();
+    if let Some(left) = first_end.map(|end| end.as_second() - now.as_second()) {
+        let time = duration(left.unsigned_abs());
+        let expires = format!("the CA expires in {time}");
+        match left {
+            ..0 => {
+                let text = format!("the CA expired {time} ago, and no TLS connection works");
+                add(Urgency::Outage, text, "check the clock, and restart the node: it renews it");
+            }
+            0..FAULT_SECONDS => add(Urgency::Fault, expires, rotate),
+            FAULT_SECONDS..NOTICE_SECONDS => add(Urgency::Notice, expires, rotate),
+            _ => {}
+        }
+    }
+    if nodes.iter().any(|(_, facts)| facts.is_renewed) {
+        let text = "the CA had expired or was not yet valid, and the nodes have renewed it: \
+                    clients with the old ca.crt cannot connect";
+        let fix = "give them the ca.crt of a node; to clear this notice: kat-agent cert rotate-ca";
+        add(Urgency::Notice, text.to_owned(), fix);
+    }
+    if nodes.iter().any(|(_, facts)| facts.is_rotating) {
+        let text = "a rotation of the CA is not complete, and the old CA is still trusted";
+        add(Urgency::Notice, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
+    }
+    for (name, facts) in nodes {
+        if let Some((what, fix)) = &facts.failure {
+            add(Urgency::Fault, format!("certificates of {name}: {what}"), fix);
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_ca_is_reported_long_before() {
+        let urgency = |days: i64| {
+            let ends = Timestamp::from_second(days * DAY).ok();
+            let facts = AuthorityFacts { ends, ..AuthorityFacts::default() };
+            findings(&[("a", &facts)], Timestamp::UNIX_EPOCH).first().map(|found| found.0)
+        };
+        let expected = [None, Some(Urgency::Notice), Some(Urgency::Fault), Some(Urgency::Outage)];
+        assert_eq!([400, 300, 80, -1].map(urgency), expected);
+    }
+}

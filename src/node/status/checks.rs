@@ -1,0 +1,153 @@
+//! The checks that a node runs for each status: whether it replicates, and which voters it reaches.
+//!
+//! Nothing is taken from the state of existing connections, which outlive a partition by seconds.
+//! A linearizable read proves that the raft leader has a quorum, and that this member has applied
+//! all that is committed.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use futures::future::{join_all, select_ok};
+use tokio::time::timeout;
+
+use crate::context::facts::{Checks, Fault};
+use crate::context::node::NodeContext;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LogIndex, MemberId};
+
+/// The time that a member has to say which member it is.
+const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// The time that a member has to apply what was committed when the check began.
+pub(super) const APPLY_WITHIN: Duration = Duration::from_millis(1500);
+
+/// The prefix that the HTTP client puts before the cause of a failed connection.
+const NO_CONNECTION: &str = "client error (Connect): ";
+/// Words of which a failed TLS handshake has at least one.
+const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
+
+/// The cause for which a member cannot be reached.
+pub(super) struct Unreached {
+    pub(super) fault: Fault,
+    pub(super) reason: String,
+}
+
+/// Runs all checks, at the same time.
+pub(super) async fn run(local: &NodeContext) -> Checks {
+    let me = local.replica.identity().member.0;
+    let mut voters = local.replica.reader().members();
+    voters.retain(|member| member.id != me && !member.is_learner);
+    let links = join_all(voters.iter().map(|voter| reach(local, voter)));
+    let (is_current, links) = tokio::join!(read(local), links);
+    let mut checks = Checks {
+        is_current,
+        stalled_seconds: local.memory.stalled_seconds().filter(|_| !is_current),
+        is_importing: local.replica.counters().imports.get() > 0,
+        ..Checks::default()
+    };
+    for (voter, link) in voters.iter().zip(links) {
+        let id = MemberId(voter.id).to_string();
+        match link {
+            Ok(_) => checks.reached.push(id),
+            Err(why) => drop(checks.unreached.insert(id, why.reason)),
+        }
+    }
+    checks
+}
+
+/// Tries a linearizable read, and remembers the result.
+pub(super) async fn read(local: &NodeContext) -> bool {
+    let replica = &local.replica;
+    let is_current = replica.status().leader.is_some()
+        && replica.stall().is_none()
+        && matches!(timeout(APPLY_WITHIN, replica.linearize()).await, Ok(Ok(())));
+    local.memory.see_read(is_current);
+    is_current
+}
+
+/// Connects to a member, and verifies that this member of this cluster answers. Returns the URL
+/// that works, and the member's applied index.
+pub(super) async fn reach(
+    local: &NodeContext,
+    member: &Member,
+) -> Result<(String, LogIndex), Unreached> {
+    // A member that has moved is dialled at its new URLs before the list has them.
+    let dialled = local.peers.dialled_urls(MemberId(member.id));
+    let urls = if dialled.is_empty() { &member.peer_ur_ls } else { &dialled };
+    if urls.is_empty() {
+        let reason = "it has no peer URL".to_owned();
+        return Err(Unreached { fault: Fault::Unreachable, reason });
+    }
+    let attempts = urls.iter().map(|url| Box::pin(reach_at(local, MemberId(member.id), url)));
+    select_ok(attempts).await.map(|(found, _)| found)
+}
+
+async fn reach_at(
+    local: &NodeContext,
+    id: MemberId,
+    url: &str,
+) -> Result<(String, LogIndex), Unreached> {
+    let (found, applied) = local.peers.identify(url, CONNECT_WITHIN).await?;
+    if found.cluster != local.replica.identity().cluster {
+        let reason = "a node of another cluster answers there".to_owned();
+        return Err(Unreached { fault: Fault::OtherCluster, reason });
+    }
+    if found.member != id {
+        let mut members = local.replica.reader().members().into_iter();
+        let named = members.find(|it| it.id == found.member.0 && !it.name.is_empty());
+        let name = named.map_or_else(|| format!("member {}", found.member), |it| it.name);
+        let reason = format!("{name} answers there");
+        return Err(Unreached { fault: Fault::OtherMember, reason });
+    }
+    Ok((url.to_owned(), applied))
+}
+
+impl From<io::Error> for Unreached {
+    fn from(error: io::Error) -> Unreached {
+        let reason = match error.kind() {
+            ErrorKind::TimedOut => "timed out".to_owned(),
+            _ => reason(&error.to_string()),
+        };
+        let fault = match error.kind() {
+            ErrorKind::ResourceBusy => Fault::Starting,
+            ErrorKind::Unsupported => Fault::OtherCluster,
+            ErrorKind::ConnectionRefused => Fault::Refused,
+            _ if reason.contains("connection refused") => Fault::Refused,
+            _ if TLS_WORDS.iter().any(|word| reason.contains(word)) => Fault::Untrusted,
+            _ => Fault::Unreachable,
+        };
+        Unreached { fault, reason }
+    }
+}
+
+/// The part of an error that is of use to the operator.
+pub(crate) fn reason(message: &str) -> String {
+    let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
+    // The operator sees the address beside the reason.
+    let of_address = text.split_once(": connect to ").and_then(|(_, rest)| rest.split_once(": "));
+    let text = of_address.map_or(text, |(_, why)| why);
+    text.split(" (os error").next().unwrap_or(text).to_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_is_that_of_the_system() {
+        let text = "no member answers: http://127.0.0.1:1/kat/node: client error (Connect): \
+                    Connection refused (os error 111)";
+        assert_eq!(reason(text), "connection refused");
+        let dialled = "dial tcp [::1]:1: connect to ::1: Connection refused (os error 111)";
+        assert_eq!(reason(dialled), "connection refused");
+        assert_eq!(reason("a member refuses: 503: not ready"), "a member refuses: 503: not ready");
+    }
+
+    #[test]
+    fn only_a_refused_connection_suggests_a_stopped_node() {
+        let fault = |error: io::Error| Unreached::from(error).fault;
+        assert_eq!(fault(ErrorKind::ConnectionRefused.into()), Fault::Refused);
+        assert_eq!(fault(ErrorKind::TimedOut.into()), Fault::Unreachable);
+        assert_eq!(fault(ErrorKind::HostUnreachable.into()), Fault::Unreachable);
+        assert_eq!(fault(io::Error::other("invalid peer certificate: Expired")), Fault::Untrusted);
+    }
+}

@@ -1,0 +1,68 @@
+//! Finds the problems that come from a change of a node's address.
+//!
+//! Nodes repair most changes by themselves (`crate::moves`). These are the rest.
+
+use std::net::IpAddr;
+
+use super::tally::{answers, fresh};
+use crate::context::facts::{
+    ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
+};
+use kat_proto::endpoint::Endpoint;
+
+/// Explains a missing quorum if this node has moved. The others have then probably moved too, so
+/// the usual advice to start them or to recover would be wrong.
+pub(super) fn without_quorum(status: &ClusterStatus) -> Option<Vec<Problem>> {
+    let answering = status.nodes.iter().filter(|node| answers(node)).count();
+    if status.has_quorum || answering > status.voters / 2 {
+        return None;
+    }
+    let this = status.nodes.iter().find(|node| node.is_this)?;
+    let now = &fresh(this)?.peer_urls;
+    let parsed = |urls: &[String]| urls.iter().map(|it| Endpoint::parse(it)).collect::<Vec<_>>();
+    if now.is_empty() || this.peer_urls.is_empty() || parsed(now) == parsed(&this.peer_urls) {
+        return None;
+    }
+    let (old, new) = (this.peer_urls.join(", "), now.join(", "));
+    let text = format!(
+        "no quorum: the address of {} has changed from {old} to {new}, and too few voters answer \
+         at the addresses that it knows",
+        this.name
+    );
+    let fix = "if the others have moved too, name the new address of one of them: kat-agent \
+               reconnect ADDRESS";
+    let down = status.nodes.iter().filter(|node| node.state == MemberState::Down);
+    Some([Problem::new(Health::Critical, text, fix)].into_iter().chain(down.map(missing)).collect())
+}
+
+fn missing(node: &NodeStatus) -> Problem {
+    let (urls, reason) = (node.peer_urls.join(", "), node.reason.as_deref().unwrap_or("unknown"));
+    let name = if node.name.is_empty() { &node.member } else { &node.name };
+    let health = if node.role == Role::Voter { Health::Degraded } else { Health::Ok };
+    let fix = "see there whether it runs, and at which address: kat-agent status";
+    Problem::new(health, format!("{name} does not answer at {urls}: {reason}"), fix)
+}
+
+/// Finds a node that listens on, or advertises, an address that its machine does not have.
+pub(super) fn address(facts: &NodeFacts, has_quorum: bool) -> Option<Problem> {
+    let name = &facts.name;
+    if let Some(ip) = facts.lost_address {
+        let text = format!("{name} listens on {ip}, which its machine does not have");
+        let fix = "bring its network up; if advertiseAddress or etcdPeerURLs names an old address, \
+                   change it there and restart the node";
+        return Some(Problem::new(Health::Degraded, text, fix));
+    }
+    // Behind a router that forwards ports this is right, so it counts only if something fails.
+    let listening = facts.listen_address.filter(|_| facts.is_unreached || !has_quorum)?;
+    let url = Endpoint::parse(facts.peer_urls.first()?).ok()?;
+    let host = url.host()?;
+    let is_other = host.parse::<IpAddr>().map_or(facts.is_unreached, |ip| ip != listening);
+    is_other.then(|| {
+        let text = format!("{name} advertises {host}, and its machine has the address {listening}");
+        let fix = format!(
+            "unless {host} leads to that machine, set advertiseAddress to auto or to {listening} \
+             there, and restart the node"
+        );
+        Problem::new(Health::Degraded, text, fix)
+    })
+}

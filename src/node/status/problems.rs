@@ -1,0 +1,212 @@
+//! Finds what is wrong with a cluster, and what the operator can do about it.
+//!
+//! Each function looks at one subject; the quorum and the voters are in `voters.rs`.
+//! `Health::Ok` marks what the operator should know and need not act on at once.
+
+use jiff::Timestamp;
+
+use super::authority::{self, Urgency};
+use super::moved;
+use super::{room, voters};
+use crate::context::facts::{
+    Alarm, ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
+};
+use crate::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX, free_space};
+use kat_server::units::{duration, size};
+
+/// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
+/// does not.
+const CLOCK_MILLIS_MAX: u64 = 1000;
+/// A certificate that expires sooner has not been renewed in time.
+const CERTIFICATE_SECONDS_MIN: i64 = 14 * 24 * 3600;
+/// Intervals without a backup.
+const INTERVALS_MAX: u64 = 3;
+/// How long after its start a node makes the backup that was due while it was stopped.
+const SETTLED_SECONDS: u64 = 120;
+/// A learner that is further behind than this has not caught up.
+const LAG_MAX: u64 = 100;
+
+/// Finds all problems, the worst first.
+pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
+    let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status));
+    found.extend(alarms(status));
+    found.extend(of_authority(status));
+    found.extend(room::problems(status));
+    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+    for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
+        found.extend(moved::address(facts, status.has_quorum));
+        found.extend(space(facts));
+        found.extend(disk(facts));
+        found.extend(certificate(facts, status.now));
+        found.extend(slow_disk(facts));
+    }
+    found.extend(up.clone().filter_map(|node| clock(node, &status.seen_by)));
+    found.extend(up.clone().filter_map(learner));
+    found.extend(up.filter_map(unfinished_join));
+    found.extend(status.nodes.iter().filter_map(backup));
+    found.sort_by_key(|problem| std::cmp::Reverse(problem.health));
+    found
+}
+
+fn alarms(status: &ClusterStatus) -> Vec<Problem> {
+    let facts = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+    let facts = facts.filter_map(|node| node.facts.as_ref());
+    let Some(newest) = facts.max_by_key(|facts| facts.applied_index) else { return Vec::new() };
+    let found = newest.alarms.iter().map(|alarm| {
+        let node = status.nodes.iter().find(|node| node.member == alarm.member);
+        let name = node.map_or(&alarm.member, |node| &node.name);
+        let facts = node.and_then(|node| node.facts.as_ref());
+        let (text, fix) = match alarm.kind.as_str() {
+            "NOSPACE" if facts.and_then(short_disk).is_some() => (
+                format!(
+                    "alarm NOSPACE: the disk of {name} is nearly full, and only reads and \
+                         deletions are served"
+                ),
+                format!("{FULL_DISK_HINT}; writes resume by themselves"),
+            ),
+            "NOSPACE" => (
+                format!(
+                    "alarm NOSPACE: {name} has reached its quota, and only reads and \
+                         deletions are served"
+                ),
+                format!("{}; writes resume by themselves", free_space(newest)),
+            ),
+            "CORRUPT" => (
+                format!("alarm CORRUPT: the store of {name} differs from the others"),
+                "compare them: eval \"$(kat-agent env --all)\" && etcdctl endpoint hashkv -w table"
+                    .to_owned(),
+            ),
+            kind => (
+                format!("alarm {kind} of {name} is active"),
+                "look at the log of that node, then: etcdctl alarm disarm".to_owned(),
+            ),
+        };
+        Problem::new(Health::Critical, text, fix)
+    });
+    found.collect()
+}
+
+fn space(facts: &NodeFacts) -> Option<Problem> {
+    let NodeFacts { name, store_bytes, quota_bytes, .. } = facts;
+    let has_alarm = facts.alarms.iter().any(|alarm| alarm.kind == "NOSPACE");
+    let percent = store_bytes.saturating_mul(100).checked_div(*quota_bytes)?;
+    if has_alarm || *quota_bytes < 0 || percent <= SIZE_PERCENT_MAX {
+        return None;
+    }
+    let (used, quota) = (size(store_bytes.unsigned_abs()), size(quota_bytes.unsigned_abs()));
+    let text = format!("the store of {name} has {used}, {percent}% of its quota of {quota}");
+    Some(Problem::new(Health::Degraded, text, free_space(facts)))
+}
+
+/// What is left of a disk that is nearly full.
+fn short_disk(facts: &NodeFacts) -> Option<u64> {
+    facts.disk.filter(|disk| disk.is_short).map(|disk| disk.free_bytes)
+}
+
+/// A disk that is nearly full, while the others have enough space for the cluster. An alarm of the
+/// node says the same.
+fn disk(facts: &NodeFacts) -> Option<Problem> {
+    let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
+    let free = short_disk(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
+    let text = format!(
+        "the disk of {} is nearly full: {} are free, and the node exits when it is full",
+        facts.name,
+        size(free)
+    );
+    Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
+}
+
+fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
+    let left = facts.certificate_ends?.as_second() - now.as_second();
+    let time = duration(left.unsigned_abs());
+    // A certificate is renewed when a third of its life is left.
+    let late = match i64::from(facts.certificate_days) * 24 * 3600 / 4 {
+        0 => CERTIFICATE_SECONDS_MIN,
+        quarter => quarter.min(CERTIFICATE_SECONDS_MIN),
+    };
+    let (health, text) = match left {
+        ..0 => (Health::Critical, format!("the certificate of {} expired {time} ago", facts.name)),
+        _ if left < late => {
+            (Health::Degraded, format!("the certificate of {} expires in {time}", facts.name))
+        }
+        _ => return None,
+    };
+    let fix = "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent";
+    Some(Problem::new(health, text, fix))
+}
+
+fn of_authority(status: &ClusterStatus) -> Vec<Problem> {
+    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+    let facts = up.filter_map(|node| Some((node.name.as_str(), &node.facts.as_ref()?.authority)));
+    let problem = |(urgency, text, fix)| {
+        let health = match urgency {
+            Urgency::Notice => Health::Ok,
+            Urgency::Fault => Health::Degraded,
+            Urgency::Outage => Health::Critical,
+        };
+        Problem { health, text, fix }
+    };
+    authority::findings(&facts.collect::<Vec<_>>(), status.now).into_iter().map(problem).collect()
+}
+
+fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
+    let millis = facts.sync_p99_millis?;
+    let heartbeat = facts.heartbeat_millis;
+    (heartbeat > 0 && millis > f64::from(heartbeat)).then(|| {
+        let text = format!(
+            "the disk of {} is slow: syncs take up to {millis:.0} ms, and raft sends heartbeats \
+             every {heartbeat} ms",
+            facts.name
+        );
+        let fix = "use a faster disk, or a slower storeProfile: kat-agent config schema";
+        Problem::new(Health::Ok, text, fix)
+    })
+}
+
+fn clock(node: &NodeStatus, seen_by: &str) -> Option<Problem> {
+    let ahead = node.clock_ahead_millis?;
+    if ahead.unsigned_abs() <= CLOCK_MILLIS_MAX {
+        return None;
+    }
+    let (time, way) = (
+        duration(ahead.unsigned_abs().div_ceil(1000)),
+        if ahead > 0 { "ahead of" } else { "behind" },
+    );
+    let text = format!("the clock of {} is {time} {way} that of {seen_by}", node.name);
+    Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
+}
+
+fn learner(node: &NodeStatus) -> Option<Problem> {
+    let lag = node.lag.filter(|lag| node.role == Role::Learner && *lag > LAG_MAX)?;
+    let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
+    let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
+    Some(Problem::new(Health::Ok, text, fix))
+}
+
+/// A learner that nothing makes a voter: its `join` was interrupted, and `run` does not go on with
+/// it.
+fn unfinished_join(node: &NodeStatus) -> Option<Problem> {
+    node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
+    let text = format!("{} has not finished joining, and has no vote", node.name);
+    let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
+               kat-agent join URL --token TOKEN";
+    Some(Problem::new(Health::Degraded, text, fix))
+}
+
+/// A store that was not backed up for long. The clock of the node itself tells for how long, as of
+/// when it last answered.
+fn backup(node: &NodeStatus) -> Option<Problem> {
+    let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > SETTLED_SECONDS)?;
+    let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
+    if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {
+        return None;
+    }
+    let age = |time: Timestamp| (facts.now.as_second() - time.as_second()).max(0).unsigned_abs();
+    let age = facts.backed_up.map_or(facts.up_seconds, age);
+    (age > INTERVALS_MAX * interval).then(|| {
+        let (name, age, interval) = (&node.name, duration(age), duration(interval));
+        let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
+        let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
+        Problem::new(Health::Degraded, text, fix)
+    })
+}

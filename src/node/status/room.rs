@@ -1,0 +1,35 @@
+//! Warns of a member whose disk could not take a snapshot: after an outage it would never catch up.
+
+use crate::context::facts::{ClusterStatus, Health, MemberState, NodeFacts, Problem};
+use kat_server::units::size;
+
+/// Finds the members that lack the space, or will when the store has grown by half.
+pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
+    if status.nodes.len() < 2 {
+        return Vec::new();
+    }
+    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+    let facts = up.filter_map(|node| node.facts.as_ref());
+    // A member that is behind would receive the store of the others.
+    let store = facts.clone().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
+    facts.filter_map(|facts| problem(facts, store)).collect()
+}
+
+fn problem(facts: &NodeFacts, store: u64) -> Option<Problem> {
+    let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
+    if facts.disk.is_some_and(|disk| disk.is_short) {
+        // That is a problem of its own, with the same remedy.
+        return None;
+    }
+    let when = if room < store { "cannot" } else { "soon cannot" };
+    let text = format!(
+        "{} {when} catch up after an outage: its disk has room for a snapshot of {}, and the store \
+         has {}",
+        facts.name,
+        size(room),
+        size(store)
+    );
+    let fix = "free space on that disk or enlarge it, set backupPath to another disk, or make the \
+               store smaller";
+    Some(Problem { health: Health::Degraded, text, fix: fix.to_owned() })
+}

@@ -1,0 +1,153 @@
+//! Counts the voters that the cluster can rely on, and the failures that it tolerates.
+//!
+//! The invariant: if the cluster is said to tolerate N failures, writes go on after any N nodes
+//! have stopped. So a voter counts only if
+//!
+//! - the member of this cluster with its id answers at its peer URL,
+//! - it has applied all that was committed, and
+//! - it and every other voter that counts can connect to each other. Any majority of such a group
+//!   elects a leader. A group that is connected only through one node may not.
+//!
+//! A voter with a nearly full disk is up, but cannot be relied on: once a quorum needs it, writes
+//! are refused.
+
+use crate::context::facts::{Checks, Fault, MemberState, NodeFacts, NodeStatus, Role};
+
+/// The seconds that an election may take before writes count as refused.
+pub(super) const ELECTION_MAX: u64 = 5;
+
+/// The result of the count.
+pub(super) struct Tally {
+    pub(super) voters: usize,
+    pub(super) voters_up: usize,
+    pub(super) tolerates: usize,
+    pub(super) has_quorum: bool,
+}
+
+/// Counts the voters, and marks the members that answer but do not count.
+pub(super) fn count(nodes: &mut [NodeStatus]) -> Tally {
+    mark_behind(nodes);
+    mark_partitioned(nodes);
+    let voters = nodes.iter().filter(|node| node.role == Role::Voter).count();
+    let majority = voters / 2 + 1;
+    let has_quorum = has_quorum(nodes, majority);
+    let has_alarm = nodes.iter().filter_map(fresh).any(|facts| !facts.alarms.is_empty());
+    let takes_writes = has_quorum && !has_alarm && !is_unconfirmed(nodes);
+    Tally {
+        voters,
+        voters_up: nodes.iter().filter(|node| counts(node)).count(),
+        tolerates: match takes_writes {
+            true => nodes.iter().filter(|node| is_reliable(node)).count().saturating_sub(majority),
+            false => 0,
+        },
+        has_quorum,
+    }
+}
+
+/// The facts of a member that has answered just now.
+pub(super) fn fresh(node: &NodeStatus) -> Option<&NodeFacts> {
+    node.facts.as_ref().filter(|_| node.state == MemberState::Up)
+}
+
+/// The checks of a member that has answered just now, if it runs any.
+pub(super) fn checks(node: &NodeStatus) -> Option<&Checks> {
+    fresh(node)?.checks.as_ref()
+}
+
+/// The part that stands still in a member that has answered just now, if it reports one.
+pub(super) fn stall(node: &NodeStatus) -> Option<&str> {
+    node.reason.as_deref().filter(|_| node.state == MemberState::Up)
+}
+
+/// Whether a member is a voter that answers.
+pub(super) fn answers(node: &NodeStatus) -> bool {
+    node.role == Role::Voter && node.state == MemberState::Up
+}
+
+fn counts(node: &NodeStatus) -> bool {
+    answers(node) && node.fault.is_none()
+}
+
+/// Whether a member is a voter that a quorum can rely on.
+fn is_reliable(node: &NodeStatus) -> bool {
+    counts(node) && !fresh(node).and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
+}
+
+/// Whether members have tried a linearizable read, and none has succeeded.
+pub(super) fn is_unconfirmed(nodes: &[NodeStatus]) -> bool {
+    let mut all = nodes.iter().filter_map(checks).peekable();
+    all.peek().is_some() && all.all(|checks| !checks.is_current)
+}
+
+fn is_confirmed(nodes: &[NodeStatus]) -> bool {
+    nodes.iter().filter_map(checks).any(|checks| checks.is_current)
+}
+
+/// Whether the reads of a member have failed for longer than an election takes.
+fn is_stalled(checks: &Checks) -> bool {
+    checks.stalled_seconds.is_some_and(|seconds| seconds >= ELECTION_MAX)
+}
+
+/// Marks the members whose read has failed through a fault of their own. Without a quorum all
+/// reads fail: then only a member is behind that has a leader and does not get its entries.
+fn mark_behind(nodes: &mut [NodeStatus]) {
+    let is_confirmed = is_confirmed(nodes);
+    let commit = nodes.iter().filter_map(fresh).map(|facts| facts.log_index).max().unwrap_or(0);
+    for node in nodes {
+        if stall(node).is_some() {
+            node.fault = Some(Fault::Behind);
+        }
+        let (Some(facts), Some(checks)) = (fresh(node), checks(node)) else { continue };
+        let is_stuck =
+            is_stalled(checks) && facts.raft_leader.is_some() && facts.applied_index < commit;
+        if !checks.is_current && (is_confirmed || is_stuck) {
+            node.fault = Some(Fault::Behind);
+        }
+    }
+}
+
+/// Marks the voters outside the largest group whose members all reach one another.
+fn mark_partitioned(nodes: &mut [NodeStatus]) {
+    let candidates: Vec<_> = nodes.iter().filter(|node| counts(node)).collect();
+    let group: Vec<_> = largest_group(candidates).iter().map(|it| it.member.clone()).collect();
+    for node in nodes.iter_mut().filter(|node| counts(node) && !group.contains(&node.member)) {
+        node.fault = Some(Fault::Partitioned);
+    }
+}
+
+/// Of the two ends of a broken link at most one is in the group; both choices are tried. Of groups
+/// of equal size, the one with the raft leader is taken.
+fn largest_group(group: Vec<&NodeStatus>) -> Vec<&NodeStatus> {
+    let mut pairs = group.iter().flat_map(|from| group.iter().map(move |to| (*from, *to)));
+    let Some((from, to)) = pairs.find(|(from, to)| broken_link(from, to).is_some()) else {
+        return group;
+    };
+    let without = |left: &NodeStatus| {
+        largest_group(group.iter().copied().filter(|it| it.member != left.member).collect())
+    };
+    let leads = |node: &&NodeStatus| {
+        fresh(node).is_some_and(|facts| facts.raft_leader.as_ref() == Some(&node.member))
+    };
+    std::cmp::max_by_key(without(from), without(to), |it| (it.len(), it.iter().any(leads)))
+}
+
+/// The reason for which one member cannot connect to another, if it cannot.
+pub(super) fn broken_link<'a>(from: &'a NodeStatus, to: &NodeStatus) -> Option<&'a str> {
+    checks(from)?.unreached.get(&to.member).map(String::as_str)
+}
+
+/// Whether writes are served, or will be when a running election ends.
+fn has_quorum(nodes: &[NodeStatus], majority: usize) -> bool {
+    let answering = || nodes.iter().filter(|node| answers(node));
+    if answering().count() < majority {
+        // If a read has succeeded, voters that this node cannot reach have confirmed it.
+        return is_confirmed(nodes);
+    }
+    let is_able = |node: &&NodeStatus| match checks(node) {
+        Some(checks) => !is_stalled(checks) && stall(node).is_none(),
+        None => node.fault != Some(Fault::Behind),
+    };
+    let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);
+    answering().filter(is_able).count() >= majority
+        && nodes.iter().filter_map(fresh).any(has_leader)
+}

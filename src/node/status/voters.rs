@@ -1,0 +1,185 @@
+//! Explains why the cluster has no quorum or a member does not count, and what to do about it.
+//!
+//! The advice follows from the cause that was observed. A node is to be started only if its port
+//! is closed and no other node reaches it. Without a quorum, the cluster may have been replaced on
+//! a node that does not answer, and starting the rest would split it: the advice says so.
+
+use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed, stall};
+use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role};
+use kat_server::process::START;
+use kat_server::units::{duration, size};
+
+/// The condition under which a node of a cluster without a quorum may be started.
+pub(crate) const UNLESS_REPLACED: &str =
+    "if another node was recovered or restored, leave the old nodes stopped and let them join it";
+
+const COMPARE: &str = "wait for the election. If none succeeds, compare the members: eval \
+                       \"$(kat-agent env --all)\" && etcdctl endpoint status -w table";
+const READ_LOG: &str = "read its log: journalctl -u kat-agent";
+
+/// Finds the problems of the quorum, and those of each member.
+pub(crate) fn find(status: &ClusterStatus) -> Vec<Problem> {
+    let mut found: Vec<_> = quorum(status).into_iter().collect();
+    found.extend(status.nodes.iter().filter_map(|node| down(node, status)));
+    found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
+    let of_replication =
+        |node| stuck(node).or_else(|| leaderless(node, status)).or_else(|| behind(node, status));
+    found.extend(status.nodes.iter().filter_map(of_replication));
+    found
+}
+
+fn answering(status: &ClusterStatus) -> usize {
+    status.nodes.iter().filter(|node| answers(node)).count()
+}
+
+fn quorum(status: &ClusterStatus) -> Option<Problem> {
+    let ClusterStatus { voters, voters_up, seen_by, has_quorum, .. } = status;
+    let needed = voters / 2 + 1;
+    if !has_quorum && answering(status) < needed {
+        let text = format!(
+            "no quorum: {needed} of {voters} voters are needed to write. This is only what \
+             {seen_by} knows"
+        );
+        let fix = "bring the others back, as described for each; if they are permanently lost, \
+                   stop this node, and look at: kat-agent recover --dry-run";
+        return Some(Problem::new(Health::Critical, text, fix));
+    }
+    if !has_quorum && *voters_up < needed {
+        let text = format!(
+            "no quorum: {needed} of {voters} voters are needed to write, and too few of those that \
+             run replicate"
+        );
+        return Some(Problem::new(Health::Critical, text, "repair them, as described for each"));
+    }
+    if !has_quorum {
+        let text = "the voters do not agree on a raft leader, and no writes are served";
+        return Some(Problem::new(Health::Critical, text, COMPARE));
+    }
+    let knows_leader = status.nodes.iter().filter_map(fresh).any(|it| it.raft_leader.is_some());
+    let is_out_of_reach = knows_leader && answering(status) < needed;
+    if status.raft_leader.is_none() && !is_out_of_reach {
+        let text = "the voters are electing a raft leader";
+        return Some(Problem::new(Health::Degraded, text, COMPARE));
+    }
+    if is_unconfirmed(&status.nodes) {
+        let text = "the raft leader has not confirmed its quorum in time";
+        return Some(Problem::new(Health::Degraded, text, COMPARE));
+    }
+    (*voters == 2).then(|| {
+        let text = "2 voters tolerate no failure: either of them can stop the cluster";
+        Problem::new(Health::Ok, text, "add a third one: kat-agent token create")
+    })
+}
+
+fn health(node: &NodeStatus) -> Health {
+    if node.role == Role::Voter { Health::Degraded } else { Health::Ok }
+}
+
+fn down(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+    if node.state == MemberState::Up {
+        return None;
+    }
+    let (name, urls) = (&node.name, node.peer_urls.join(", "));
+    let reason = node.reason.as_deref().unwrap_or("unknown");
+    let reaches = |it: &&NodeStatus| checks(it).is_some_and(|it| it.reached.contains(&node.member));
+    if let Some(witness) = status.nodes.iter().filter(|it| !it.is_this).find(reaches) {
+        let (witness, seen_by) = (&witness.name, &status.seen_by);
+        let text = format!(
+            "{name} runs, and {witness} reaches it, but {seen_by} cannot connect to {urls}: \
+             {reason}"
+        );
+        let fix = format!("check the firewall and the route from {seen_by} to {name}");
+        return Some(Problem::new(health(node), text, fix));
+    }
+    if name.is_empty() {
+        let text = format!("a member was added for {urls}, and never started");
+        let fix = format!("start it, or remove it: etcdctl member remove {}", node.member);
+        return Some(Problem::new(health(node), text, fix));
+    }
+    let text = format!("{name} does not answer at {urls}: {reason}");
+    Some(Problem::new(health(node), text, remedy(node, status)))
+}
+
+/// The advice for a member that does not answer.
+fn remedy(node: &NodeStatus, status: &ClusterStatus) -> String {
+    let name = &node.name;
+    // A quorum that includes voters which do not answer: this may be one of them.
+    let may_run = status.has_quorum && answering(status) <= status.voters / 2;
+    let look = format!("run   kat-agent status   on {name}");
+    let fix = match node.fault.unwrap_or(Fault::Refused) {
+        Fault::Refused if !status.has_quorum => {
+            return format!("{UNLESS_REPLACED}; otherwise start it there: {START}");
+        }
+        Fault::Refused if !may_run => return format!("start it there: {START}"),
+        Fault::Starting => format!("wait; if it lasts, {READ_LOG}"),
+        Fault::Untrusted => format!(
+            "a node runs there, but its certificate or that of {} is not accepted: it has expired, \
+             or is of another cluster; {look}",
+            status.seen_by
+        ),
+        Fault::OtherCluster => format!(
+            "{name} has lost its address, or was reinstalled; {look}, or free the address for it"
+        ),
+        Fault::OtherMember => format!("{name} has lost its address to that node; {look}"),
+        Fault::Refused | Fault::Unreachable | Fault::Behind | Fault::Partitioned => {
+            format!("{look}; if it runs, check its address, the firewall and the route to it")
+        }
+    };
+    if status.has_quorum { fix } else { format!("{fix}; {UNLESS_REPLACED}") }
+}
+
+/// The voters that answer this node, but to which another voter cannot connect.
+fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+    let targets = status.nodes.iter().filter(|to| answers(from) && answers(to));
+    let describe = |to: &NodeStatus| {
+        let reason = broken_link(from, to)?;
+        Some(format!("{} at {} ({reason})", to.name, to.peer_urls.join(", ")))
+    };
+    let targets: Vec<_> = targets.filter_map(describe).collect();
+    (!targets.is_empty()).then(|| {
+        let text = format!("{} cannot connect to {}", from.name, targets.join(" or to "));
+        let fix = "these nodes run: check their addresses, and the firewall and the route between \
+                   them";
+        Problem::new(Health::Degraded, text, fix)
+    })
+}
+
+/// A member that answers this node, and says that a part of it stands still.
+fn stuck(node: &NodeStatus) -> Option<Problem> {
+    let text = format!("{} is stuck: {}", node.name, stall(node)?);
+    let fix = "check its disk and its kernel log; it resumes when the disk does. If it does not, \
+               run there: systemctl restart kat-agent";
+    Some(Problem::new(Health::Degraded, text, fix))
+}
+
+/// A member that answers this node, but has no raft leader.
+fn leaderless(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+    let seconds = fresh(node)?.leaderless_seconds?;
+    let leader = status.raft_leader.as_ref().filter(|_| seconds >= ELECTION_MAX)?;
+    let time = duration(seconds);
+    let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name);
+    Some(Problem::new(Health::Degraded, text, "let both connect to the peer port of the other"))
+}
+
+/// A voter that runs, and does not apply what is committed.
+fn behind(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+    if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
+        return None;
+    }
+    let stalled = checks(node).and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
+    let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
+    let text = format!("{} runs, but has not caught up with the raft log{time}", node.name);
+    let store =
+        status.nodes.iter().filter_map(fresh).map(|it| it.snapshot_bytes).max().unwrap_or(0);
+    let (cause, fix) = match fresh(node).and_then(|facts| facts.snapshot_room_bytes) {
+        _ if checks(node).is_some_and(|it| it.is_importing) => {
+            (": it is receiving a snapshot".to_owned(), "wait".to_owned())
+        }
+        Some(room) if room < store => (
+            format!(": its disk has room for a snapshot of {}, not of {}", size(room), size(store)),
+            "free space on its disk; it then catches up by itself".to_owned(),
+        ),
+        _ => (String::new(), format!("if it lasts, check its disk and its load, and {READ_LOG}")),
+    };
+    Some(Problem::new(Health::Degraded, text + &cause, fix))
+}

@@ -1,0 +1,457 @@
+//! What the other members of a cluster have, for `kat-agent recover` on a node that is stopped.
+//!
+//! A member that runs answers on its peer port, also without a quorum. One that is stopped cannot
+//! answer: there, the operator runs the same command.
+
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use axum::extract::{Path as UrlPath, State};
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use futures::future::join_all;
+use http::{StatusCode, Uri};
+use serde::{Deserialize, Serialize};
+use tempfile::tempdir;
+use tokio::time::timeout;
+
+use crate::admin::Refusal;
+use crate::context::facts::Position;
+use crate::context::node::NodeContext;
+use crate::data_dir::lineage;
+use crate::data_dir::place::last_written;
+use crate::pki::{Pki, Subject};
+use crate::status::{UNLESS_REPLACED, reason};
+use kat_core::replica::Identity;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+use kat_server::errors::{Kind, Report};
+use kat_server::member::MEMBER;
+use kat_server::process::START;
+use kat_wire::api::AgentClient;
+use kat_wire::net::tls::Revoked;
+use kat_wire::transport::OPEN_TO_REVOKED;
+
+/// Where a member says how far its store has come, on its peer port. The id of the cluster of the
+/// node that asks follows, and after a `?` that of its member.
+pub(super) const PAGE: &str = OPEN_TO_REVOKED;
+
+/// The same on the join port, for a node whose CA was replaced.
+pub(super) const ON_JOIN_PORT: &str = "/join/position/";
+
+/// How long the members have to answer. They are asked at the same time.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// What a member says.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Answer {
+    cluster: Relation,
+    position: Position,
+    /// The term and index that the member which asks has promised to keep. With less, it is
+    /// refused when it starts.
+    #[serde(default)]
+    promised: (u64, u64),
+    /// The ids of the members whose cluster it has replaced by `snapshot restore`.
+    #[serde(default)]
+    predecessors: Vec<String>,
+    /// The node on which its own cluster was replaced, if it has learnt that.
+    #[serde(default)]
+    replaced_by: Option<String>,
+}
+
+impl Answer {
+    /// Parses the response from the peer URL of a member.
+    pub(super) fn parse(body: &[u8], member: &Member) -> Result<Answer, String> {
+        let mut answer: Answer = serde_json::from_slice(body).map_err(|why| why.to_string())?;
+        let is_successor = answer.predecessors.contains(&MemberId(member.id).to_string());
+        if answer.cluster == Relation::Other && is_successor {
+            answer.cluster = Relation::Recovered;
+        }
+        Ok(answer)
+    }
+
+    /// The node on which the cluster of the node that asked was replaced, if this response from a
+    /// member proves that it was. Another cluster at the member's address proves nothing.
+    pub(super) fn replacement(self, member: &Member) -> Option<String> {
+        match self.cluster {
+            Relation::Recovered if member.name.is_empty() => Some(member.peer_ur_ls.join(", ")),
+            Relation::Recovered => Some(member.name.clone()),
+            Relation::Same => self.replaced_by,
+            Relation::Other => None,
+        }
+    }
+}
+
+/// What the cluster of the member that answers is to the one that asks. A recovery makes another
+/// cluster of the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Relation {
+    /// The same.
+    Same,
+    /// It was the same until the member was recovered or restored.
+    Recovered,
+    /// Another one: the recovery of the node that asks was interrupted.
+    Other,
+}
+
+/// Another member, and its answer, or why there is none.
+pub(super) struct Other {
+    pub(super) member: Member,
+    answer: Result<Answer, String>,
+}
+
+/// The route on the peer port.
+pub(super) fn for_members() -> Router<NodeContext> {
+    Router::new().route(&format!("{PAGE}{{cluster}}"), get(answer))
+}
+
+/// The route on the join port.
+pub(super) fn for_join_port() -> Router<NodeContext> {
+    Router::new().route(&format!("{ON_JOIN_PORT}{{cluster}}"), get(answer_outsider))
+}
+
+/// Answers a caller without a valid certificate: it learns only whether this cluster has replaced
+/// its own.
+async fn answer_outsider(
+    State(local): State<NodeContext>,
+    UrlPath(asking): UrlPath<String>,
+) -> Result<Json<Answer>, Refusal> {
+    let cluster = relation(&local, &asking);
+    if cluster == Relation::Same {
+        let fix = "kat-agent token create   on a member prints the command to join again";
+        return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
+    }
+    let data_dir = local.paths.data_dir.clone();
+    let read = tokio::task::spawn_blocking(move || lineage::predecessors(&data_dir));
+    let predecessors = read.await.unwrap_or_default();
+    let position = Position::new((LogIndex(0), Term(0)), 0, None);
+    Ok(Json(Answer { cluster, position, promised: (0, 0), predecessors, replaced_by: None }))
+}
+
+fn relation(local: &NodeContext, asking: &str) -> Relation {
+    let asking = ClusterId(u64::from_str_radix(asking, 16).unwrap_or_default());
+    match local.replica.identity().cluster == asking {
+        true => Relation::Same,
+        false if local.replica.was_cluster(asking) => Relation::Recovered,
+        false => Relation::Other,
+    }
+}
+
+async fn answer(
+    State(local): State<NodeContext>,
+    UrlPath(asking): UrlPath<String>,
+    revoked: Option<Extension<Revoked>>,
+    uri: Uri,
+) -> Result<Json<Answer>, Refusal> {
+    if revoked.is_some() {
+        return answer_outsider(State(local), UrlPath(asking)).await;
+    }
+    let replica = &local.replica;
+    let stops = || Kind::STORE.report("the store stops", "start the node again");
+    let last = replica.last_log_entry().await.ok_or_else(stops)?;
+    let data_dir = local.paths.data_dir.clone();
+    let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
+    let (written, predecessors) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+    let position = Position::new(last, replica.reader().revision(), written);
+    let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
+    let (term, index) = local.peers.promised(MemberId(member));
+    let cluster = relation(&local, &asking);
+    let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
+    Ok(Json(Answer { cluster, position, promised, predecessors, replaced_by }))
+}
+
+/// Asks members as this node of their cluster, whose keys are in a directory.
+pub(super) async fn ask(
+    own: Identity,
+    node: &Subject,
+    pki_dir: &Path,
+    members: Vec<Member>,
+) -> Vec<Other> {
+    let page = format!("{PAGE}{}?{}", own.cluster, own.member);
+    // The certificate is read for each connection.
+    let folder = tempdir().map_err(|why| format!("cannot create a temporary directory: {why}"));
+    let client = folder.as_ref().map_err(Clone::clone).and_then(|folder| {
+        let tls = Pki::for_command(pki_dir, node, &folder.path().join("node.crt"));
+        tls.map(AgentClient::new).map_err(|why| why.what)
+    });
+    join_all(members.into_iter().map(|member| look(&client, &page, member))).await
+}
+
+async fn look(client: &Result<AgentClient, String>, page: &str, member: Member) -> Other {
+    let answer = timeout(ANSWER_WITHIN, question(client, page, &member)).await;
+    let answer = answer.unwrap_or_else(|_elapsed| Err("timed out".to_owned()));
+    Other { member, answer }
+}
+
+async fn question(
+    client: &Result<AgentClient, String>,
+    page: &str,
+    member: &Member,
+) -> Result<Answer, String> {
+    let client = client.as_ref().map_err(Clone::clone)?;
+    let mut failure = "it has no address".to_owned();
+    for url in &member.peer_ur_ls {
+        match client.ask(url, page, None, ANSWER_WITHIN).await {
+            Ok((StatusCode::OK, body)) => return Answer::parse(&body, member),
+            Ok((status, _)) => failure = format!("it has no such route ({status})"),
+            Err(why) => failure = reason(&why.to_string()),
+        }
+    }
+    Err(failure)
+}
+
+impl Other {
+    /// What the operator calls it.
+    pub(super) fn name(&self) -> &str {
+        match self.member.name.as_str() {
+            "" => "a member that never started",
+            name => name,
+        }
+    }
+}
+
+impl fmt::Display for Other {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.answer {
+            Ok(answer) => answer.position.fmt(f),
+            Err(why) => {
+                let fix = "if it is stopped, compare   kat-agent recover --dry-run   there";
+                write!(f, "not reachable: {why}; {fix}")
+            }
+        }
+    }
+}
+
+/// What the operator should do, as far as the members that answer show it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Advice {
+    /// To go on with this node: none of them has newer data.
+    UseThis,
+    /// To go on with this one, whose data is newer.
+    UseOther(String),
+    /// To start this node: with those that run, the cluster has a quorum.
+    Start,
+    /// To join this one, which was recovered without this node.
+    Join(String),
+    /// To join the cluster of this one again: it has a quorum, and refuses the old data of this
+    /// node.
+    JoinAgain(String),
+    /// To choose one of two clusters: a node was recovered although the others have a quorum.
+    Choose {
+        recovered: String,
+        /// What that node has.
+        position: Position,
+        /// The newest data of the others.
+        of_others: Position,
+    },
+}
+
+impl Advice {
+    /// The advice for a node with this position and term in a cluster with these other members.
+    pub(super) fn new(has_vote: bool, position: Position, term: Term, others: &[Other]) -> Advice {
+        let of = |relation: Relation| {
+            let answers = others.iter().filter_map(|it| Some((it, it.answer.as_ref().ok()?)));
+            answers.filter(move |(_, answer)| answer.cluster == relation)
+        };
+        let has_kept = (term.0, position.index);
+        let is_refused = of(Relation::Same).any(|(_, answer)| has_kept < answer.promised);
+        let is_voter = |other: &&Other| !other.member.is_learner;
+        let voters = others.iter().filter(is_voter).count() + usize::from(has_vote);
+        let up = of(Relation::Same).filter(|(other, _)| is_voter(other)).count();
+        let has_quorum = up + usize::from(has_vote && !is_refused) > voters / 2;
+        let newest = of(Relation::Same).max_by_key(|(_, answer)| answer.position.age());
+        let newer = newest.filter(|(_, answer)| answer.position.age() > position.age());
+        let name = |(other, _): (&Other, &Answer)| other.name().to_owned();
+        match (of(Relation::Recovered).next(), newest) {
+            (Some(recovered), _) if has_quorum => Advice::Choose {
+                recovered: name(recovered),
+                position: recovered.1.position,
+                of_others: newer.map_or(position, |(_, answer)| answer.position),
+            },
+            (Some(recovered), _) => Advice::Join(name(recovered)),
+            (None, Some(member)) if has_quorum && is_refused => Advice::JoinAgain(name(member)),
+            (None, _) if has_quorum => Advice::Start,
+            (None, _) => newer.map_or(Advice::UseThis, |member| Advice::UseOther(name(member))),
+        }
+    }
+
+    /// Why the cluster should not go on with this node.
+    pub(super) fn refusal(&self) -> Option<Report> {
+        let (what, fix) = match self {
+            Advice::UseThis => return None,
+            Advice::UseOther(name) => (
+                format!("{name} has newer data than this node"),
+                format!(
+                    "stop {name}, and there run   kat-agent recover\n\
+                     or lose what only {name} has: --allow-older"
+                ),
+            ),
+            Advice::Start => (
+                "the cluster has not lost its quorum: it lacks only this node".to_owned(),
+                format!(
+                    "{START}   starts this node\n\
+                     {UNLESS_REPLACED}\n\
+                     if the others are given up, stop them first"
+                ),
+            ),
+            Advice::Join(name) => (
+                format!("{name} was recovered or restored already, without this node"),
+                format!(
+                    "on {name}, kat-agent token create   prints the command with which this node \
+                     joins it\n\
+                     if {name} is given up, stop it first"
+                ),
+            ),
+            Advice::JoinAgain(name) => (
+                "the other nodes have a quorum, and refuse this one: its data is old".to_owned(),
+                format!(
+                    "start this node with its last data directory\n\
+                     or, if that is lost, on {name}, kat-agent token create   prints the command \
+                     with which this node joins again"
+                ),
+            ),
+            Advice::Choose { recovered, position, of_others } => (
+                format!("two clusters exist: {recovered} was recovered, and the others still run"),
+                format!(
+                    "choose the one to keep, and stop the nodes of the other one\n\
+                     {recovered} has {position}\n\
+                     the others have {of_others}\n\
+                     once {recovered} is stopped, {START}   starts this node as one of the others\n\
+                     kat-agent token create   on a node that is kept prints the command with which \
+                     a stopped one joins it"
+                ),
+            ),
+        };
+        Some(Kind::UNSAFE.report(what, fix).because("nothing was changed"))
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Advice::UseThis => {
+                f.write_str("this node, unless one that does not answer has newer data")
+            }
+            Advice::UseOther(name) => write!(f, "{name}, which has newer data"),
+            Advice::Start => f.write_str("no recovery: start this node, and there is a quorum"),
+            Advice::Join(name) => {
+                write!(f, "to join {name}, which was recovered or restored already")
+            }
+            Advice::JoinAgain(name) => {
+                write!(f, "to join {name} again: there is a quorum, which refuses old data")
+            }
+            Advice::Choose { recovered, .. } => write!(
+                f,
+                "none: {recovered} was recovered, and the others have a quorum. Choose one of the \
+                 two clusters"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn position(term: u64, index: u64) -> Position {
+        Position::new((LogIndex(index), Term(term)), 1, None)
+    }
+
+    fn other(name: &str, is_learner: bool, answer: Option<(Relation, Position)>) -> Other {
+        let answer = answer.map(|(cluster, position)| Answer {
+            cluster,
+            position,
+            promised: (0, 0),
+            predecessors: Vec::new(),
+            replaced_by: None,
+        });
+        let member = Member { name: name.to_owned(), is_learner, ..Member::default() };
+        Other { member, answer: answer.ok_or_else(|| "refused".to_owned()) }
+    }
+
+    #[test]
+    fn only_a_successor_or_a_member_that_knows_one_proves_a_replacement() {
+        let member = Member { id: 0xa, name: "a".to_owned(), ..Member::default() };
+        let replacement = |cluster: &str, more: &str| {
+            let position = r#""position": {"term": 1, "index": 1, "revision": 1}"#;
+            let body = format!(r#"{{"cluster": "{cluster}", {position}{more}}}"#);
+            Answer::parse(body.as_bytes(), &member).unwrap().replacement(&member)
+        };
+        let by = |name: &str| Some(name.to_owned());
+        assert_eq!(replacement("recovered", ""), by("a"));
+        assert_eq!(replacement("other", r#", "predecessors": ["b", "a"]"#), by("a"));
+        assert_eq!(replacement("same", r#", "replaced_by": "e""#), by("e"));
+        assert_eq!(replacement("same", r#", "predecessors": ["a"]"#), None);
+        assert_eq!(replacement("other", r#", "predecessors": ["b"]"#), None);
+        assert_eq!(replacement("other", r#", "replaced_by": "e""#), None);
+    }
+
+    #[test]
+    fn the_member_with_the_newest_data_is_recommended() {
+        let advice = |has_vote, others: &[Other]| {
+            let advice = Advice::new(has_vote, position(3, 10), Term(3), others);
+            assert_eq!(advice.refusal().is_none(), advice == Advice::UseThis);
+            advice
+        };
+        let down = |name| other(name, false, None);
+        let up =
+            |name, term, index| other(name, false, Some((Relation::Same, position(term, index))));
+        let learner = |index| other("d", true, Some((Relation::Same, position(3, index))));
+        assert_eq!(advice(true, &[down("b"), down("c")]), Advice::UseThis);
+        assert_eq!(advice(true, &[down("b"), up("c", 1, 1)]), Advice::Start);
+        let lost = || [down("b"), down("c"), down("e")];
+        let of = |mut others: Vec<Other>| {
+            others.extend(lost());
+            advice(true, &others)
+        };
+        assert_eq!(of(vec![up("d", 2, 99)]), Advice::UseThis, "its term is older");
+        assert_eq!(of(vec![up("d", 3, 10)]), Advice::UseThis, "it has the same");
+        assert_eq!(of(vec![up("d", 3, 11)]), Advice::UseOther("d".to_owned()));
+        assert_eq!(of(vec![up("d", 4, 1)]), Advice::UseOther("d".to_owned()));
+        assert_eq!(of(vec![learner(11)]), Advice::UseOther("d".to_owned()));
+        assert_eq!(advice(false, &[down("b"), learner(9)]), Advice::UseThis);
+        assert_eq!(advice(false, &[up("b", 3, 10)]), Advice::Start, "it has a quorum without us");
+        let of_other = |relation| other("b", false, Some((relation, position(9, 9))));
+        let recovered = of_other(Relation::Recovered);
+        assert_eq!(advice(true, &[recovered, down("c")]), Advice::Join("b".to_owned()));
+        // An interrupted recovery goes on.
+        assert_eq!(advice(true, &[of_other(Relation::Other), down("c")]), Advice::UseThis);
+    }
+
+    #[test]
+    fn the_operator_chooses_between_a_recovered_node_and_a_quorum() {
+        let of = |name, relation, index| other(name, false, Some((relation, position(3, index))));
+        let others = [of("a", Relation::Recovered, 12), of("b", Relation::Same, 11)];
+        let advice = |own| Advice::new(true, position(3, own), Term(3), &others);
+        let choose = |others| Advice::Choose {
+            recovered: "a".to_owned(),
+            position: position(3, 12),
+            of_others: position(3, others),
+        };
+        assert_eq!(advice(10), choose(11));
+        assert_eq!(advice(13), choose(13));
+        let refusal = advice(10).refusal().unwrap().to_string();
+        assert!(refusal.contains("index 12,") && refusal.contains("index 11,"), "{refusal}");
+    }
+
+    #[test]
+    fn a_node_that_the_others_refuse_is_not_to_be_started() {
+        let refusing = |name, index| {
+            let mut other = other(name, false, Some((Relation::Same, position(3, index))));
+            other.answer.as_mut().unwrap().promised = (4, 10);
+            other
+        };
+        let advice =
+            |term, others: &[Other]| Advice::new(true, position(3, 10), Term(term), others);
+        let one = |index| [refusing("b", index), other("c", false, None)];
+        assert_eq!(advice(4, &one(11)), Advice::Start);
+        assert_eq!(advice(3, &one(11)), Advice::UseOther("b".to_owned()));
+        assert_eq!(advice(3, &one(10)), Advice::UseThis, "it has the same");
+        let two = [refusing("b", 11), refusing("c", 10)];
+        assert_eq!(advice(3, &two), Advice::JoinAgain("b".to_owned()));
+        let recovered = other("a", false, Some((Relation::Recovered, position(3, 9))));
+        assert_eq!(advice(3, &[recovered, refusing("b", 11)]), Advice::Join("a".to_owned()));
+    }
+}

@@ -1,0 +1,13 @@
+//! The words that all other crates share: generated messages, typed numbers and URLs.
+//!
+//! `files` is a link to the folder `proto/`, so that the crate is complete when it is vendored.
+//! This crate is a part of `kat`, and promises nothing by itself.
+
+pub mod endpoint;
+mod generated;
+pub mod ids;
+pub mod small_file;
+
+pub use self::generated::{
+    DESCRIPTORS, authpb, etcdserverpb, health, kat, mvccpb, v3electionpb, v3lockpb,
+};

@@ -1,0 +1,137 @@
+//! Reads small files that an operator names: configuration, certificates, tokens, passwords.
+//!
+//! Every read has a size limit, so a wrong path (a disk image, `/dev/zero`) gives an error and
+//! does not fill the memory. The limit counts the bytes that are read, not the size in the
+//! metadata, so pipes and files of `/proc` work too. Errors do not name the path: the caller
+//! knows which flag it came from.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The limit for a file with one secret: a token or a password.
+pub const SECRET_BYTES_MAX: u64 = 64 << 10;
+
+/// The limit for a configuration file, a key, or a record in the data directory.
+pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads the bytes of a file. A file over the limit is an error of the kind `FileTooLarge`.
+pub fn read(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<Vec<u8>> {
+    read_from(File::open(path)?, bytes_max)
+}
+
+/// Reads a stream, such as standard input, to its end. See [`read`].
+pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        let text = format!("the file is larger than the limit of {}", size(bytes_max));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
+}
+
+/// Reads a file as text. See [`read`] and [`decode`].
+pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
+    decode(&read(path, bytes_max)?)
+}
+
+/// Decodes text as editors and shells save it: UTF-8 or UTF-16, with or without a byte order
+/// mark, with LF, CRLF or CR line ends. The result has LF line ends and no mark. Other bytes are
+/// an error of the kind `InvalidData`.
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    let text = match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
+            return Err(invalid("the file is UTF-32 text: save it as UTF-8"));
+        }
+        // Without a mark, the zero halves of the first two characters show UTF-16.
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
+        _ => utf8(bytes)?,
+    };
+    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+fn utf8(bytes: &[u8]) -> io::Result<String> {
+    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+        invalid(&format!("line {line} is not UTF-8 text: save the file as UTF-8"))
+    })
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (pairs, rest) = bytes.as_chunks::<2>();
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| {
+        invalid("the file begins as UTF-16 text, but is not valid UTF-16: save it as UTF-8")
+    })
+}
+
+fn invalid(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+fn size(bytes: u64) -> String {
+    match bytes.trailing_zeros() {
+        20.. => format!("{} MiB", bytes >> 20),
+        10.. => format!("{} KiB", bytes >> 10),
+        _ => format!("{bytes} bytes"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_over_the_limit_is_refused_even_if_it_never_ends() {
+        assert_eq!(read_from(&b"abc"[..], 3).unwrap(), b"abc");
+        let refused = read_from(&b"abcd"[..], 3).unwrap_err();
+        assert_eq!(refused.to_string(), "the file is larger than the limit of 3 bytes");
+        for (limit, name) in [(SECRET_BYTES_MAX, "64 KiB"), (CONFIG_BYTES_MAX, "1 MiB")] {
+            let refused = read_text("/dev/zero", limit).unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::FileTooLarge);
+            assert!(refused.to_string().ends_with(name), "{refused}");
+        }
+    }
+
+    #[test]
+    fn every_encoding_and_line_end_gives_the_same_text() {
+        let clean = "a: é\nb: 𝄞\n";
+        for end in ["\n", "\r\n", "\r"] {
+            for mark in ["", "\u{feff}"] {
+                let text = format!("{mark}{}", clean.replace('\n', end));
+                let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+                for bytes in [text.into_bytes(), little, big] {
+                    assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_refused_with_the_cause() {
+        for (bytes, cause) in [
+            (&b"a\nb\xe9\n"[..], "line 2 is not UTF-8"),
+            (b"\xff\xfea\0b", "not valid UTF-16"),
+            (b"\xff\xfe\0\xd8", "not valid UTF-16"),
+            (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+        ] {
+            let refused = decode(bytes).unwrap_err();
+            assert!(refused.to_string().contains(cause), "{refused}");
+        }
+    }
+
+    #[test]
+    fn short_byte_strings_decode_without_a_carriage_return_or_fail() {
+        let alphabet = [0, b'a', b'\r', b'\n', 0xff, 0xfe, 0xd8, 0xef];
+        for length in 0..=5 {
+            for number in 0..8_usize.pow(length) {
+                let bytes: Vec<u8> =
+                    (0..length).map(|at| alphabet[(number >> (3 * at)) & 7]).collect();
+                assert!(!decode(&bytes).is_ok_and(|text| text.contains('\r')), "{bytes:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! [`Address`]: where other nodes reach this one.
+//!
+//! An address that the operator gives may be outside this machine, for example that of a router
+//! that forwards ports. Then the node listens at the source address of the default route.
+//!
+//! With `auto` it is the address that the node had before, as long as this machine has it: a new
+//! route, such as that of a VPN, does not move a node. A node that joins has the address from
+//! which it reaches the cluster.
+//!
+//! A machine without a default route, such as one in an isolated LAN, uses the address of its
+//! first interface, and one without a network uses loopback. `auto` avoids temporary IPv6
+//! addresses. `tracker.rs` follows the address while the node runs.
+
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
+
+use super::interfaces::{self, is_here, source_toward};
+use kat_proto::endpoint::{Endpoint, Socket};
+
+/// The value of `advertiseAddress` with which the node chooses its address.
+pub(super) const AUTO: &str = "auto";
+
+/// Where other nodes reach this one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// What they are told: an IP address or a DNS name.
+    pub host: String,
+    /// Where this node listens.
+    pub ip: IpAddr,
+}
+
+impl Default for Address {
+    fn default() -> Address {
+        Address::of_ip(Ipv4Addr::LOCALHOST.into())
+    }
+}
+
+impl Address {
+    fn of_ip(ip: IpAddr) -> Address {
+        Address { host: ip.to_string(), ip }
+    }
+
+    /// The address from which this machine reaches a server, unless it is a loopback address.
+    #[doc(hidden)]
+    pub fn toward(server: &Endpoint) -> Option<IpAddr> {
+        let Socket::Tcp(host, port) = &server.socket else { return None };
+        (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_toward)
+    }
+
+    /// Tells whether this machine has an address.
+    #[doc(hidden)]
+    pub fn is_here(ip: IpAddr) -> bool {
+        is_here(ip)
+    }
+
+    /// Finds the address for a value of `advertiseAddress`. `last` is that of the last start.
+    ///
+    /// If a DNS name does not resolve, the reason is returned too. The node can start at the
+    /// address nevertheless.
+    pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
+        let last = last.filter(|ip| !ip.is_loopback());
+        if field == AUTO {
+            let kept = last.filter(|ip| is_here(*ip)).map(interfaces::stable);
+            let ip = kept.or_else(source).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
+            return (Address::of_ip(ip), Ok(()));
+        }
+        let named = |ip| Address { host: field.to_owned(), ip };
+        if let Ok(ip) = field.parse::<IpAddr>() {
+            let here = Some(ip).filter(|ip| is_here(*ip));
+            return (named(here.or_else(source).unwrap_or(ip)), Ok(()));
+        }
+        let found: Vec<_> = match (field, 0).to_socket_addrs() {
+            Ok(found) => found.map(|address| address.ip()).collect(),
+            Err(why) => {
+                let ip = last.or_else(source).unwrap_or(Ipv4Addr::LOCALHOST.into());
+                return (named(ip), Err(why.to_string()));
+            }
+        };
+        // Some systems give their own name a loopback address, where others cannot reach it.
+        let is_local = ["localhost", "localhost.localdomain"].contains(&field);
+        let mut usable = found.iter().copied().filter(|ip| is_local || !ip.is_loopback());
+        let ip = usable.find(|ip| is_here(*ip)).or_else(source);
+        let ip = ip.or(found.first().copied()).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        (named(ip), Ok(()))
+    }
+}
+
+/// The source address of the default route, or the address of the first interface.
+fn source() -> Option<IpAddr> {
+    let first = || interfaces::all().first().map(|(_, ip)| *ip);
+    interfaces::of_default_routes().next().or_else(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_given_address_is_advertised_even_if_the_machine_lacks_it() {
+        let (address, found) = Address::find("198.51.100.7", None);
+        assert_eq!((address.host.as_str(), found), ("198.51.100.7", Ok(())));
+        let (address, _) = Address::find("127.0.0.1", None);
+        assert_eq!(address, Address::default());
+        let (address, _) = Address::find("localhost", None);
+        assert!(address.host == "localhost" && address.ip.is_loopback(), "{address:?}");
+        let (address, found) = Address::find("no-such-host.invalid", None);
+        assert!(address.host == "no-such-host.invalid" && found.is_err());
+    }
+
+    #[test]
+    fn a_server_on_loopback_gives_no_address() {
+        let local = Endpoint::parse("https://127.0.0.1:9115").unwrap();
+        assert_eq!(Address::toward(&local), None);
+    }
+
+    #[test]
+    fn the_last_address_is_kept_while_the_machine_has_it() {
+        let (now, _) = Address::find("auto", None);
+        assert_eq!(Address::find("auto", Some(now.ip)).0, now);
+        let gone = "198.51.100.7".parse().ok();
+        let (moved, _) = Address::find("auto", gone);
+        assert!(moved == now || now.ip.is_loopback() && Some(moved.ip) == gone, "{moved:?}");
+    }
+}

@@ -1,0 +1,122 @@
+//! Contradictions between fields, each of them legal by itself.
+//!
+//! Deliberately not here: anything outside the configuration, and fields that are reserved for
+//! later.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::diagnose::Kind;
+use super::inputs::Origin;
+use super::layers::Layers;
+use super::listen::ALWAYS;
+use super::spec::Spec;
+use kat_proto::endpoint::Endpoint;
+
+impl Layers<'_> {
+    /// Checks everything that takes more than one field.
+    pub(super) fn check(&mut self, spec: &Spec) {
+        self.check_ports(spec);
+        for (field, urls) in [
+            ("etcdClientURLs", spec.client_urls()),
+            ("etcdPeerURLs", spec.peer_urls()),
+            ("telemetry.metricsListen", spec.metrics_url().into_iter().collect()),
+        ] {
+            urls.iter().for_each(|url| self.check_url(field, url));
+        }
+        self.check_lease(spec);
+        if let (Some(data), Some(backups)) = (&spec.data_dir, &spec.backup_path)
+            && are_nested(data, backups)
+        {
+            let (data, backups) = (data.display(), backups.display());
+            let what = format!("dataDir {data} and backupPath {backups} are nested");
+            let fix = "choose two separate directories";
+            self.conflict(&["backupPath", "dataDir"], what, "backups must outlive the store", fix);
+        }
+    }
+
+    fn conflict(&mut self, fields: &[&str], what: String, hint: &str, fix: &str) {
+        self.refuse(Kind::CONFLICT, fields, what, hint, fix);
+    }
+
+    fn check_ports(&mut self, spec: &Spec) {
+        let mut ports = vec![("apiPort", spec.api_port)];
+        for (field, port_field, port, urls) in [
+            ("etcdClientURLs", "etcdClientPort", spec.etcd_client_port, spec.client_urls()),
+            ("etcdPeerURLs", "etcdPeerPort", spec.etcd_peer_port, spec.peer_urls()),
+        ] {
+            if urls.is_empty() {
+                ports.push((port_field, port));
+            }
+            for other in urls.iter().filter_map(Endpoint::port) {
+                ports.push((field, other));
+                // The store has every field, also those that were never set.
+                let origin = self.origins.get(port_field);
+                if other != port && origin.is_some_and(|origin| !matches!(origin, Origin::Store)) {
+                    let what = format!("{field} has port {other}, but {port_field} is {port}");
+                    let fix = "leave one of them out";
+                    self.conflict(&[field, port_field], what, "contradicts the port", fix);
+                }
+            }
+        }
+        let metrics = spec.metrics_url().and_then(|url| url.port());
+        ports.extend(metrics.map(|port| ("telemetry.metricsListen", port)));
+        ports.retain(|(field, _)| !self.broken.contains(field));
+        ports.dedup();
+        let mut holders = BTreeMap::<u16, &str>::new();
+        for (field, port) in ports {
+            if let Some(holder) = holders.insert(port, field).filter(|holder| *holder != field) {
+                let what = format!("{holder} and {field} are both {port}");
+                let fix = "change one of them";
+                self.conflict(&[field, holder], what, "all ports must be distinct", fix);
+            }
+            let offset = self.inputs.port_offset;
+            if port.checked_add(offset).is_none() {
+                let what = format!("{field} {port} and --port-offset {offset} exceed 65535");
+                let hint = "the offset is added to every port of the node";
+                self.conflict(&[field], what, hint, "lower one of them");
+            }
+        }
+    }
+
+    fn check_url(&mut self, field: &str, url: &Endpoint) {
+        let is_wildcard = url.socket_addr().is_some_and(|address| address.ip().is_unspecified());
+        if url.is_secure && field == "telemetry.metricsListen" {
+            let what = format!("{field} has {url}, and metrics are served without TLS only");
+            self.conflict(&[field], what, "https", "use http://127.0.0.1:2381");
+        } else if !url.is_secure && !url.is_local() {
+            let what = format!("{field} has {url}, and plaintext is allowed on loopback only");
+            self.conflict(&[field], what, "http off loopback", "use 127.0.0.1, or https://");
+        } else if is_wildcard {
+            let what = format!("{field} has {url}, which is a wildcard address");
+            let hint = "another listener of this node may use the port on a specific address";
+            self.conflict(&[field], what, hint, "name one address, or leave the field out");
+        } else if field == "etcdClientURLs"
+            && !url.is_secure
+            && self.values["tls.clientTLS"] == ALWAYS
+        {
+            let what = format!("{field} has {url}, but tls.clientTLS is always");
+            self.conflict(&[field, "tls.clientTLS"], what, "plaintext", "use https://");
+        }
+    }
+
+    fn check_lease(&mut self, spec: &Spec) {
+        let (ttl, election) = (spec.leader_lease_ttl_seconds, spec.store_profile.election_millis());
+        let least = (election * 3).div_ceil(2000);
+        if ttl < least {
+            let what = format!(
+                "leaderLeaseTTLSeconds {ttl} is less than 1.5 election timeouts ({election} ms) \
+                 of storeProfile {}",
+                self.values["storeProfile"].as_str().unwrap_or_default()
+            );
+            let hint = format!("the lease must be at least {least} with this profile");
+            let fix = "raise the lease";
+            self.conflict(&["leaderLeaseTTLSeconds", "storeProfile"], what, &hint, fix);
+        }
+    }
+}
+
+/// Tells whether one directory contains the other, or both are the same.
+pub fn are_nested(one: &Path, other: &Path) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}

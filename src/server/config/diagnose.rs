@@ -1,0 +1,262 @@
+//! What is wrong with a configuration, shown where it is wrong.
+//!
+//! A problem in a file points at it with carets; one in a flag or a variable
+//! names that. All problems of one reading come together, at most twenty.
+//! Deliberately not here: finding them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde_json::json;
+
+/// How many problems are shown; those beyond are counted.
+pub(super) const PROBLEMS_MAX: usize = 20;
+
+/// How many characters of a line are shown around its carets.
+const EXCERPT_MAX: usize = 120;
+
+/// A kind of mistake: its stable code, and the exit code of a process that ends because of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Kind(pub(super) &'static (&'static str, u8));
+
+impl Kind {
+    /// The configuration file cannot be read.
+    pub const UNREADABLE: Kind = Kind(&("KAT-E0001", 6));
+    /// The file is not valid YAML, or uses unsupported YAML features.
+    pub const SYNTAX: Kind = Kind(&("KAT-E0002", 6));
+    /// The configuration has an unknown field.
+    pub const UNKNOWN_FIELD: Kind = Kind(&("KAT-E0003", 6));
+    /// A field appears twice.
+    pub const DUPLICATE_FIELD: Kind = Kind(&("KAT-E0004", 6));
+    /// A value has the wrong type.
+    pub const WRONG_TYPE: Kind = Kind(&("KAT-E0005", 6));
+    /// `apiVersion` or `kind` has an unsupported value.
+    pub const WRONG_KIND: Kind = Kind(&("KAT-E0006", 6));
+    /// A value is invalid or out of range.
+    pub const BAD_VALUE: Kind = Kind(&("KAT-E0007", 6));
+    /// A required field is missing.
+    pub const MISSING: Kind = Kind(&("KAT-E0008", 6));
+    /// Two fields conflict.
+    pub const CONFLICT: Kind = Kind(&("KAT-E0009", 6));
+    /// No configuration file was given or found.
+    pub const NOTHING: Kind = Kind(&("KAT-E0011", 6));
+    /// A configured path cannot be used.
+    pub const PATH: Kind = Kind(&("KAT-E0012", 4));
+    /// Permission denied for the configuration file or its directory.
+    pub const FORBIDDEN: Kind = Kind(&("KAT-E0013", 4));
+    /// The command line is invalid.
+    pub const USAGE: Kind = Kind(&("KAT-E0901", 2));
+}
+
+/// A stretch of one line in a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Place {
+    /// The line, from 1.
+    pub line: usize,
+    /// The column of the first character, from 1.
+    pub column: usize,
+    /// How many characters it is long, at least 1.
+    pub width: usize,
+}
+
+/// One mistake: what, where, why and how to mend it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// The kind of mistake.
+    pub kind: Kind,
+    /// What is wrong.
+    pub what: String,
+    /// Where in the file, the main place first, and what stands behind the carets.
+    pub labels: Vec<(Place, String)>,
+    /// Where else: flags and variables.
+    pub given_by: Vec<String>,
+    /// Why it is wrong, where no caret says so.
+    pub why: Option<String>,
+    /// What to do.
+    pub fix: Box<str>,
+}
+
+impl Problem {
+    /// Makes a problem that stands nowhere in a file.
+    pub fn new(kind: Kind, what: impl Into<String>, fix: impl Into<String>) -> Self {
+        let (what, fix) = (what.into(), fix.into().into_boxed_str());
+        Self { kind, what, labels: Vec::new(), given_by: Vec::new(), why: None, fix }
+    }
+
+    /// Adds the reason.
+    #[must_use]
+    pub fn because(self, why: impl Into<String>) -> Self {
+        Self { why: Some(why.into()), ..self }
+    }
+
+    /// Adds a place in the file, and what stands behind its carets.
+    pub(super) fn at(mut self, place: Place, hint: &str) -> Self {
+        self.labels.push((place, hint.to_owned()));
+        self
+    }
+}
+
+/// Everything that is wrong, never nothing.
+#[derive(Clone, Debug)]
+pub struct Invalid {
+    /// The mistakes, in the order of the file.
+    pub problems: Vec<Problem>,
+    /// How many more there are.
+    hidden: usize,
+    /// How the file is called.
+    file: String,
+    /// The text of the file.
+    text: String,
+}
+
+impl Invalid {
+    /// Puts problems in order: usage, then the file from top to bottom, then
+    /// flags and variables.
+    pub(super) fn new(mut problems: Vec<Problem>, file: &str, text: &str) -> Self {
+        assert!(!problems.is_empty(), "a refusal has a reason");
+        problems.sort_by_key(|problem| {
+            let place = problem.labels.first().map(|(place, _)| (place.line, place.column));
+            (problem.kind != Kind::USAGE, place.unwrap_or((usize::MAX, 0)))
+        });
+        let hidden = problems.len().saturating_sub(PROBLEMS_MAX);
+        problems.truncate(PROBLEMS_MAX);
+        Self { problems, hidden, file: file.to_owned(), text: text.to_owned() }
+    }
+
+    /// Returns the exit code, which the first problem decides.
+    pub fn exit(&self) -> u8 {
+        self.problems[0].kind.0.1
+    }
+
+    /// Returns the first problem's code.
+    pub fn code(&self) -> &'static str {
+        self.problems[0].kind.0.0
+    }
+
+    /// Tells whether nothing is wrong but that there is nothing yet.
+    pub fn is_nothing(&self) -> bool {
+        self.problems.iter().all(|problem| problem.kind == Kind::NOTHING)
+    }
+
+    /// Returns the form of `-o json`: the first problem, then all of them.
+    pub fn to_json(&self) -> serde_json::Value {
+        let one = |problem: &Problem| {
+            let (place, hint) = problem.labels.first().cloned().unzip();
+            let hint = hint.filter(|hint: &String| !hint.is_empty());
+            let Kind((code, exit)) = problem.kind;
+            json!({
+                "code": code,
+                "exit": exit,
+                "what": problem.what,
+                "why": problem.why.as_ref().or(hint.as_ref()).or(problem.given_by.first()),
+                "fix": problem.fix,
+                "line": place.map(|place: Place| place.line),
+                "column": place.map(|place| place.column),
+            })
+        };
+        let mut error = one(&self.problems[0]);
+        error["file"] = json!(self.file);
+        error["problems"] = self.problems.iter().map(one).collect();
+        error["hidden"] = json!(self.hidden);
+        json!({ "error": error })
+    }
+}
+
+impl From<Problem> for Invalid {
+    fn from(problem: Problem) -> Self {
+        Self::new(vec![problem], "", "")
+    }
+}
+
+impl std::error::Error for Invalid {}
+
+impl fmt::Display for Invalid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<&str> = self.text.lines().collect();
+        for (at, problem) in self.problems.iter().enumerate() {
+            let gap = if at > 0 { "\n\n" } else { "" };
+            writeln!(f, "{gap}error: {}", printable(&problem.what))?;
+            if let Some((Place { line, column, .. }, _)) = problem.labels.first() {
+                writeln!(f, "  --> {}:{line}:{column}", printable(&self.file))?;
+                show_labels(f, &problem.labels, &lines)?;
+            }
+            if !problem.given_by.is_empty() {
+                writeln!(f, "  from: {}", printable(&problem.given_by.join(", ")))?;
+            }
+            if let Some(why) = &problem.why {
+                writeln!(f, "  why:  {}", printable(why))?;
+            }
+            let Kind((code, exit)) = problem.kind;
+            write!(f, "  fix:  {}\n  code: {code} (exit {exit})", printable(&problem.fix))?;
+        }
+        match self.hidden {
+            0 => Ok(()),
+            1 => f.write_str("\n\nand 1 more problem"),
+            hidden => write!(f, "\n\nand {hidden} more problems"),
+        }
+    }
+}
+
+fn show_labels(
+    f: &mut fmt::Formatter<'_>,
+    labels: &[(Place, String)],
+    lines: &[&str],
+) -> fmt::Result {
+    let shown: BTreeSet<usize> = labels.iter().map(|(place, _)| place.line).collect();
+    let gutter = shown.last().map_or(1, |line| line.to_string().len());
+    writeln!(f, " {:gutter$} |", "")?;
+    let mut before = None;
+    for line in shown {
+        if before.is_some_and(|before| before + 1 < line) {
+            writeln!(f, " {:gutter$} .", "")?;
+        }
+        before = Some(line);
+        let here = || labels.iter().filter(|(place, _)| place.line == line);
+        // Of a long line, the part around its first label is shown.
+        let text = lines.get(line - 1).copied().unwrap_or("");
+        let column = here().next().map_or(0, |(place, _)| place.column);
+        let is_long = text.chars().count() > EXCERPT_MAX;
+        let skipped = if is_long { column.saturating_sub(EXCERPT_MAX / 2) } else { 0 };
+        let excerpt: String = text.chars().skip(skipped).take(EXCERPT_MAX).collect();
+        writeln!(f, " {line:gutter$} | {}", printable(&excerpt).trim_end())?;
+        for (place, hint) in here() {
+            let mark = if *place == labels[0].0 { "^" } else { "-" };
+            let indent = place.column.saturating_sub(1 + skipped);
+            let carets = mark.repeat(place.width.min(EXCERPT_MAX.saturating_sub(indent).max(1)));
+            let row = format!("{:indent$}{carets} {}", "", printable(hint));
+            writeln!(f, " {:gutter$} | {}", "", row.trim_end())?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces what would move the cursor, character by character.
+fn printable(text: &str) -> String {
+    let safe = |c: char| match c {
+        '\t' => ' ',
+        c if c.is_control() || is_invisible(c) => '\u{fffd}',
+        c => c,
+    };
+    text.chars().map(safe).collect()
+}
+
+/// Marks that reorder or hide the text around them.
+pub(crate) fn is_invisible(c: char) -> bool {
+    let marks = ['\u{200b}'..='\u{200f}', '\u{2028}'..='\u{202e}', '\u{2060}'..='\u{2069}'];
+    c == '\u{feff}' || marks.iter().any(|marks| marks.contains(&c))
+}
+
+/// Asks for the nearest name within two letters, or one in another case.
+pub(super) fn did_you_mean<'a>(
+    name: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<String> {
+    // No known name is longer; it need not be measured.
+    let distance = |known: &str| match known.eq_ignore_ascii_case(name) {
+        true => 0,
+        false if name.len() > 64 => usize::MAX,
+        false => strsim::levenshtein(known, name),
+    };
+    let nearest = known.into_iter().min_by_key(|known| distance(known));
+    nearest.filter(|known| distance(known) <= 2).map(|known| format!("did you mean \"{known}\"?"))
+}

@@ -1,0 +1,223 @@
+//! Parses YAML as etcd does for its configuration file: with anchors, aliases, merge keys and
+//! tags. The last of equal keys counts, and only the first document.
+//!
+//! The tree is built without recursion. Its depth and what aliases add to it are limited.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
+
+use super::diagnose::Place;
+use super::value::{Body, Entry, Meaning, Value};
+use super::yaml::{DEPTH_MAX, likely_cause, with_spaces_after_colons};
+
+/// How many bytes all aliases of a file may stand for.
+const ALIASED_BYTES_MAX: usize = 4 << 20;
+
+/// What a value counts for that limit, beside its text.
+const VALUE_BYTES: usize = 64;
+
+/// How many places in a file may lack the indentation of YAML 1.2; each costs one more pass.
+const REPAIRS_MAX: usize = 64;
+
+/// The first document of a file.
+pub(crate) struct Document {
+    pub(crate) root: Value,
+    /// Describes the parts of the file that are ignored.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// A list or a mapping that is not complete.
+struct Open {
+    anchor: usize,
+    is_map: bool,
+    /// The items; keys and values alternate in a mapping.
+    items: Vec<Value>,
+}
+
+#[derive(Default)]
+struct Builder {
+    open: Vec<Open>,
+    anchors: BTreeMap<usize, Value>,
+    aliased_bytes: usize,
+    root: Option<Value>,
+    warnings: Vec<String>,
+}
+
+/// Parses a text. An error begins with the number of its line.
+pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
+    // YAML 1.1 has three more line breaks, which also end a comment.
+    let text = with_spaces_after_colons(&text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"));
+    let text = with_continuations_indented(text);
+    let mut parser = Parser::new_from_str(&text);
+    let mut builder = Builder::default();
+    while let Some(event) = parser.next_event() {
+        let line = event.as_ref().map_or_else(|why| why.marker().line(), |it| it.1.start.line());
+        let at_line = |why: String| format!("line {line}: {why}");
+        let event = event.map(|(event, _)| event);
+        let Some(root) = &builder.root else {
+            let invalid = |info: &str| {
+                let cause = likely_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
+                at_line(format!("the file is not valid YAML: {info}{cause}"))
+            };
+            builder.take(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
+            continue;
+        };
+        match event {
+            Ok(Event::DocumentStart(_) | Event::DocumentEnd | Event::StreamEnd) => {}
+            Ok(Event::Scalar(text, ..)) if ["", "~"].contains(&&*text) => {}
+            // etcd would start a member with default settings, and without TLS.
+            _ if root.meaning() == Meaning::Nothing => {
+                return Err(at_line("settings follow an empty YAML document".to_owned()));
+            }
+            _ => {
+                builder.warnings.push(format!(
+                    "only the first YAML document counts: line {line} and all after it have no \
+                     effect"
+                ));
+                break;
+            }
+        }
+    }
+    let root = builder.root.unwrap_or_else(|| Value::scalar("", false));
+    Ok(Document { root, warnings: builder.warnings })
+}
+
+/// Indents the lines that continue a quoted text or a list in brackets. Their indentation has no
+/// meaning: etcd needs none, but YAML 1.2 does.
+fn with_continuations_indented(mut text: String) -> String {
+    for _ in 0..REPAIRS_MAX {
+        let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else { break };
+        let mut lines: Vec<_> = text.split('\n').map(str::to_owned).collect();
+        let (at, column) = (error.marker().line().saturating_sub(1), error.marker().col());
+        let (skipped, count) = match error.info() {
+            "invalid indentation" | "invalid indentation in flow construct" => (at, 1),
+            "invalid indentation in quoted scalar" => {
+                let rest = lines.get(at..).unwrap_or_default().join("\n");
+                (at + 1, line_breaks_in_quotes(rest.chars().skip(column)))
+            }
+            _ => break,
+        };
+        for line in lines.iter_mut().skip(skipped).take(count.min(REPAIRS_MAX)) {
+            line.insert_str(0, &" ".repeat(4 * DEPTH_MAX));
+        }
+        text = lines.join("\n");
+    }
+    text
+}
+
+/// Counts the line breaks from an opening quote to the closing one.
+fn line_breaks_in_quotes(text: impl Iterator<Item = char>) -> usize {
+    let mut text = text.peekable();
+    let (quote, mut count) = (text.next(), 0);
+    while let Some(next) = text.next() {
+        if next == '\\' && quote == Some('"') {
+            text.next_if(|escaped| *escaped != '\n');
+        } else if Some(next) == quote && (next == '"' || text.next_if_eq(&'\'').is_none()) {
+            break;
+        }
+        count += usize::from(next == '\n');
+    }
+    count
+}
+
+impl Builder {
+    fn take(&mut self, event: Event<'_>) -> Result<(), String> {
+        let (value, anchor) = match event {
+            Event::Scalar(text, style, anchor, tag) => {
+                (scalar(&text, style, tag.as_deref())?, anchor)
+            }
+            Event::Alias(anchor) => (self.alias(anchor)?, 0),
+            Event::SequenceStart(anchor, _) => return self.begin(anchor, false),
+            Event::MappingStart(anchor, _) => return self.begin(anchor, true),
+            Event::SequenceEnd | Event::MappingEnd => {
+                let Some(Open { anchor, is_map, items }) = self.open.pop() else { return Ok(()) };
+                let body = if is_map { Body::Map(self.entries(items)?) } else { Body::List(items) };
+                (body.into(), anchor)
+            }
+            _ => return Ok(()),
+        };
+        if anchor > 0 {
+            self.anchors.insert(anchor, value.clone());
+        }
+        match self.open.last_mut() {
+            Some(parent) => parent.items.push(value),
+            None => self.root = Some(value),
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, anchor: usize, is_map: bool) -> Result<(), String> {
+        if self.open.len() == DEPTH_MAX {
+            return Err("the file nests too deeply".to_owned());
+        }
+        self.open.push(Open { anchor, is_map, items: Vec::new() });
+        Ok(())
+    }
+
+    fn alias(&mut self, anchor: usize) -> Result<Value, String> {
+        let value = self.anchors.get(&anchor).ok_or("an anchor contains itself")?;
+        let (bytes, depth) = measure(value);
+        self.aliased_bytes += bytes;
+        if self.aliased_bytes > ALIASED_BYTES_MAX || self.open.len() + depth > DEPTH_MAX {
+            return Err("the aliases make the file too large, or nest too deeply".to_owned());
+        }
+        Ok(value.clone())
+    }
+
+    /// Pairs keys with values. As in etcd, a merge key replaces the keys before it, and the first
+    /// mapping of a merged list wins.
+    fn entries(&mut self, items: Vec<Value>) -> Result<Vec<Entry>, String> {
+        let (mut entries, mut written) = (BTreeMap::new(), BTreeSet::new());
+        let mut items = items.into_iter();
+        while let (Some(key), Some(value)) = (items.next(), items.next()) {
+            let Body::Scalar { text: key, quoted } = key.body else {
+                return Err("a key is a list or a mapping: is it a template?".to_owned());
+            };
+            if key != "<<" || quoted {
+                if !written.insert(key.clone()) {
+                    self.warnings.push(format!("the key {key:?} is repeated: the last one counts"));
+                }
+                entries.insert(key, value);
+                continue;
+            }
+            let merged = match value.body {
+                Body::List(list) => list,
+                body => vec![body.into()],
+            };
+            for map in merged.into_iter().rev() {
+                let Body::Map(map) = map.body else {
+                    return Err("a merge key needs a mapping or a list of mappings".to_owned());
+                };
+                entries.extend(map.into_iter().map(|entry| (entry.key, entry.value)));
+            }
+        }
+        let entry = |(key, value)| Entry { key, place: Place::default(), value };
+        Ok(entries.into_iter().map(entry).collect())
+    }
+}
+
+/// Makes a scalar, whose tag may say that it is text or that it is not.
+fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
+    let is_text = match tag.filter(|tag| tag.is_yaml_core_schema()).map(|tag| tag.suffix.as_str()) {
+        Some("binary") => return Err("the tag !!binary is not supported".to_owned()),
+        Some("int" | "float" | "bool" | "null") => false,
+        _ => tag.is_some() || style != ScalarStyle::Plain,
+    };
+    Ok(Value::scalar(text, is_text))
+}
+
+/// Returns the bytes that a value counts for, and how deep it nests.
+fn measure(value: &Value) -> (usize, usize) {
+    let add = |(bytes, depth): (usize, usize), (key, child): (&str, &Value)| {
+        let (more, below) = measure(child);
+        (bytes + key.len() + more, depth.max(below + 1))
+    };
+    match &value.body {
+        Body::Scalar { text, .. } => (VALUE_BYTES + text.len(), 0),
+        Body::List(list) => list.iter().map(|item| ("", item)).fold((VALUE_BYTES, 1), add),
+        Body::Map(map) => {
+            map.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold((VALUE_BYTES, 1), add)
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The effective configuration as text, and the JSON Schema of the file.
+//!
+//! A printed configuration can be read again. Paths and listen addresses that
+//! the agent chose are comments in it, because a written one would count as set.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value as Json, json};
+
+use super::document::{API_VERSION, KIND};
+use super::fields::{FIELDS, Scope};
+use super::load::Config;
+use super::spec::nested;
+use super::value::{Meaning, Value};
+use kat_proto::endpoint::Endpoint;
+
+/// The complete example, which starts for any user.
+pub const EXAMPLE: &str = include_str!("example.kat");
+
+/// Where the origins stand, if the values leave room.
+const ORIGIN_COLUMN: usize = 44;
+
+impl Config {
+    /// Returns the listen addresses that the agent chose.
+    pub fn derived_urls(&self) -> Map<String, Json> {
+        let shown = |urls: &[Endpoint]| urls.iter().map(|url| json!(url.to_string())).collect();
+        let mut derived = Map::new();
+        if self.spec.etcd_client_urls.is_empty() {
+            derived.insert("etcdClientURLs".to_owned(), shown(&self.client_urls()));
+        }
+        if self.spec.etcd_peer_urls.is_empty() {
+            derived.insert("etcdPeerURLs".to_owned(), shown(&self.peer_urls()));
+        }
+        derived
+    }
+
+    /// Names the source of a value.
+    pub(super) fn origin(&self, field: &str) -> String {
+        self.origins.get(field).map_or("default".to_owned(), ToString::to_string)
+    }
+
+    /// Prints the effective values as JSON; `derived` are those of unset fields.
+    pub fn json(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
+        let mut root = json!({
+            "apiVersion": API_VERSION,
+            "kind": KIND,
+            "metadata": { "name": self.name },
+            "spec": nested(&self.spec.values, |field| {
+                field.path != "metadata.name" && !derived.contains_key(field.path)
+            }),
+            "node": { "name": self.node_name, "portOffset": self.port_offset },
+            "derived": derived,
+        });
+        if show_origin {
+            let origin = |path: &str| (path.to_owned(), json!(self.origin(path)));
+            root["origins"] = Json::Object(FIELDS.iter().map(|field| origin(field.path)).collect());
+        }
+        format!("{root:#}\n")
+    }
+
+    /// Prints the effective values as a file that can be read again; `derived` are comments.
+    pub fn yaml(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
+        let node = &self.node_name;
+        let mut text = format!("# node: {node}\napiVersion: {API_VERSION}\nkind: {KIND}\n");
+        let mut begun = BTreeSet::new();
+        for field in FIELDS {
+            let value = derived.get(field.path).unwrap_or(&self.spec.values[field.path]);
+            if value.is_null() {
+                continue;
+            }
+            let (group, name) = field.path.rsplit_once('.').unwrap_or(("spec", field.path));
+            let indent = if ["metadata", "spec"].contains(&group) { "" } else { "  " };
+            if begun.insert(group) {
+                text += &format!("{indent}{group}:\n");
+            }
+            let mark = if derived.contains_key(field.path) { "# " } else { "" };
+            let line = format!("{indent}  {mark}{name}: {}", flow(value));
+            text += &match show_origin {
+                true => format!("{line:ORIGIN_COLUMN$} # {}\n", self.origin(field.path)),
+                false => line + "\n",
+            };
+        }
+        text
+    }
+}
+
+fn flow(value: &Json) -> String {
+    match value {
+        Json::Array(list) => format!("[{}]", list.iter().map(flow).collect::<Vec<_>>().join(", ")),
+        Json::String(text) if is_plain(text) => text.clone(),
+        _ => value.to_string(),
+    }
+}
+
+/// Tells whether text needs no quotes, because it can mean nothing else.
+fn is_plain(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c))
+        && matches!(Value::scalar(text, false).meaning(), Meaning::Text(_))
+}
+
+/// Returns the JSON Schema of the file, for editors.
+///
+/// It knows single values only; `config validate` knows all the rules.
+pub fn schema() -> Json {
+    let object = |properties: &Json, required: &[&str]| {
+        json!({
+            "type": "object",
+            "properties": properties,
+            "additionalProperties": false,
+            "required": required,
+        })
+    };
+    let (mut metadata, mut spec) = (json!({}), json!({}));
+    for field in FIELDS {
+        let mut property = field.shape.schema();
+        let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
+        property["description"] = json!(format!("{} ({scope}, {})", field.why, field.change));
+        if !field.default().is_null() {
+            property["default"] = field.default();
+        }
+        match field.path.split_once('.') {
+            None => spec[field.path] = property,
+            Some(("metadata", name)) => metadata[name] = property,
+            Some((group, name)) => {
+                if spec[group].is_null() {
+                    spec[group] = object(&json!({}), &[]);
+                }
+                spec[group]["properties"][name] = property;
+            }
+        }
+    }
+    let root = json!({
+        "apiVersion": { "const": API_VERSION },
+        "kind": { "const": KIND },
+        "metadata": object(&metadata, &["name"]),
+        "spec": object(&spec, &[]),
+    });
+    let mut schema = object(&root, &["apiVersion", "kind", "metadata"]);
+    schema["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
+    schema["title"] = json!("cluster.kat");
+    schema
+}
+
+/// Returns the rows of the table of fields in the manual.
+#[cfg(any(test, feature = "testing"))]
+pub fn field_rows() -> Vec<[String; 7]> {
+    let row = |field: &super::fields::Field| {
+        let default = match field.default() {
+            Json::Null => String::new(),
+            Json::String(text) if !text.is_empty() => format!("`{text}`"),
+            other => format!("`{other}`"),
+        };
+        let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
+        let (path, variable) = (format!("`{}`", field.path), format!("`{}`", field.variable));
+        let [why, scope, change] = [field.why, scope, field.change].map(str::to_owned);
+        [path, field.shape.noun(), default, why, scope, change, variable]
+    };
+    FIELDS.iter().map(row).collect()
+}

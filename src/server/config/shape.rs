@@ -1,0 +1,206 @@
+//! The shapes of values: what each accepts, in words and as a schema.
+//!
+//! One value at a time; contradictions between fields are found by `check.rs`.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use serde_json::{Value as Json, json};
+
+use super::diagnose::did_you_mean;
+use super::value::{Body, Value};
+use kat_proto::endpoint::{BadUrl, Endpoint};
+
+/// The form of a value.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Shape {
+    /// A DNS label.
+    Label,
+    /// A DNS name of lower-case labels.
+    Domain,
+    /// A block of IPv4 addresses.
+    Cidr,
+    /// An integer in these bounds.
+    Whole(i64, i64),
+    /// 0, or an integer that is at least this.
+    ZeroOr(i64),
+    /// One of these words.
+    Words(&'static [&'static str]),
+    /// URLs to listen on.
+    Urls,
+    /// A URL to listen on, or nothing.
+    MaybeUrl,
+    /// The URL of another node, whose scheme and port may be left out.
+    Server,
+    /// DNS names or addresses.
+    Names,
+    /// An address, a name or `auto`.
+    Advertise,
+    /// An absolute path.
+    Path,
+    /// A log level, or a list of them.
+    Level,
+}
+
+impl Shape {
+    /// Names what is accepted, with its article.
+    pub(super) fn noun(self) -> String {
+        let noun = match self {
+            Shape::Label => "a DNS label: 1-63 of a-z, 0-9 and -",
+            Shape::Domain => "a DNS name in lower case, of up to 200 characters",
+            Shape::Cidr => "an IPv4 CIDR such as 10.100.0.0/16",
+            Shape::Whole(least, most) => return format!("an integer from {least} to {most}"),
+            Shape::ZeroOr(least) => return format!("0, or an integer of at least {least}"),
+            Shape::Words(words) => return format!("one of {}", words.join(", ")),
+            Shape::Urls => "a list of URLs",
+            Shape::MaybeUrl => "an http or https URL, or \"\" for none",
+            Shape::Server => "the https URL of a node, such as https://192.0.2.10:9115",
+            Shape::Names => "a list of DNS names or IP addresses",
+            Shape::Advertise => "an IP address, a DNS name or auto",
+            Shape::Path => "an absolute path",
+            Shape::Level => {
+                "a level (error, warn, info, debug, trace) or a list such as info,store=debug"
+            }
+        };
+        noun.to_owned()
+    }
+
+    /// Returns the JSON Schema of the shape.
+    pub(super) fn schema(self) -> Json {
+        let pattern = |pattern: &str| json!({"type": "string", "pattern": pattern});
+        match self {
+            Shape::Whole(least, most) => {
+                json!({"type": "integer", "minimum": least, "maximum": most})
+            }
+            Shape::ZeroOr(least) => {
+                json!({"type": "integer", "anyOf": [{"const": 0}, {"minimum": least}]})
+            }
+            Shape::Words(words) => json!({"enum": words}),
+            Shape::Urls | Shape::Names => json!({"type": "array", "items": {"type": "string"}}),
+            Shape::Label => pattern("^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"),
+            Shape::Cidr => pattern("^[0-9]+(\\.[0-9]+){3}/[0-9]+$"),
+            Shape::Path => pattern("^/"),
+            Shape::Domain => json!({"type": "string", "maxLength": 200}),
+            _ => json!({"type": "string"}),
+        }
+    }
+
+    /// Makes a value of text that was typed where there are no quotes.
+    pub(super) fn typed(self, text: &str) -> Value {
+        match self {
+            Shape::Whole(..) | Shape::ZeroOr(_) => Value::scalar(text, false),
+            Shape::Urls | Shape::Names => {
+                let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+                let items = bare.unwrap_or(text).split(',').map(str::trim);
+                let items = items.filter(|item| !item.is_empty());
+                Value::from(Body::List(items.map(|item| Value::scalar(item, true)).collect()))
+            }
+            _ => Value::scalar(text, true),
+        }
+    }
+
+    /// Checks text, or an item of a list; the error is a hint.
+    pub(super) fn text(self, text: &str) -> Result<Json, String> {
+        let ip = text.parse::<IpAddr>().ok();
+        let is_known = ip.is_some() || is_name(text);
+        let hint = match self {
+            Shape::Label if !is_label(text) => "not a DNS label",
+            Shape::Domain if text.len() > 200 => "longer than 200 characters",
+            Shape::Domain if !text.split('.').all(is_label) => "not a lower-case DNS name",
+            Shape::Cidr if !is_cidr(text) => "not an IPv4 address with a prefix length of 8 to 24",
+            Shape::Words(words) if !words.contains(&text) => {
+                let meant = did_you_mean(text, words.iter().copied());
+                return Err(meant.unwrap_or_else(|| "no such value".to_owned()));
+            }
+            Shape::MaybeUrl if text.is_empty() => return Ok(json!("")),
+            Shape::MaybeUrl if text.starts_with("unix") => "no unix socket",
+            Shape::Urls | Shape::MaybeUrl => return listen_url(text),
+            Shape::Server if !is_server(text) => "kat-agent token create   prints it",
+            Shape::Names if !is_known => "neither a DNS name nor an IP address",
+            Shape::Advertise if ip.is_some_and(|ip| ip.is_unspecified()) => {
+                "other nodes cannot reach this node there"
+            }
+            Shape::Advertise if !is_known => "neither an IP address nor a DNS name",
+            Shape::Path if !text.starts_with('/') => "it does not begin with /",
+            Shape::Path if text.contains('\0') => "it contains a NUL character",
+            Shape::Path if text.split('/').any(|part| part == "..") => "write it without ..",
+            // Through its parts, so that /a//b/ and /a/b are the same.
+            Shape::Path => {
+                let path: PathBuf = PathBuf::from(text).components().collect();
+                return Ok(json!(path.to_string_lossy()));
+            }
+            Shape::Level => return level(text),
+            _ => return Ok(json!(text)),
+        };
+        Err(hint.to_owned())
+    }
+}
+
+/// Tells whether a text is a DNS label.
+pub(super) fn is_label(text: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=63).contains(&text.len())
+        && text.bytes().all(allowed)
+        && !text.starts_with('-')
+        && !text.ends_with('-')
+}
+
+/// Tells whether a text is a DNS name, in whatever case.
+fn is_name(text: &str) -> bool {
+    let lower = text.to_ascii_lowercase();
+    let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
+    lower.len() <= 253
+        && lower.split('.').all(is_label)
+        && !lower.rsplit('.').next().is_some_and(is_numeric)
+}
+
+/// Tells whether a text is a block of IPv4 addresses.
+fn is_cidr(text: &str) -> bool {
+    let (address, prefix) = text.split_once('/').unwrap_or((text, ""));
+    address.parse::<Ipv4Addr>().is_ok() && (8..=24).any(|length| length.to_string() == prefix)
+}
+
+/// Tells whether a text names a server that is reached over TCP and TLS.
+fn is_server(text: &str) -> bool {
+    let text = text.trim_end_matches('/');
+    let url = if text.contains("://") { text } else { &format!("https://{text}") };
+    let url = Endpoint::parse_or_port(url, 1);
+    url.is_ok_and(|url| url.is_secure && url.host().is_some_and(|host| !host.is_empty()))
+}
+
+/// Checks a URL to listen on. Its port may be left out.
+fn listen_url(text: &str) -> Result<Json, String> {
+    let bare = text.strip_suffix('/').filter(|bare| !bare.ends_with('/'));
+    let text = bare.unwrap_or(text);
+    match Endpoint::parse_or_port(text, 1) {
+        Err(BadUrl::Address) => {
+            Err("host, host:port or a path must follow; ports are 1-65535".to_owned())
+        }
+        Err(why) => Err(why.to_string()),
+        Ok(url) if url.port() == Some(0) => Err("\"0\" is not a port: 1-65535".to_owned()),
+        Ok(url) if url.port().is_some() && url.socket_addr().is_none() => {
+            Err("the host is neither localhost nor an IP address (IPv6 in [])".to_owned())
+        }
+        Ok(_) => Ok(json!(text)),
+    }
+}
+
+fn level(text: &str) -> Result<Json, String> {
+    let mut defaults = 0;
+    for part in text.split(',') {
+        let (target, level) = part.split_once('=').unwrap_or(("", part));
+        let fits = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+        if !["error", "warn", "info", "debug", "trace"].contains(&level) {
+            return Err(format!("\"{level}\" is not a log level"));
+        }
+        if part.starts_with('=') || !target.chars().all(fits) {
+            return Err(format!("\"{target}\" is not a module"));
+        }
+        defaults += u32::from(target.is_empty());
+    }
+    if defaults > 1 {
+        Err("only one level may be given without a module".to_owned())
+    } else {
+        Ok(json!(text))
+    }
+}

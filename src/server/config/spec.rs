@@ -1,0 +1,255 @@
+//! What the agent reads of a valid configuration, and its stored form.
+//!
+//! The cluster's fields are stored as JSON under `/kat/config/cluster_config`,
+//! written by one version and read by another: an unknown field is ignored, and
+//! a missing one has its default. Ports are as written; `--port-offset` is added
+//! by [`Config`](super::Config), never stored.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_json::{Map, Value as Json};
+
+use super::diagnose::{Invalid, Kind, Problem};
+use super::fields::{FIELDS, Field, Scope};
+use super::value::Value;
+
+/// A value for every field of the table, null where none is set.
+pub(super) type Values = BTreeMap<&'static str, Json>;
+
+/// The fields of `spec` that the agent reads.
+///
+/// A path is `None` unless the operator set it: `agent::paths` chooses the others.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Spec {
+    /// The port where other nodes join.
+    pub api_port: u16,
+    /// The port of the etcd API.
+    pub etcd_client_port: u16,
+    /// The port between members.
+    pub etcd_peer_port: u16,
+    /// `always` for TLS on loopback too.
+    #[serde(rename = "tls.clientTLS")]
+    pub client_tls: String,
+    /// For how many days certificates are valid.
+    #[serde(rename = "tls.certLifetimeDays")]
+    pub cert_lifetime_days: u32,
+    /// Further names in the certificate of this node.
+    #[serde(rename = "tls.extraSANs")]
+    pub extra_sans: Vec<String>,
+    /// Where the etcd API listens, if written down; see `Config::client_urls`.
+    #[serde(rename = "etcdClientURLs")]
+    pub etcd_client_urls: Vec<String>,
+    /// Where peers connect, if written down; see `Config::peer_urls`.
+    #[serde(rename = "etcdPeerURLs")]
+    pub etcd_peer_urls: Vec<String>,
+    /// Where other nodes reach this one: an address, a name or `auto`.
+    pub advertise_address: String,
+    /// The store.
+    pub data_dir: Option<PathBuf>,
+    /// The volumes.
+    pub volume_base_path: Option<PathBuf>,
+    /// The backups.
+    pub backup_path: Option<PathBuf>,
+    /// How often each voter saves its store; 0 is never.
+    pub backup_interval_minutes: u32,
+    /// The newest backups that stay.
+    #[serde(rename = "backupRetention.keep")]
+    pub backups_kept: u32,
+    /// Days of which the last backup stays.
+    #[serde(rename = "backupRetention.daily")]
+    pub backups_kept_daily: u32,
+    /// Weeks of which the last backup stays.
+    #[serde(rename = "backupRetention.weekly")]
+    pub backups_kept_weekly: u32,
+    /// How long the KAT Leader's lease lasts.
+    #[serde(rename = "leaderLeaseTTLSeconds")]
+    pub leader_lease_ttl_seconds: u32,
+    /// The pace of raft.
+    pub store_profile: StoreProfile,
+    /// How large the store may grow, in MiB; 0 is a share of its file system.
+    #[serde(rename = "storeQuotaMiB")]
+    pub store_quota_mib: u64,
+    /// How much history automatic compaction keeps; 0 is all of it.
+    pub store_compaction_hours: u32,
+    /// Keys and certificates.
+    #[serde(rename = "tls.pkiDir")]
+    pub pki_dir: Option<PathBuf>,
+    /// What is logged: a level, or a list such as `info,store=debug`.
+    #[serde(rename = "logging.level")]
+    pub log_level: String,
+    /// The form of a log line.
+    #[serde(rename = "logging.format")]
+    pub log_format: LogFormat,
+    /// Where metrics are served; empty is nowhere.
+    #[serde(rename = "telemetry.metricsListen")]
+    pub metrics_listen: String,
+    /// `extensive` for histograms of calls.
+    #[serde(rename = "telemetry.metrics")]
+    pub metrics: String,
+    /// A node of the cluster that `run` joins on a machine without a node.
+    #[serde(rename = "join.url")]
+    #[doc(hidden)]
+    pub join_url: Option<String>,
+    /// The file with the token for that.
+    #[serde(rename = "join.tokenFile")]
+    #[doc(hidden)]
+    pub join_token_file: Option<PathBuf>,
+    /// All fields, also those that only the stored form has.
+    #[serde(skip)]
+    pub(super) values: Values,
+}
+
+/// The pace of raft, by how fast disk and network are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StoreProfile {
+    /// Heartbeats every 100 ms, elections after 1000 ms.
+    Default,
+    /// 250 ms and 2500 ms.
+    SlowDisk,
+    /// 500 ms and 5000 ms.
+    Wan,
+}
+
+/// The form of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Decided by where the log goes.
+    Auto,
+    /// For a terminal.
+    Human,
+    /// A JSON object a line.
+    Json,
+    /// Native journald fields.
+    Journald,
+}
+
+impl StoreProfile {
+    /// Returns the raft heartbeat in milliseconds.
+    pub fn heartbeat_millis(self) -> u32 {
+        match self {
+            StoreProfile::Default => 100,
+            StoreProfile::SlowDisk => 250,
+            StoreProfile::Wan => 500,
+        }
+    }
+
+    /// Returns the raft election timeout in milliseconds.
+    pub fn election_millis(self) -> u32 {
+        10 * self.heartbeat_millis()
+    }
+}
+
+impl Spec {
+    /// Gives checked values their types.
+    pub(super) fn new(values: Values) -> Self {
+        let set = values.iter().filter(|(_, value)| !value.is_null());
+        let fields = set.map(|(path, value)| ((*path).to_owned(), value.clone())).collect();
+        let typed = serde_json::from_value(Json::Object(fields));
+        Self { values, ..typed.expect("the types fit the shapes of the table") }
+    }
+
+    /// Returns the cluster's fields as compact JSON with sorted keys.
+    ///
+    /// Defaults are filled in, except for paths. The cluster's name and the
+    /// fields of one node are not in it.
+    pub fn cluster_json(&self) -> String {
+        nested(&self.values, is_shared).to_string()
+    }
+
+    /// Reads the cluster's fields back; the node's have their defaults.
+    pub fn from_cluster_json(json: &str) -> Result<Self, Invalid> {
+        let mut values = defaults();
+        read(json, &mut values)?;
+        Ok(Self::new(values))
+    }
+}
+
+/// Returns the default of every field.
+pub(super) fn defaults() -> Values {
+    FIELDS.iter().map(|field| (field.path, field.default())).collect()
+}
+
+fn is_shared(field: &Field) -> bool {
+    field.scope == Scope::Cluster && field.path != "metadata.name"
+}
+
+/// Returns the chosen fields that are set, as objects inside objects.
+pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Json {
+    let mut root = Json::Object(Map::new());
+    for field in FIELDS.iter().filter(|field| is_chosen(field) && !values[field.path].is_null()) {
+        let value = values[field.path].clone();
+        match field.path.split_once('.') {
+            None => root[field.path] = value,
+            Some((group, name)) => root[group][name] = value,
+        }
+    }
+    root
+}
+
+/// Lays stored fields over their defaults and returns which they were.
+pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>, Problem> {
+    let broken = |why: String| {
+        let what = "the cluster's stored configuration cannot be read";
+        let fix = "kat-agent config schema   shows what every field accepts";
+        Problem::new(Kind::BAD_VALUE, what, fix).because(why)
+    };
+    let root: Json = serde_json::from_str(json).map_err(|error| broken(error.to_string()))?;
+    if !root.is_object() {
+        return Err(broken("it is not a JSON object".to_owned()));
+    }
+    let mut given = Vec::new();
+    for field in FIELDS.iter().filter(|field| is_shared(field)) {
+        let stored = root.pointer(&format!("/{}", field.path.replace('.', "/")));
+        if let Some(stored) = stored.filter(|stored| !stored.is_null()) {
+            let value = field.read(&Value::of_json(stored)).map_err(|why| broken(why.what))?;
+            values.insert(field.path, value);
+            given.push(field.path);
+        }
+    }
+    Ok(given)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_compact_sorted_and_complete() {
+        let stored = concat!(
+            r#"{"agentPort":9116,"agentTickSeconds":15,"apiPort":9115,"#,
+            r#""backupIntervalMinutes":30,"#,
+            r#""backupRetention":{"daily":7,"keep":48,"weekly":4},"#,
+            r#""clusterCIDR":"10.100.0.0/16","clusterDomain":"kat.cluster.local","#,
+            r#""etcdClientPort":2379,"etcdPeerPort":2380,"leaderLeaseTTLSeconds":15,"#,
+            r#""nodeLossTimeoutSeconds":60,"nodeSubnetBits":7,"#,
+            r#""serviceCIDR":"10.200.0.0/16","storeCompactionHours":1,"#,
+            r#""storeProfile":"default","storeQuotaMiB":0,"#,
+            r#""telemetry":{"metrics":"basic"},"#,
+            r#""tls":{"certLifetimeDays":90,"clientTLS":"auto"}}"#,
+        );
+        let read = |json: &str| Spec::from_cluster_json(json).unwrap().cluster_json();
+        assert_eq!(read("{}"), stored);
+        let other =
+            stored.replace("9116", "7").replace("\"backupR", "\"backupPath\":\"/mnt\",\"backupR");
+        assert_eq!(read(&other), other);
+        let later = r#"{"agentPort":7,"backupPath":"/mnt","backupCopies":2,"later":{"x":1}}"#;
+        assert_eq!(read(later), other);
+    }
+
+    #[test]
+    fn a_stored_form_that_is_damaged_says_where() {
+        for (json, why) in [
+            ("", "EOF while parsing a value at line 1 column 0"),
+            ("[]", "it is not a JSON object"),
+            (r#"{"agentPort":0}"#, "agentPort must be an integer from 1 to 65535"),
+        ] {
+            let invalid = Spec::from_cluster_json(json).unwrap_err();
+            assert_eq!(invalid.problems[0].why.as_deref(), Some(why));
+        }
+    }
+}

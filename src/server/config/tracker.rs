@@ -1,0 +1,102 @@
+//! [`Tracker`]: decides when a running node moves to another address of its machine.
+//!
+//! A node moves in three cases:
+//!
+//! 1. Its address is gone, and there is a successor. An address of an unrelated interface, such as
+//!    the bridge of a container runtime, is none: the link may be down for a moment only.
+//! 2. The address that it has lost is back. Clients still know that one.
+//! 3. With `auto`, the other nodes say that they cannot connect to it, and it reaches them from
+//!    another address.
+//!
+//! An address that the operator has set is advertised for as long as it is set.
+
+use std::net::IpAddr;
+
+use super::Config;
+use super::address::{AUTO, Address};
+use super::interfaces::{self, is_here};
+use kat_proto::endpoint::Endpoint;
+
+/// Checks in a row that must miss the address. A DHCP client may remove it and add it again.
+const MISSES_MIN: u32 = 2;
+
+/// The history of the address of a running node.
+#[derive(Clone, Debug)]
+pub struct Tracker {
+    is_auto: bool,
+    /// The value of `advertiseAddress`, if it is an IP address.
+    fixed: Option<IpAddr>,
+    /// The first address that was lost and has not come back.
+    lost: Option<IpAddr>,
+    /// The last address of the node that the machine had, and its interface if that is known.
+    seen: Option<(IpAddr, Option<u32>)>,
+    misses: u32,
+}
+
+impl Tracker {
+    /// Begins with the address of this start, and that of the previous one. Call it before the
+    /// store is opened: the network can change meanwhile.
+    pub fn new(config: &Config, last: Option<IpAddr>) -> Tracker {
+        let (field, now) = (&config.spec.advertise_address, config.address.ip);
+        let (is_auto, fixed) = (field == AUTO, field.parse().ok());
+        // The network may come up after the node, which has then started on another address.
+        let lost = fixed.or(last.filter(|_| is_auto)).filter(|ip| !is_here(*ip));
+        let mut tracker = Tracker { is_auto, fixed, lost, seen: None, misses: 0 };
+        // If the address is gone at the first check, its interface cannot be found any more.
+        if is_here(now) {
+            tracker.see(now);
+        }
+        tracker
+    }
+
+    /// Returns the address to which the node should move now, if any. `others` are the URLs of
+    /// the other members. This blocks if one of them has a DNS name.
+    pub fn check(
+        &mut self,
+        now: &Address,
+        others: &[Endpoint],
+        is_unreached: bool,
+    ) -> Option<Address> {
+        if now.ip.is_loopback() {
+            return None;
+        }
+        let toward_others = || others.iter().find_map(Address::toward);
+        let ip = if let Some(back) = self.lost.filter(|ip| *ip != now.ip && is_here(*ip)) {
+            back
+        } else if is_here(now.ip) {
+            self.see(now.ip);
+            (self.is_auto && is_unreached).then(toward_others).flatten()?
+        } else {
+            self.misses = self.misses.saturating_add(1);
+            if self.misses < MISSES_MIN || self.fixed == Some(now.ip) {
+                return None;
+            }
+            self.lost.get_or_insert(now.ip);
+            self.successor(now.ip, toward_others)?
+        };
+        let host = if self.is_auto { ip.to_string() } else { now.host.clone() };
+        (ip != now.ip).then_some(Address { host, ip })
+    }
+
+    fn see(&mut self, ip: IpAddr) {
+        self.misses = 0;
+        self.lost = self.lost.filter(|lost| *lost != ip);
+        if self.seen.is_none_or(|(seen, _)| seen != ip) {
+            let found = interfaces::all().into_iter().find(|(_, other)| *other == ip);
+            self.seen = Some((ip, found.map(|(interface, _)| interface)));
+        }
+    }
+
+    /// Chooses among the addresses of the same interface, of the route to the other members, and
+    /// of the default route, in this order.
+    fn successor(&self, old: IpAddr, toward_others: impl Fn() -> Option<IpAddr>) -> Option<IpAddr> {
+        let is_alike = |ip: &IpAddr| ip.is_ipv4() == old.is_ipv4();
+        let all: Vec<_> = interfaces::all().into_iter().filter(|(_, ip)| is_alike(ip)).collect();
+        let interface = self.seen.and_then(|(_, interface)| interface);
+        let same = all.iter().find(|(other, _)| Some(*other) == interface).map(|(_, ip)| *ip);
+        // A node that has started without a network chooses as a start does.
+        let first = all.first().filter(|_| self.seen.is_none()).map(|(_, ip)| *ip);
+        let default = || interfaces::of_default_routes().find(is_alike);
+        same.or_else(toward_others).or_else(default).or(first)
+    }
+}

@@ -1,0 +1,104 @@
+//! Prepares the advertised URLs as etcd does before it bootstraps: fills in the address of this
+//! machine, and waits for names that are not published yet.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use super::flag_error::FlagError;
+use super::flags::find;
+use super::parse::Flags;
+use super::url::{resolve, urls};
+use kat_proto::endpoint::{Endpoint, Socket};
+
+/// How long a new member waits for its own names to resolve, and how often it asks.
+const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
+const RESOLVE_EVERY: Duration = Duration::from_secs(1);
+
+/// Returns the sorted URLs that a flag advertises. If they are the default, on `localhost`, and
+/// the member listens on `0.0.0.0`, it advertises the source address of the default route.
+pub(super) fn advertised(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
+    let given = sorted(urls(flags.text(flag)));
+    let default = find(flag).expect("the flag is in the table").default;
+    // A member that the initial cluster has on `localhost` must advertise that.
+    let is_pinned = flag == "initial-advertise-peer-urls"
+        && flags.text("discovery-endpoints").is_empty()
+        && flags.text("discovery-srv").is_empty()
+        && own_urls(flags).iter().any(|url| url == default);
+    let listening = sorted(urls(flags.text(listen_flag)));
+    let first = listening.first().and_then(|url| Endpoint::parse(url).ok());
+    if let Some(Endpoint { socket: Socket::Tcp(host, port), .. }) = first
+        && host == "0.0.0.0"
+        && given == [default]
+        && !is_pinned
+        && let Some(ip) = default_host()
+    {
+        tracing::info!(host = %ip, flag, "detected default host for advertise");
+        let socket = Socket::Tcp(ip.to_string(), port);
+        return vec![Endpoint { is_secure: false, socket }.to_string()];
+    }
+    given
+}
+
+/// Sorts URLs and removes repeated ones. The ids of the cluster and of its members are
+/// derived from them in this order, as in etcd.
+fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut urls: Vec<_> = urls.map(str::to_owned).collect();
+    urls.sort_unstable();
+    urls.dedup();
+    urls
+}
+
+/// Returns the URLs that `--initial-cluster` has for this member.
+fn own_urls(flags: &Flags) -> Vec<String> {
+    let members = urls(flags.text("initial-cluster")).filter_map(|part| part.split_once('='));
+    sorted(members.filter(|(name, _)| *name == flags.text("name")).map(|(_, url)| url))
+}
+
+/// Returns the source address of the default route, of IPv4 if there is one. Connecting a UDP
+/// socket sends nothing, but makes the kernel choose it. The destinations are reserved for
+/// documentation, so only a default route leads there.
+fn default_host() -> Option<IpAddr> {
+    let source = |any: IpAddr, there: IpAddr| {
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((there, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip()).filter(|ip| !ip.is_unspecified())
+    };
+    source(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(203, 0, 113, 1).into()).or_else(|| {
+        source(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1).into())
+    })
+}
+
+/// Refuses a URL without a host, which an unset variable in `http://${POD_IP}:2380` leaves.
+pub(super) fn check_hosts(flag: &str, advertised: &[String]) -> Result<(), FlagError> {
+    let lacks_host = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.host() == Some(""));
+    advertised.iter().find(lacks_host).map_or(Ok(()), |url| {
+        let text = format!("--{flag} {url:?} must be \"host:port\" (unexpected empty host)");
+        Err(FlagError::new(text))
+    })
+}
+
+/// Waits until the names resolve by which a new member is compared with `--initial-cluster`. The
+/// name of a pod is published only after the pod has started.
+pub(super) fn await_names(flags: &Flags, advertised: &[String]) -> Result<(), FlagError> {
+    let own = own_urls(flags);
+    let is_compared = flags.is_given("initial-cluster")
+        && flags.text("initial-cluster-state") == "new"
+        && flags.text("discovery-srv").is_empty();
+    if !is_compared || own == advertised || own.len() != advertised.len() {
+        return Ok(());
+    }
+    let begin = Instant::now();
+    for url in own.iter().chain(advertised) {
+        while let Err(error) = resolve(url) {
+            if begin.elapsed() >= RESOLVE_WITHIN {
+                return Err(FlagError::new(format!(
+                    "failed to resolve {url} to match --initial-cluster with \
+                     --initial-advertise-peer-urls: {error}"
+                )));
+            }
+            tracing::warn!(url, %error, "failed to resolve URL Host");
+            std::thread::sleep(RESOLVE_EVERY);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,378 @@
+//! [`Bootstrap`]: how a member without data gets its cluster: it founds one with the members
+//! that the flags name, or joins one that exists.
+//!
+//! A founder first asks the others whether it has been a member before. A member that has
+//! lost its data must not vote a second time, so it is refused; etcd refuses only founders.
+//! If another member runs stock etcd or is compatible, this one becomes compatible too, and gets
+//! its log from the leader even if it is an initial member.
+//! Deliberately not here: members that have data. They ignore these flags, as in etcd.
+
+use futures::future::join_all;
+
+use super::discovery::Discovery;
+use super::flag_error::FlagError;
+use super::parse::Flags;
+use super::srv::Srv;
+use super::url::{are_same, check_url, urls};
+use crate::errors::{Kind, Report};
+use crate::member::{NamedMembers, Origin};
+use kat_core::store::stock::Release;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_wire::api::{MemberList, Transport};
+use kat_wire::transport::{Program, check_stock_version};
+
+/// The id of a compatible cluster, and the oldest release among its stock members.
+type Compatible = (ClusterId, Option<Release>);
+
+/// The flags for a member without data.
+#[derive(Clone, Debug)]
+pub(super) struct Bootstrap {
+    name: String,
+    /// The members by name; with discovery only this one.
+    members: NamedMembers,
+    token: String,
+    is_joining: bool,
+    discovery: Option<Discovery>,
+    srv: Option<Srv>,
+}
+
+impl Bootstrap {
+    /// Checks the flags of a member with this name, which advertises these peer URLs.
+    pub(super) fn from_flags(
+        flags: &Flags,
+        name: &str,
+        advertised: &[String],
+    ) -> Result<Bootstrap, FlagError> {
+        let own = || NamedMembers::from([(name.to_owned(), advertised.to_vec())]);
+        let is_joining = flags.text("initial-cluster-state") == "existing";
+        let srv = Srv::from_flags(flags, advertised)?;
+        let discovery = Discovery::from_flags(flags)?;
+        let is_static = discovery.is_none() && srv.is_none();
+        let members = match flags.is_given("initial-cluster") && is_static {
+            true => named(flags.text("initial-cluster"))?,
+            false => own(),
+        };
+        if name.is_empty() {
+            return Err(FlagError::new("--name is empty"));
+        }
+        let Some(urls) = members.get(name) else {
+            let text = format!("couldn't find local name {name:?} in the initial cluster");
+            return Err(FlagError::new(text));
+        };
+        if !is_joining && !are_same(urls, advertised) {
+            let (urls, advertised) = (urls.join(","), advertised.join(","));
+            let text = format!(
+                "--initial-cluster has {name}={urls}, but --initial-advertise-peer-urls is \
+                 {advertised}"
+            );
+            return Err(FlagError::new(text));
+        }
+        let mut all: Vec<_> = members.values().flatten().collect();
+        all.sort_unstable();
+        if all.windows(2).any(|pair| pair[0] == pair[1]) {
+            let text = format!("initial cluster {} has duplicate url", list(&members));
+            return Err(FlagError::new(text));
+        }
+        if is_joining && discovery.is_some() {
+            let text = "discovery is for new clusters, not for --initial-cluster-state=existing";
+            return Err(FlagError::new(text));
+        }
+        let token = match &discovery {
+            Some(discovery) => discovery.token.clone(),
+            None => flags.text("initial-cluster-token").to_owned(),
+        };
+        Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery, srv })
+    }
+
+    /// Decides with which ids and members this member begins. The other members are asked,
+    /// and those that do not answer count as not started.
+    pub(super) async fn origin(mut self, transport: &Transport) -> Result<Origin, Report> {
+        if let Some(srv) = &self.srv {
+            self.members = srv.members().await?;
+        }
+        if self.is_joining {
+            return self.join(transport).await;
+        }
+        let own = MemberId::derived(&self.members[&self.name], &self.token);
+        let (clusters, compatible) = self.ask_others(transport).await?;
+        if clusters.iter().any(|cluster| has_served(cluster, own)) {
+            return Err(already_bootstrapped(own));
+        }
+        if let Some(discovery) = &self.discovery {
+            let list = discovery.join(own, &list(&self.members)).await?;
+            self.members = named(&list)?;
+        }
+        let origin = Origin::founded(own, &self.members, &self.token);
+        if clusters.iter().any(|cluster| was_removed(cluster, &origin)) {
+            return Err(removed(own));
+        }
+        match compatible {
+            None => Ok(origin),
+            Some((cluster, stock_release)) if cluster == origin.identity.cluster => {
+                Ok(Origin { is_compatible: true, stock_release, ..Origin::joined(own, cluster) })
+            }
+            Some((cluster, _)) => Err(other_cluster(cluster, origin.identity.cluster)),
+        }
+    }
+
+    /// Returns the member lists of the others, and their cluster if it is compatible. An error
+    /// means that one runs a version of stock etcd that kat does not mix with.
+    async fn ask_others(
+        &self,
+        transport: &Transport,
+    ) -> Result<(Vec<MemberList>, Option<Compatible>), Report> {
+        let others = self.members.iter().filter(|(name, _)| **name != self.name);
+        let (mut lists, mut programs) = (Vec::new(), Vec::new());
+        for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
+            match answer {
+                Ok((list, program)) => {
+                    if let Program::Stock(version) = &program {
+                        check_stock_version(version, false).map_err(|why| stock_cluster(&why))?;
+                    }
+                    programs.push((list.cluster, program));
+                    lists.push(list);
+                }
+                Err(why) => {
+                    tracing::info!(error = why.message(), "another member does not answer yet");
+                }
+            }
+        }
+        let is_finished = programs.iter().any(|(_, program)| *program == Program::Finished);
+        let release = programs.iter().filter_map(|(_, program)| program.stock_release()).min();
+        Ok((lists, programs.first().filter(|_| !is_finished).map(|(id, _)| (*id, release))))
+    }
+
+    /// Finds this member in a cluster that exists.
+    async fn join(&self, transport: &Transport) -> Result<Origin, Report> {
+        let (mut lists, compatible) = self.ask_others(transport).await?;
+        if compatible.is_some() && lists.iter().any(|list| self.find_own(list).is_ok()) {
+            // Stock etcd does not say how recent its list is.
+            lists.retain(|list| self.find_own(list).is_ok());
+        }
+        let stock_release = compatible.and_then(|(_, release)| release);
+        Ok(Origin { is_compatible: compatible.is_some(), stock_release, ..self.joined(lists)? })
+    }
+
+    /// Finds this member in the newest list. A member that is behind may still list the one that
+    /// this member replaces, at the same URLs.
+    fn joined(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
+        let refused = |why: String| {
+            let fix = "add this member with `etcdctl member add`, and start it with the flags that \
+                       it prints";
+            Kind::STORE.report("cannot join the cluster", fix).because(why)
+        };
+        let Some(newest) = lists.into_iter().max_by_key(|list| list.applied) else {
+            let why = "cannot fetch cluster info from peer urls: could not retrieve cluster \
+                       information from the given URLs";
+            return Err(refused(why.to_owned()));
+        };
+        match self.find_own(&newest) {
+            Ok(own) if own.client_ur_ls.is_empty() => {
+                Ok(Origin::joined(MemberId(own.id), newest.cluster))
+            }
+            Ok(own) if is_equal(&self.members[&self.name], &own.peer_ur_ls) => {
+                Err(already_bootstrapped(MemberId(own.id)))
+            }
+            Ok(other) => Err(same_address(&self.members[&self.name], other)),
+            Err(why) => {
+                let urls = list(&self.members);
+                Err(refused(format!("error validating peerURLs {urls}: {why}")))
+            }
+        }
+    }
+
+    /// Finds this member in a cluster, whose members must be those of the flags, one to one.
+    ///
+    /// Equal URLs are paired first. Only the rest is compared by address: a stale DNS record can
+    /// give a new member the address of a running one.
+    fn find_own<'a>(&self, cluster: &'a MemberList) -> Result<&'a Member, String> {
+        if cluster.members.len() != self.members.len() {
+            return Err("member count is unequal".to_owned());
+        }
+        let mut unpaired: Vec<_> = cluster.members.iter().collect();
+        let mut names: Vec<_> = self.members.iter().collect();
+        let mut own = None;
+        for matches in [is_equal, are_same] {
+            names.retain(|(name, urls)| {
+                let found =
+                    (0..unpaired.len()).filter(|at| matches(urls, &unpaired[*at].peer_ur_ls));
+                let [at] = found.collect::<Vec<_>>()[..] else { return true };
+                let member = unpaired.remove(at);
+                if **name == self.name {
+                    own = Some(member);
+                }
+                false
+            });
+        }
+        if let Some(member) = unpaired.first() {
+            let (id, urls) = (MemberId(member.id), member.peer_ur_ls.join(","));
+            return Err(format!("no match found for existing member ({id}, [{urls}])"));
+        }
+        own.ok_or_else(|| format!("no member has the URLs of {:?}", self.name))
+    }
+}
+
+/// Whether two lists have the same URLs, in any order.
+fn is_equal(some: &[String], others: &[String]) -> bool {
+    some.len() == others.len() && some.iter().all(|url| others.contains(url))
+}
+
+/// The peer URLs of all members that `--initial-cluster` names. A member with data, which ignores
+/// the flag, may still have to ask there whether it was removed.
+pub(super) fn named_urls(flags: &Flags) -> Vec<String> {
+    named(flags.text("initial-cluster")).unwrap_or_default().into_values().flatten().collect()
+}
+
+/// Parses a list such as `a=http://a:2380,b=http://b:2380`. A member with several URLs is
+/// there several times.
+fn named(text: &str) -> Result<NamedMembers, FlagError> {
+    let mut members = NamedMembers::new();
+    for part in urls(text) {
+        let (name, url) = part.split_once('=').unwrap_or((part, ""));
+        let wrong = |why| FlagError::new(format!("error setting up initial cluster: {why}"));
+        check_url(url).map_err(wrong)?;
+        members.entry(name.to_owned()).or_default().push(url.to_owned());
+    }
+    members.values_mut().for_each(|urls| urls.sort_unstable());
+    Ok(members)
+}
+
+/// The opposite of [`named`].
+fn list(members: &NamedMembers) -> String {
+    let pairs = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
+    pairs.map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")
+}
+
+/// Whether a member has served clients: it publishes their URLs once it does.
+fn has_served(cluster: &MemberList, id: MemberId) -> bool {
+    cluster.members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
+}
+
+/// Whether a founder is no member any more. Several of them could elect a leader among
+/// themselves, beside the cluster that has removed them.
+fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
+    let own = origin.identity.member.0;
+    cluster.cluster == origin.identity.cluster
+        && !cluster.members.is_empty()
+        && cluster.members.iter().all(|member| member.id != own)
+}
+
+fn stock_cluster(why: &str) -> Report {
+    let fix = "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
+               member remove`. Upgrade etcd first; or stop all members, and start kat on each";
+    // etcd's text.
+    let why = format!("incompatible with current running cluster: {why}");
+    Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why)
+}
+
+fn other_cluster(theirs: ClusterId, own: ClusterId) -> Report {
+    let what = format!("the other members have cluster ID {theirs}, and the flags give {own}");
+    let fix = "use their --initial-cluster and --initial-cluster-token; for a member that was \
+               added later, --initial-cluster-state=existing";
+    // etcd's text, which start scripts look for.
+    Kind::STORE.report(what, fix).because("cluster ID mismatch")
+}
+
+fn removed(id: MemberId) -> Report {
+    let fix =
+        "add it again with `etcdctl member add`, and start it with the flags that this prints";
+    let why = format!("member {id} was removed from the cluster");
+    Kind::STORE.report("the member cannot bootstrap again", fix).because(why)
+}
+
+/// The cluster knows this member, and the data directory does not. That does not show that its
+/// data is lost.
+fn already_bootstrapped(id: MemberId) -> Report {
+    let fix = "check --data-dir, that its volume is mounted, and that --name and the peer URLs are \
+               not those of another member. Only if `etcdctl endpoint status --cluster` shows \
+               that this member is down, and its data is permanently lost: remove it with `etcdctl \
+               member remove`, add it again with `etcdctl member add`, and start it with \
+               --initial-cluster-state=existing";
+    let what = "the data directory is empty, but the cluster knows this member";
+    Kind::STORE.report(what, fix).because(format!("member {id} has already been bootstrapped"))
+}
+
+/// The URLs of this member resolve to the address of a member that has served under other URLs.
+fn same_address(urls: &[String], other: &Member) -> Report {
+    let (urls, theirs) = (urls.join(","), other.peer_ur_ls.join(","));
+    let why = format!(
+        "{urls} resolves to the address of member {} ({theirs}), which has served clients",
+        MemberId(other.id)
+    );
+    let fix = "check the DNS records of both names, and --data-dir; a new member needs the URLs \
+               that were given to `etcdctl member add`";
+    Kind::STORE.report("cannot join the cluster", fix).because(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::ids::{ClusterId, LogIndex};
+
+    /// A list that includes the log up to this entry. Its second member has this id.
+    fn listed(applied: u64, replaced: u64, has_served: bool) -> MemberList {
+        let member = |id, name: &str, has_served| Member {
+            id,
+            peer_ur_ls: vec![format!("http://{name}:2380")],
+            client_ur_ls: if has_served { vec![format!("http://{name}:2379")] } else { vec![] },
+            ..Member::default()
+        };
+        MemberList {
+            cluster: ClusterId(7),
+            members: vec![member(1, "a", true), member(replaced, "b", has_served)],
+            applied: LogIndex(applied),
+        }
+    }
+
+    #[test]
+    fn a_name_with_the_address_of_another_member_does_not_take_its_id() {
+        let (new, healthy) = ("http://localhost:1", "http://127.0.0.1:1");
+        let joined = |flag: &str, rows: &[(u64, &str, bool)]| {
+            let member = |&(id, url, has_served): &(u64, &str, bool)| Member {
+                id,
+                peer_ur_ls: vec![url.to_owned()],
+                client_ur_ls: has_served.then(|| url.to_owned()).into_iter().collect(),
+                ..Member::default()
+            };
+            let list =
+                MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
+            let (name, members, token) = ("a".to_owned(), named(flag).unwrap(), String::new());
+            let joining =
+                Bootstrap { name, members, token, is_joining: true, discovery: None, srv: None };
+            joining.joined(vec![list]).map(|origin| origin.identity.member)
+        };
+        let flag = format!("a={new},b={healthy}");
+        let mut rows = [(1, new, false), (2, healthy, true)];
+        assert_eq!(joined(&flag, &rows), Ok(MemberId(1)));
+        rows.reverse();
+        assert_eq!(joined(&flag, &rows), Ok(MemberId(1)));
+        let flag = format!("a={new}");
+        assert_eq!(joined(&flag, &[(1, healthy, false)]), Ok(MemberId(1)));
+        let refused = joined(&flag, &[(2, healthy, true)]).unwrap_err();
+        assert!(refused.fix.contains("DNS") && !refused.fix.contains("remove"), "{refused}");
+    }
+
+    #[test]
+    fn a_replaced_member_is_found_although_another_one_is_behind() {
+        let members = named("a=http://a:2380,b=http://b:2380").unwrap();
+        let token = String::new();
+        let joining = Bootstrap {
+            name: "b".to_owned(),
+            members,
+            token,
+            is_joining: true,
+            discovery: None,
+            srv: None,
+        };
+        for had_served in [false, true] {
+            let (behind, newest) = (listed(10, 2, had_served), listed(12, 3, false));
+            for lists in [vec![behind.clone(), newest.clone()], vec![newest, behind.clone()]] {
+                let origin = joining.joined(lists).unwrap();
+                assert_eq!(origin.identity.member, MemberId(3));
+            }
+            assert_eq!(joining.joined(vec![behind]).is_err(), had_served);
+        }
+        assert!(joining.joined(Vec::new()).is_err());
+    }
+}

@@ -1,0 +1,218 @@
+//! [`Discovery`]: the members of a new cluster find one another through another etcd.
+//!
+//! The operator writes the size of the cluster there, under a token. Each member adds itself
+//! under the same token and waits until there are as many: the first ones found the cluster.
+//! Keys and values are those of etcd 3.7, so stock members can take part in the same
+//! discovery.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tonic::transport::Channel;
+
+use super::flag_error::FlagError;
+use super::parse::Flags;
+use super::secrets::without_passwords;
+use super::tls::for_discovery;
+use super::url::client_url;
+use crate::errors::{Kind, Report};
+use kat_proto::ids::{MemberId, Revision};
+use kat_wire::api::{ClientTls, TlsOptions, connect_to};
+use kat_wire::state::{Credentials, Error, EtcdStore, KV, Options, StateStore as _};
+
+/// Where etcd keeps what members write for each token.
+const REGISTRY: &str = "/_etcd/registry";
+
+/// The pause before another attempt when the other etcd does not answer.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The flags `--discovery-*`.
+#[derive(Clone, Debug)]
+pub(super) struct Discovery {
+    /// Names the new cluster.
+    pub(super) token: String,
+    endpoints: Vec<String>,
+    options: Options,
+    tls: TlsOptions,
+}
+
+/// Why a member takes no part.
+enum Obstacle {
+    /// The other etcd does not answer: it is asked again.
+    Store(Error),
+    /// The operator or another token has to help.
+    Refused(String),
+}
+
+impl From<Error> for Obstacle {
+    fn from(error: Error) -> Obstacle {
+        Obstacle::Store(error)
+    }
+}
+
+impl Discovery {
+    /// The flags, if there are any.
+    pub(super) fn from_flags(flags: &Flags) -> Result<Option<Discovery>, FlagError> {
+        let (token, endpoints) = (flags.text("discovery-token"), flags.list("discovery-endpoints"));
+        if token.is_empty() != endpoints.is_empty() {
+            let text = "both --discovery-token and --discovery-endpoints must be set";
+            return Err(FlagError::new(text));
+        }
+        if endpoints.is_empty() {
+            return Ok(None);
+        }
+        if flags.is_given("initial-cluster") && !flags.text("initial-cluster").is_empty() {
+            let text = "--initial-cluster and --discovery-endpoints are both set: give only one";
+            return Err(FlagError::new(text));
+        }
+        let (user, password) = match flags.text("discovery-user").split_once(':') {
+            Some((user, password)) => (user, password),
+            None => (flags.text("discovery-user"), flags.text("discovery-password")),
+        };
+        let (user, password) = (user.to_owned(), password.to_owned());
+        let credentials = (!user.is_empty()).then_some(Credentials { user, password });
+        let request_timeout = flags.duration("discovery-request-timeout");
+        let options = Options { request_timeout, credentials };
+        let (token, tls) = (token.to_owned(), for_discovery(flags));
+        let files = ["discovery-cert", "discovery-key", "discovery-cacert"];
+        let has_tls = files.iter().any(|file| !flags.text(file).is_empty())
+            || flags.is_on("discovery-insecure-skip-tls-verify")
+            || !flags.is_on("discovery-insecure-transport");
+        let endpoints = endpoints.iter().map(|endpoint| client_url(endpoint, has_tls)).collect();
+        Ok(Some(Discovery { token, endpoints, options, tls }))
+    }
+
+    /// Adds a member, given as `name=url`, and waits for the others. Returns all members, in
+    /// the form of `--initial-cluster`.
+    pub(super) async fn join(&self, own: MemberId, member: &str) -> Result<String, Report> {
+        let fix = "write the cluster size under a new token, and start all members with it";
+        let refused = |why: String| {
+            Kind::STORE.report("failed to bootstrap; discovery failed", fix).because(why)
+        };
+        let channels = self.channels().map_err(refused)?;
+        let store = EtcdStore::over_each(&channels, self.options.clone());
+        loop {
+            match self.attempt(&store, own, member).await {
+                Ok(members) => return Ok(members),
+                Err(Obstacle::Store(why)) if why.is_unavailable() => {
+                    tracing::warn!(%why, "retry connecting to discovery service");
+                }
+                Err(Obstacle::Store(why)) => return Err(refused(why.to_string())),
+                Err(Obstacle::Refused(why)) => return Err(refused(why)),
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// A channel to each endpoint. The certificates are needed only for `https`.
+    fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
+        let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
+        let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
+        if needs_tls {
+            self.tls.check_client_files("discovery-").map_err(|bad| bad.to_string())?;
+        }
+        let tls = needs_tls.then(|| ClientTls::new(&self.tls)).transpose();
+        let tls = tls.map_err(|why| why.to_string())?;
+        let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {
+            Ok(channel) => Ok((endpoint.clone(), channel)),
+            Err(why) => Err(without_passwords(&format!(
+                "{endpoint:?} is not a valid endpoint: \
+                                                        {why}"
+            ))),
+        };
+        self.endpoints.iter().map(channel).collect()
+    }
+
+    async fn attempt(
+        &self,
+        store: &EtcdStore,
+        own: MemberId,
+        member: &str,
+    ) -> Result<String, Obstacle> {
+        let size = store.get(&self.key("_config/size")).await?;
+        let size = size.ok_or_else(|| refused("discovery: size key not found"))?;
+        let size = std::str::from_utf8(&size.value).ok().and_then(|size| size.trim().parse().ok());
+        let size = size.filter(|size: &usize| *size > 0);
+        let size = size.ok_or_else(|| refused("discovery: size key is bad"))?;
+        let (key, prefix) = (self.key(&format!("members/{own}")), self.key("members/"));
+        let is_listed = |founders: &[KV]| founders.iter().any(|founder| founder.key == key);
+        let founders = first(store.list(&prefix).await?.items, size);
+        if !is_listed(&founders) && founders.len() < size {
+            store.put(&key, member.as_bytes()).await?;
+        }
+        loop {
+            let listing = store.list(&prefix).await?;
+            let founders = first(listing.items, size);
+            match (founders.len() == size, is_listed(&founders)) {
+                (true, true) => return list(&founders),
+                (true, false) => return Err(refused("discovery: cluster is full")),
+                (false, _) => {}
+            }
+            let found = founders.len();
+            tracing::info!(size, found, "waiting for peers from discovery service");
+            let next = Revision(listing.revision.0 + 1);
+            if let Some(Err(why)) = store.watch_prefix(&prefix, next).await?.next().await {
+                return Err(why.into());
+            }
+        }
+    }
+
+    fn key(&self, below: &str) -> String {
+        format!("{REGISTRY}/{}/{below}", self.token)
+    }
+}
+
+fn refused(why: &str) -> Obstacle {
+    Obstacle::Refused(why.to_owned())
+}
+
+/// The members that wrote first; they found the cluster.
+fn first(mut members: Vec<KV>, size: usize) -> Vec<KV> {
+    members.sort_by_key(|member| member.version);
+    members.truncate(size);
+    members
+}
+
+/// The values of all members, as one list.
+fn list(members: &[KV]) -> Result<String, Obstacle> {
+    let values = members.iter().map(|member| std::str::from_utf8(&member.value));
+    let values: Vec<_> =
+        values.collect::<Result<_, _>>().map_err(|_utf8| refused("discovery: invalid peer URL"))?;
+    Ok(values.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn discovery(arguments: &[&str]) -> Result<Option<Discovery>, FlagError> {
+        let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
+        Discovery::from_flags(&Flags::parse(&owned).unwrap())
+    }
+
+    #[test]
+    fn token_and_endpoints_belong_together() {
+        assert!(discovery(&[]).unwrap().is_none());
+        let (token, endpoints) = ("--discovery-token=t", "--discovery-endpoints=http://a:1,b:2");
+        for half in [token, endpoints] {
+            let refused = discovery(&[half]).unwrap_err().text;
+            assert_eq!(refused, "both --discovery-token and --discovery-endpoints must be set");
+        }
+        let both = discovery(&[token, endpoints, "--discovery-user=a:b"]).unwrap().unwrap();
+        assert_eq!(both.endpoints, ["http://a:1", "http://b:2"]);
+        assert_eq!(both.options.credentials.unwrap().password, "b");
+        let named = discovery(&[token, endpoints, "--initial-cluster=a=http://a:1"]);
+        assert!(named.unwrap_err().text.contains("give only one"));
+    }
+
+    #[test]
+    fn the_first_members_found_the_cluster() {
+        let member = |name: &str, version| KV {
+            key: name.to_owned(),
+            value: format!("{name}=http://{name}:1").into(),
+            version: Revision(version),
+        };
+        let members = first(vec![member("a", 9), member("b", 3), member("c", 5)], 2);
+        assert!(matches!(list(&members), Ok(list) if list == "b=http://b:1,c=http://c:1"));
+    }
+}

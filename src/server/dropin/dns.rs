@@ -1,0 +1,121 @@
+//! Looks up SRV records.
+//!
+//! `net/dns.rs` asks the name servers. The addresses of hosts are not looked up here, but by the
+//! system's resolver.
+
+use futures::future::join_all;
+
+use kat_proto::endpoint::{Endpoint, Socket};
+use kat_wire::net::dns::{self, NameServers};
+
+/// The type of an SRV record.
+const SERVICE: u16 = 33;
+
+/// The services of a cluster in a DNS domain.
+#[derive(Clone, Debug)]
+pub(super) struct Domain {
+    /// The value of `--discovery-srv`.
+    pub(super) name: String,
+    /// The value of `--discovery-srv-name`, which tells the clusters of a domain apart.
+    pub(super) suffix: String,
+}
+
+/// An SRV record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    /// The target without its final dot, and the port.
+    pub(super) endpoint: Endpoint,
+    /// Clients prefer the lowest.
+    pub(super) priority: u16,
+    /// The share of connections among the records of one priority.
+    pub(super) weight: u16,
+}
+
+impl Domain {
+    /// Returns the DNS name of a service such as `etcd-server`.
+    pub(super) fn query(&self, service: &str, is_secure: bool) -> String {
+        let ssl = if is_secure { "-ssl" } else { "" };
+        let dash = if self.suffix.is_empty() { "" } else { "-" };
+        format!("_{service}{ssl}{dash}{}._tcp.{}", self.suffix, self.name)
+    }
+
+    /// Returns the records of a service with TLS, then those without. Each kind is sorted, so all
+    /// members see the same order. It is an error only if neither kind has a record.
+    pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
+        let servers = NameServers::of_system();
+        let queries = [true, false].map(|is_secure| (self.query(service, is_secure), is_secure));
+        let lookups = queries.iter().map(|(query, is_secure)| look_up(&servers, query, *is_secure));
+        let outcomes = join_all(lookups).await;
+        let (mut records, mut errors) = (Vec::new(), Vec::new());
+        for ((query, _), outcome) in queries.iter().zip(outcomes) {
+            match outcome {
+                Ok(found) => records.extend(found),
+                Err(why) => {
+                    tracing::info!(query, error = why, "found no SRV records");
+                    errors.push(format!("lookup {query}: {why}"));
+                }
+            }
+        }
+        if records.is_empty() {
+            return Err(format!("error querying DNS SRV records: {}", errors.join("; ")));
+        }
+        Ok(records)
+    }
+}
+
+/// Returns the records of the first name in the search list that has some.
+async fn look_up(
+    servers: &NameServers,
+    query: &str,
+    is_secure: bool,
+) -> Result<Vec<Record>, String> {
+    let mut failure = None;
+    for name in servers.full_names(query) {
+        match servers.ask(&name, SERVICE, |response| dns::records::<6>(response, SERVICE)).await {
+            Ok(found) if !found.is_empty() => return records_in(&found, is_secure),
+            Ok(_) => {}
+            Err(why) => failure = failure.or(Some(why)),
+        }
+    }
+    Err(failure.map_or_else(|| "no such host".to_owned(), |why| why.to_string()))
+}
+
+fn records_in(answers: &[([u8; 6], String)], is_secure: bool) -> Result<Vec<Record>, String> {
+    let mut records = Vec::new();
+    for (numbers, target) in answers {
+        let Some(host) = host(target) else { continue };
+        let [priority, weight, port] =
+            [0, 2, 4].map(|at| u16::from_be_bytes([numbers[at], numbers[at + 1]]));
+        let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, port) };
+        records.push(Record { endpoint, priority, weight });
+    }
+    records.sort_by_cached_key(|record| (record.priority, record.endpoint.to_string()));
+    if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }
+}
+
+/// Returns a target as the host of a URL. The target `.` means that there is no such service.
+fn host(target: &str) -> Option<String> {
+    let host = target.strip_suffix('.').unwrap_or(target);
+    let is_valid = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    (is_valid && !host.is_empty()).then(|| host.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_suffix_follows_the_mark_of_tls() {
+        let domain = |suffix: &str| Domain { name: "a.test".to_owned(), suffix: suffix.to_owned() };
+        assert_eq!(domain("").query("etcd-server", false), "_etcd-server._tcp.a.test");
+        assert_eq!(domain("b").query("etcd-client", true), "_etcd-client-ssl-b._tcp.a.test");
+    }
+
+    #[test]
+    fn a_target_must_be_a_host_name() {
+        assert_eq!(host("m_1.a-b.test.").as_deref(), Some("m_1.a-b.test"));
+        for target in [".", "", "a\\,b.test.", "a/b.test.", "a@b.test."] {
+            assert_eq!(host(target), None, "{target}");
+        }
+    }
+}

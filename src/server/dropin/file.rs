@@ -1,0 +1,366 @@
+//! The configuration file of an etcd (`etcd.conf.yml`), as YAML or JSON.
+//!
+//! Its keys are the names of flags; those for TLS, sockets and discovery are in groups.
+//! A key without a value leaves the default. Keys without an effect are named in the log, but
+//! never their values.
+
+use std::collections::BTreeMap;
+
+use super::flag_error::FlagError;
+use super::flags::{Flag, Kind, NOW_GATES, find, is_older};
+use super::number::whole_number;
+use super::value::{boolean, check, normalized};
+use crate::config::{Document, Entry, Meaning, Value, parse_lenient};
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+
+/// Every key in a group, and its flag.
+const IN_GROUPS: &[(&str, &str)] = &[
+    ("client-transport-security.cert-file", "cert-file"),
+    ("client-transport-security.key-file", "key-file"),
+    ("client-transport-security.client-cert-file", "client-cert-file"),
+    ("client-transport-security.client-key-file", "client-key-file"),
+    ("client-transport-security.client-cert-auth", "client-cert-auth"),
+    ("client-transport-security.trusted-ca-file", "trusted-ca-file"),
+    ("client-transport-security.auto-tls", "auto-tls"),
+    ("client-transport-security.allowed-hostname", "client-cert-allowed-hostname"),
+    ("peer-transport-security.cert-file", "peer-cert-file"),
+    ("peer-transport-security.key-file", "peer-key-file"),
+    ("peer-transport-security.client-cert-file", "peer-client-cert-file"),
+    ("peer-transport-security.client-key-file", "peer-client-key-file"),
+    ("peer-transport-security.client-cert-auth", "peer-client-cert-auth"),
+    ("peer-transport-security.trusted-ca-file", "peer-trusted-ca-file"),
+    ("peer-transport-security.auto-tls", "peer-auto-tls"),
+    ("peer-transport-security.allowed-cn", "peer-cert-allowed-cn"),
+    ("peer-transport-security.allowed-hostname", "peer-cert-allowed-hostname"),
+    ("peer-transport-security.skip-client-san-verification", "peer-skip-client-san-verification"),
+    ("socket-options.reuse-port", "socket-reuse-port"),
+    ("socket-options.reuse-address", "socket-reuse-address"),
+    ("discovery-config.token", "discovery-token"),
+    ("discovery-config.client.endpoints", "discovery-endpoints"),
+    ("discovery-config.client.dial-timeout", "discovery-dial-timeout"),
+    ("discovery-config.client.request-timeout", "discovery-request-timeout"),
+    ("discovery-config.client.keepalive-time", "discovery-keepalive-time"),
+    ("discovery-config.client.keepalive-timeout", "discovery-keepalive-timeout"),
+];
+
+/// Keys in a group whose flags are also keys outside of it.
+const ALSO_IN_GROUPS: &[(&str, &str)] = &[
+    ("discovery-config.client.secure.cert", "discovery-cert"),
+    ("discovery-config.client.secure.key", "discovery-key"),
+    ("discovery-config.client.secure.cacert", "discovery-cacert"),
+    ("discovery-config.client.secure.insecure-transport", "discovery-insecure-transport"),
+    (
+        "discovery-config.client.secure.insecure-skip-tls-verify",
+        "discovery-insecure-skip-tls-verify",
+    ),
+    ("discovery-config.client.auth.username", "discovery-user"),
+    ("discovery-config.client.auth.password", "discovery-password"),
+];
+
+/// Flags whose keys began with `experimental-` in etcd 3.5 or 3.6.
+#[rustfmt::skip]
+const WERE_EXPERIMENTAL: &[&str] = &[
+    "bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
+    "compaction-sleep-interval", "corrupt-check-time", "max-learners", "snapshot-catchup-entries",
+    "warning-apply-duration", "warning-unary-request-duration", "watch-progress-notify-interval",
+    "peer-skip-client-san-verification",
+];
+
+/// Flags that are no keys. etcd's own sample file has `discovery-fallback: 'proxy'`, which
+/// etcd ignores.
+const NOT_KEYS: &[&str] =
+    &["config-file", "version", "discovery-fallback", "client-crl-file", "peer-crl-file"];
+
+/// Flags for which an empty text in the file leaves the default, beside those that take URLs.
+const EMPTY_IS_DEFAULT: &[&str] = &[
+    "client-cert-allowed-hostname",
+    "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname",
+    "host-whitelist",
+];
+
+/// A key that restricts access, and for which there is no flag.
+const NOT_SUPPORTED: &str = "client-transport-security.allowed-cn";
+
+/// The settings of a file, and what the log must say about it.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    /// The values, by flag.
+    pub(super) given: BTreeMap<&'static str, String>,
+    pub(super) warnings: Vec<String>,
+    /// The keys that stand for no flag.
+    pub(super) unknown: Vec<String>,
+}
+
+/// Reads a file.
+pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
+    let text = small_file::read_text(path, CONFIG_BYTES_MAX)
+        .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
+    read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}")))
+}
+
+fn read_text(text: &str) -> Result<Contents, FlagError> {
+    // JSON may contain tabs where YAML may not.
+    let Document { root, warnings } = match serde_json::from_str(text) {
+        Ok(json) => Document { root: Value::of_json(&json), warnings: Vec::new() },
+        Err(_) => parse_lenient(text).map_err(FlagError::new)?,
+    };
+    let mut contents = Contents { warnings, ..Contents::default() };
+    if root.meaning() == Meaning::Nothing {
+        contents.warnings.push("the file has no settings: all have their defaults".to_owned());
+    }
+    contents.read_group(&root, "")?;
+    Ok(contents)
+}
+
+impl Contents {
+    /// Reads the file or one of its groups, whose name is the prefix of its keys.
+    fn read_group(&mut self, value: &Value, prefix: &str) -> Result<(), FlagError> {
+        let entries = match value.meaning() {
+            Meaning::Map(entries) => entries,
+            Meaning::Nothing => return Ok(()),
+            _ => {
+                let place = prefix.strip_suffix('.').unwrap_or("the file");
+                return Err(FlagError::new(format!("{place} must have keys and values")));
+            }
+        };
+        let mut old = Vec::new();
+        for Entry { key, value, .. } in entries {
+            let key = format!("{prefix}{}", key.to_ascii_lowercase());
+            let group = format!("{key}.");
+            if in_groups().any(|(inside, _)| inside.starts_with(&group)) {
+                self.read_group(value, &group)?;
+            } else if key.starts_with("experimental-") {
+                old.push((key, value));
+            } else {
+                self.read_key(key, value)?;
+            }
+        }
+        // After the current keys, which win.
+        for (key, value) in old {
+            self.read_experimental(key, value);
+        }
+        Ok(())
+    }
+
+    fn read_key(&mut self, key: String, value: &Value) -> Result<(), FlagError> {
+        if key == NOT_SUPPORTED {
+            return match value.meaning() {
+                Meaning::Nothing | Meaning::List([]) | Meaning::Text("") => Ok(()),
+                _ => Err(FlagError::new(format!("{key} is not supported"))),
+            };
+        }
+        if let Some((inside, _)) = IN_GROUPS.iter().find(|(_, flag)| *flag == key) {
+            self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
+            return Ok(());
+        }
+        let name = in_groups().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
+        match find(name.unwrap_or(&key)).filter(|flag| !NOT_KEYS.contains(&flag.name)) {
+            Some(flag) if is_older(flag) && checked(flag, &key, value).is_err() => {
+                self.unknown.push(key);
+            }
+            Some(flag) => self.given.extend(checked(flag, &key, value)?.map(|it| (flag.name, it))),
+            None => self.unknown.push(key),
+        }
+        Ok(())
+    }
+
+    /// Reads a key of an older etcd as the setting that has replaced it. etcd 3.7 ignores such
+    /// keys, so an invalid value is no reason to refuse the file.
+    fn read_experimental(&mut self, key: String, value: &Value) {
+        let gate = NOW_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
+        // The key for `--snapshot-catchup-entries` was spelt unlike its flag.
+        let spelt = key.replace("catch-up", "catchup");
+        let name = WERE_EXPERIMENTAL.iter().find(|name| spelt == format!("experimental-{name}"));
+        let warning = if let Some(gate) = gate
+            && let Some(is_on) = boolean(&as_boolean(value.plain_text()))
+        {
+            // The last setting of a gate counts.
+            let gates = self.given.entry("feature-gates").or_default();
+            *gates = format!("{gate}={is_on},{gates}").trim_end_matches(',').to_owned();
+            format!("the key {key} is now feature-gates: {gate}={is_on}")
+        } else if let Some(flag) = name.and_then(|name| find(name))
+            && !self.given.contains_key(flag.name)
+            && let Ok(Some(text)) = checked(flag, &key, value)
+        {
+            self.given.insert(flag.name, text);
+            format!("the key {key} is now {}", flag.name)
+        } else {
+            return self.unknown.push(key);
+        };
+        self.warnings.push(warning);
+    }
+}
+
+fn in_groups() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    IN_GROUPS.iter().chain(ALSO_IN_GROUPS)
+}
+
+/// Returns the value of a key as its flag would have it; `None` if the default stays.
+fn checked(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
+    let is_nested = |item: &Value| matches!(item.meaning(), Meaning::Map(_) | Meaning::List(_));
+    match value.meaning() {
+        Meaning::Map(_) => {
+            return Err(FlagError::new(format!("{key} must have a value, not keys")));
+        }
+        Meaning::List(list) if list.iter().any(is_nested) => {
+            return Err(FlagError::new(format!("the items of {key} must be plain values")));
+        }
+        _ => {}
+    }
+    let Some(text) = as_flag(flag, value) else { return Ok(None) };
+    check(flag, &text)
+        .map_err(|why| FlagError::new(format!("invalid value {text:?} for {key}: {why}")))?;
+    Ok(Some(normalized(flag, &text)))
+}
+
+/// Writes a value in the syntax of its flag; `None` if the default stays.
+fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
+    let text = value.plain_text();
+    Some(match (value.meaning(), flag.kind, whole_number(text)) {
+        (Meaning::Text(""), ..) if EMPTY_IS_DEFAULT.contains(&flag.name) => return None,
+        (Meaning::Nothing | Meaning::List([]), ..)
+        | (Meaning::Text(""), Kind::Choice(_) | Kind::Urls, _) => return None,
+        (Meaning::List(list), ..) => {
+            list.iter().map(Value::plain_text).collect::<Vec<_>>().join(",")
+        }
+        (.., Some(0)) if flag.name == "self-signed-cert-validity" => return None,
+        (_, Kind::Int | Kind::Uint, Some(number)) => number.to_string(),
+        // A duration is a number of nanoseconds in this file.
+        (_, Kind::Duration, Some(nanos)) if value.is_plain() => format!("{nanos}ns"),
+        (_, Kind::Bool, _) if value.is_plain() => as_boolean(text),
+        // Files for etcd 3.5 have its default, `not-yet`, which 3.7 ignores.
+        _ if flag.name == "v2-deprecation" => flag.default.to_owned(),
+        _ => text.to_owned(),
+    })
+}
+
+/// Translates the further words that YAML 1.1 has for booleans.
+fn as_boolean(text: &str) -> String {
+    match text.to_ascii_lowercase().as_str() {
+        "y" | "yes" | "on" => "true".to_owned(),
+        "n" | "no" | "off" => "false".to_owned(),
+        _ => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(text: &str) -> Vec<(&'static str, String)> {
+        read_text(text).unwrap().given.into_iter().collect()
+    }
+
+    #[test]
+    fn keys_are_flags_alone_or_in_groups() {
+        let text = "name: a\nunknown: [1]\nwatch-progress-notify-interval: 5000000000\n\
+                    log-outputs: [stderr, f]\nPre-Vote: no\ndiscovery-fallback: proxy\n\
+                    client-transport-security: {cert-file: c, client-cert-auth: true}\n\
+                    peer-transport-security:\n  allowed-cn: [x, y]\n  key-file:\n\
+                    socket-options: {reuse-port: true}\nmax-txn-ops: 7\nname: b\n\
+                    v2-deprecation: not-yet\n";
+        let expected = [
+            ("cert-file", "c"),
+            ("client-cert-auth", "true"),
+            ("log-outputs", "stderr,f"),
+            ("max-txn-ops", "7"),
+            ("name", "b"),
+            ("peer-cert-allowed-cn", "x,y"),
+            ("pre-vote", "false"),
+            ("socket-reuse-port", "true"),
+            ("v2-deprecation", "write-only"),
+            ("watch-progress-notify-interval", "5000000000ns"),
+        ];
+        let expected: Vec<_> = expected.map(|(name, text)| (name, text.to_owned())).into();
+        assert_eq!(given(text), expected);
+    }
+
+    #[test]
+    fn json_is_read_and_empty_values_leave_the_default() {
+        assert_eq!(given("{\n\t\"max-txn-ops\": 4\n}"), [("max-txn-ops", "4".to_owned())]);
+        let no_hosts = "client-transport-security: {allowed-hostname: []}";
+        let no_state = "name:\ninitial-cluster-state: ''\n";
+        for text in ["", "# comment\n", "---\n", "null", no_state, no_hosts] {
+            assert_eq!(given(text), [], "{text}");
+        }
+    }
+
+    #[test]
+    fn experimental_keys_stand_for_their_successors_unless_those_are_given() {
+        let text = "experimental-max-learners: 3\nexperimental-compaction-batch-limit: 5\n\
+                    compaction-batch-limit: 6\nexperimental-initial-corrupt-check: yes\n\
+                    feature-gates: AllBeta=true\nexperimental-corrupt-check-time: often\n\
+                    experimental-force-new-cluster: true\n";
+        let expected = [
+            ("compaction-batch-limit", "6"),
+            ("feature-gates", "InitialCorruptCheck=true,AllBeta=true"),
+            ("max-learners", "3"),
+        ];
+        assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
+        let Contents { warnings, unknown, .. } = read_text(text).unwrap();
+        assert_eq!((warnings.len(), unknown.len()), (2, 3), "{warnings:?} {unknown:?}");
+    }
+
+    #[test]
+    fn keys_of_older_releases_are_read_unless_they_are_invalid() {
+        let text = "experimental-snapshot-catch-up-entries: 7\nproxy: off\ndebug: often\n\
+                    experimental-peer-skip-client-san-verification: true\nlog-output: [stdout]\n";
+        let expected = [
+            ("log-output", "stdout"),
+            ("peer-skip-client-san-verification", "true"),
+            ("proxy", "off"),
+            ("snapshot-catchup-entries", "7"),
+        ];
+        assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
+        assert_eq!(read_text(text).unwrap().unknown, ["debug"]);
+    }
+
+    #[test]
+    fn aliases_cannot_make_a_small_file_large() {
+        let level = |at: u32| format!("a{}: &a{0} [{}]\n", at + 1, format!("*a{at},").repeat(9));
+        let text = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
+        assert!(read_text(&text).unwrap_err().text.contains("too large"));
+        assert!(read_text("a: &a [*a]").unwrap_err().text.starts_with("line 1: "));
+    }
+
+    #[test]
+    fn any_sequence_of_yaml_marks_is_read_or_refused() {
+        let marks: Vec<_> = "name|max-txn-ops|socket-options|: |:\t|\n|\n  |- |? |[|]|{|}|,|#|&a |\
+                             *a |<<: |!!str |!x |>|'|\"|---\n|...\n|~|é|\u{85}|\0|0x|1e9|_|\\"
+            .split('|')
+            .collect();
+        let mut state = 21_u64;
+        let mut mark = |_| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            marks[usize::from(state.to_be_bytes()[0]) % marks.len()]
+        };
+        for round in 0..5000 {
+            let text: String = (0..round % 16).map(&mut mark).collect();
+            match read_text(&text) {
+                Ok(contents) => assert!(contents.given.keys().all(|flag| text.contains(flag))),
+                Err(refused) => assert_eq!(refused.exit, 1, "{text:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn an_invalid_value_is_reported_with_its_key() {
+        for (text, why) in [
+            ("max-txn-ops: -1", "invalid value \"-1\" for max-txn-ops: parse error"),
+            ("pre-vote: maybe", "invalid value \"maybe\" for pre-vote: parse error"),
+            ("client-transport-security: 5", "client-transport-security must have keys"),
+            (
+                "client-transport-security: {allowed-cn: [x]}",
+                "client-transport-security.allowed-cn is not supported",
+            ),
+            ("- a", "the file must have keys and values"),
+            ("name: a\nb: [", "line "),
+            ("feature-gates: Foo=true", "invalid value \"Foo=true\" for feature-gates: unrec"),
+            ("listen-peer-urls: foo", "invalid value \"foo\" for listen-peer-urls: URL scheme"),
+        ] {
+            let refused = read_text(text).unwrap_err();
+            assert!(refused.text.starts_with(why), "{text}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Binds the listeners of an etcd, and logs them.
+
+use std::io;
+
+use super::flag_error::FlagError;
+use super::settings::{Settings, Urls};
+use super::sockets::listen;
+use super::url::{Address, ListenUrl};
+use crate::errors::{Kind, Report};
+use crate::process::check_open_files;
+use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
+
+/// The listeners for clients, and those for metrics.
+pub(super) struct ClientListeners {
+    pub(super) clients: Vec<Listener>,
+    pub(super) metrics: Vec<Listener>,
+}
+
+/// Binds the listeners for clients and metrics.
+pub(super) fn bind_for_clients(settings: &Settings) -> Result<ClientListeners, Report> {
+    check_open_files()?;
+    let Urls { listen_clients, listen_http, listen_metrics, .. } = &settings.urls;
+    let all = [listen_clients.as_slice(), listen_http, listen_metrics].concat();
+    let is_secure = |url: &ListenUrl| url.endpoint.is_secure;
+    let needs_tls = listen_metrics.iter().any(is_secure) && !listen_clients.iter().any(is_secure);
+    if needs_tls && !settings.tls.client.has_certificate() {
+        let text = "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
+                    secure url";
+        return Err(FlagError::new(text).into());
+    }
+    let tls = settings.tls.client.load(&settings.data_dir, &all)?;
+    let serves = if listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
+    let mut clients = bind(settings, "clients", listen_clients, tls.as_ref(), serves)?;
+    clients.extend(bind(settings, "clients", listen_http, tls.as_ref(), Protocols::Http)?);
+    let metrics = bind(settings, "metrics", listen_metrics, tls.as_ref(), Protocols::Http)?;
+    Ok(ClientListeners { clients, metrics })
+}
+
+/// Binds the listeners for other members.
+pub(super) fn bind_for_peers(
+    settings: &Settings,
+    tls: Option<&Tls>,
+) -> Result<Vec<Listener>, Report> {
+    bind(settings, "peers", &settings.urls.listen_peers, tls, Protocols::All)
+}
+
+/// Binds URLs of one kind. An `http` URL and an `https` URL with the same address share a
+/// listener.
+fn bind(
+    settings: &Settings,
+    kind: &str,
+    urls: &[ListenUrl],
+    tls: Option<&Tls>,
+    serves: Protocols,
+) -> Result<Vec<Listener>, Report> {
+    let reuses_port = settings.flags.is_on("socket-reuse-port");
+    let mut listeners = Vec::new();
+    for (at, ListenUrl { endpoint, address }) in urls.iter().enumerate() {
+        if urls[..at].iter().any(|before| before.address.is_same(address)) {
+            continue;
+        }
+        let same = || urls.iter().filter(|other| other.address.is_same(address));
+        let manner = ListenerConfig {
+            accepts_plain: same().any(|url| !url.endpoint.is_secure),
+            tls: tls.filter(|_| same().any(|url| url.endpoint.is_secure)).cloned(),
+            protocols: serves,
+        };
+        let bound = match address {
+            Address::Tcp(address) => listen(*address, reuses_port).map(Listener::from),
+            Address::Unix(path) => Listener::unix(path),
+        };
+        let listener = bound.map_err(|why| refused(kind, address, &why))?;
+        tracing::info!(url = %endpoint, "listening for {kind}");
+        listeners.push(listener.with(manner));
+    }
+    Ok(listeners)
+}
+
+fn refused(kind: &str, address: &Address, why: &io::Error) -> Report {
+    let network = if matches!(address, Address::Tcp(_)) { "tcp" } else { "unix" };
+    let (why, fix) = match why.kind() {
+        // Scripts that start an etcd look for these words, and try another port.
+        io::ErrorKind::AddrInUse => (
+            "address already in use".to_owned(),
+            "stop the process that listens there, or choose another port",
+        ),
+        io::ErrorKind::AddrNotAvailable => (
+            "cannot assign requested address".to_owned(),
+            "listen on an address that this machine has, or on 0.0.0.0",
+        ),
+        _ => (why.to_string(), "correct the URL, or the permissions of this process"),
+    };
+    let report = Kind::PORT_TAKEN.report(format!("failed to listen for {kind}"), fix);
+    Report { exit: 1, ..report.because(format!("listen {network} {address}: bind: {why}")) }
+}
+
+/// Logs that clients are served. Scripts that start an etcd wait for these lines.
+pub(super) fn log_ready(clients: &[Listener]) {
+    for listener in clients {
+        let address = listener.place();
+        let traffic = match listener.config().protocols {
+            Protocols::All => "grpc+http",
+            Protocols::Grpc => "grpc",
+            Protocols::Http => "http",
+        };
+        tracing::info!("ready to serve client requests");
+        if listener.config().accepts_plain {
+            let text = "serving client traffic insecurely; this is strongly discouraged!";
+            tracing::info!(traffic, address, "{text}");
+        }
+        if listener.config().tls.is_some() {
+            tracing::info!(traffic, address, "serving client traffic securely");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The flags for the log: its level, its format, and where it is written.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::flag_error::FlagError;
+use super::parse::Flags;
+use crate::log::{self, Form, Output, Rotating, Rotation};
+
+/// The output that is the journal of systemd.
+const JOURNAL: &str = "systemd/journal";
+
+/// Outputs that are no files.
+const STREAMS: [&str; 4] = ["default", "stderr", "stdout", JOURNAL];
+
+/// Starts the log. Errors in other flags are written there.
+///
+/// # Errors
+/// A value is invalid, or an output cannot be opened.
+pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
+    let level = match flags.text("log-level") {
+        level @ ("debug" | "info" | "warn" | "error") => level,
+        "dpanic" | "panic" | "fatal" => "error",
+        level => {
+            let text = format!("invalid value {level:?} for flag -log-level: unrecognized level");
+            return Err(FlagError::syntax(text));
+        }
+    };
+    let form = match flags.text("log-format") {
+        "json" => Form::Etcd,
+        "console" => Form::EtcdConsole,
+        format => {
+            let text = format!("unknown log format: {format}, supported values json, console");
+            return Err(FlagError::new(text));
+        }
+    };
+    let logger = flags.text("logger");
+    if !["zap", "capnslog"].contains(&logger) {
+        return Err(FlagError::new(format!("unknown logger option {logger:?}")));
+    }
+    let mut names = flags.list("log-outputs");
+    // Each line is written once, however often an output is named.
+    for name in names.iter_mut().filter(|name| *name == "default") {
+        "stderr".clone_into(name);
+    }
+    names.sort_unstable();
+    names.dedup();
+    if names.iter().any(|name| name == JOURNAL) {
+        if names.len() > 1 {
+            let text = format!("--log-outputs={JOURNAL} cannot be combined with other outputs");
+            return Err(FlagError::new(text));
+        }
+        if log::write_to_journal(log::filter(level)) {
+            return Ok(());
+        }
+    }
+    let rotation = rotation(flags, &names)?;
+    let mut outputs = Vec::new();
+    for name in &names {
+        outputs.push(match name.as_str() {
+            "stdout" => Output::Stdout,
+            name if STREAMS.contains(&name) => Output::Stderr,
+            path => open(Path::new(path), rotation.as_ref())
+                .map_err(|why| FlagError::new(format!("open sink {path:?}: {why}")))?,
+        });
+    }
+    if outputs.is_empty() {
+        outputs.push(Output::Stderr);
+    }
+    log::write_to(outputs, form, log::filter(level));
+    Ok(())
+}
+
+fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
+    if let Some(rotation) = rotation {
+        let file = Rotating::open(path, rotation.clone())?;
+        return Ok(Output::Rotating(Arc::new(Mutex::new(file))));
+    }
+    // The umask decides who reads it, as in etcd: a log shipper may run as another user.
+    let file = File::options().create(true).append(true).open(path)?;
+    Ok(Output::File(Arc::new(Mutex::new(file))))
+}
+
+/// How the file among the outputs is rotated, if it is.
+fn rotation(flags: &Flags, outputs: &[String]) -> Result<Option<Rotation>, FlagError> {
+    if !flags.is_on("enable-log-rotation") {
+        return Ok(None);
+    }
+    if outputs.iter().filter(|output| !STREAMS.contains(&output.as_str())).count() != 1 {
+        let text = "--log-outputs requires a single file path when --log-rotate-config-json is \
+                    defined";
+        return Err(FlagError::new(text));
+    }
+    let rotation = serde_json::from_str(flags.text("log-rotation-config-json"));
+    rotation
+        .map(Some)
+        .map_err(|why| FlagError::new(format!("improperly formatted log rotation config: {why}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_flags_for_the_log_are_refused() {
+        for (arguments, why) in [
+            (&["--log-outputs=stderr,systemd/journal"] as &[&str], "--log-outputs=systemd/journal"),
+            (&["--log-outputs=nowhere/at/all"], "open sink \"nowhere/at/all\": "),
+            (&["--log-format=x"], "unknown log format: x, supported values json, console"),
+            (&["--log-level=x"], "invalid value \"x\" for flag -log-level"),
+            (&["--logger=x"], "unknown logger option \"x\""),
+            (&["--enable-log-rotation"], "--log-outputs requires a single file path"),
+            (
+                &["--enable-log-rotation", "--log-outputs=a", "--log-rotation-config-json={x"],
+                "improperly formatted log rotation config",
+            ),
+        ] {
+            let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
+            let refused = start_log(&Flags::parse(&owned).unwrap()).unwrap_err().text;
+            assert!(refused.starts_with(why), "{arguments:?}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Log lines with which an etcd starts and ends, and which scripts and operators look for.
+
+use serde_json::{Map, Value, json};
+
+use super::flag_error::FlagError;
+use super::flags::{Effect, FLAGS, Flag, GATES, GATES_WITHOUT_EFFECT, Kind};
+use super::parse::{Flags, Note};
+use super::secrets::without_passwords;
+use super::settings::Settings;
+use crate::errors::Report;
+use crate::log::{self, FATAL, Form, Output};
+use kat_wire::api::ETCD_VERSION;
+use kat_wire::api::Exclusion;
+
+/// Flags with a warning of etcd itself.
+const DEPRECATED: &[(&str, &str)] = &[
+    ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
+    (
+        "v2-deprecation",
+        "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is \
+         enforced, ignoring user input.",
+    ),
+];
+
+/// Logs why the flags are refused.
+pub fn log_refusal(error: &FlagError) {
+    // This has no effect if the log was started as the flags want it.
+    log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
+    tracing::warn!(error = error.text, "failed to verify flags");
+}
+
+/// Logs why the server does not start or has failed. etcd begins this line in the same way,
+/// whatever the reason is.
+pub(super) fn log_failure(report: &Report) {
+    let Report { what, why, fix, code, .. } = report;
+    let error = why.as_ref().unwrap_or(what);
+    tracing::error!(target: FATAL, error, what, fix, code = &**code, "discovery failed");
+}
+
+/// Logs which variables were used, and which flags, keys and feature gates have no effect.
+pub(super) fn log_flags(settings: &Settings) {
+    let flags = &settings.flags;
+    for note in &flags.notes {
+        match note {
+            Note::Warning(text) => tracing::warn!("{text}"),
+            Note::Used(name, value) => tracing::info!(
+                "variable-name" = name.as_str(),
+                "variable-value" = value.as_str(),
+                "recognized and used environment variable"
+            ),
+            Note::Unrecognized(pair) => tracing::warn!(
+                "environment-variable" = pair.as_str(),
+                "unrecognized environment variable"
+            ),
+            Note::UnknownKeys(keys) => tracing::warn!(
+                keys = keys.join(","),
+                "keys of the configuration file that have no effect here"
+            ),
+            Note::Loaded(path) => tracing::info!(
+                path = path.as_str(),
+                "loaded server configuration, other configuration command line flags and \
+                 environment variables will be ignored if provided"
+            ),
+        }
+    }
+    for (_, text) in DEPRECATED.iter().filter(|(flag, _)| flags.is_given(flag)) {
+        tracing::warn!("{text}");
+    }
+    if flags.text("logger") == "capnslog" {
+        tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
+    }
+    let without_effect = [Effect::HasNone, Effect::Refused].map(|it| flags.changed(it)).concat();
+    if !without_effect.is_empty() {
+        let flags = without_effect.join(",");
+        tracing::warn!(flags, "accepted flags that have no effect here");
+    }
+    let gates = gates_without_effect(settings).join(",");
+    if !gates.is_empty() {
+        tracing::warn!(gates, "accepted feature gates that have no effect here");
+    }
+}
+
+/// Returns the gates that the operator has set, and that do nothing or lack what they need.
+fn gates_without_effect(settings: &Settings) -> Vec<&'static str> {
+    let flags = &settings.flags;
+    let is_idle = |name: &&str| match *name {
+        "LeaseCheckpointPersist" => flags.is_gate_on(name) && !flags.is_gate_on("LeaseCheckpoint"),
+        "SetMemberLocalAddr" => flags.is_gate_on(name) && settings.local_address.is_none(),
+        "CompactHashCheck" => {
+            flags.is_gate_on(name) && settings.upkeep.checks.compactions.is_none()
+        }
+        name => GATES_WITHOUT_EFFECT.contains(&name),
+    };
+    let given = GATES.iter().filter(|gate| flags.is_gate_given(gate));
+    given.map(|gate| gate.name).filter(is_idle).collect()
+}
+
+/// Logs the version and all flags. etcd's end-to-end tests read values from this line.
+pub(super) fn log_start(settings: &Settings, is_initialized: bool) {
+    let mut fields = Map::new();
+    for flag in FLAGS {
+        // The flags for discovery include secrets.
+        if !flag.name.starts_with("discovery-") {
+            fields.insert(flag.name.to_owned(), value(flag, &settings.flags));
+        }
+    }
+    fields.insert("etcd-version".to_owned(), json!(ETCD_VERSION));
+    fields.insert("git-sha".to_owned(), json!(format!("kat-{}", env!("CARGO_PKG_VERSION"))));
+    fields.insert("data-dir".to_owned(), json!(settings.data_dir));
+    fields.insert("member-initialized".to_owned(), json!(is_initialized));
+    let fields = Value::Object(fields);
+    tracing::info!(%fields, "starting an etcd server");
+}
+
+fn value(flag: &Flag, flags: &Flags) -> Value {
+    if flag.name == "v2-deprecation" {
+        // etcd's default holds, whatever is given.
+        return json!(flag.default);
+    }
+    match flag.kind {
+        Kind::Bool => json!(flags.is_on(flag.name)),
+        Kind::Int | Kind::Uint => json!(flags.number(flag.name)),
+        Kind::Urls => json!(flags.list(flag.name)),
+        Kind::Text | Kind::Duration | Kind::Gates | Kind::Choice(_) => {
+            json!(without_passwords(flags.text(flag.name)))
+        }
+    }
+}
+
+/// Logs that the member ends because it was removed from its cluster.
+pub(super) fn log_removal() {
+    let error = "the member has been permanently removed from the cluster";
+    tracing::warn!(error, "server error");
+    tracing::warn!(fix = Exclusion::Removed.fix(), "this data-dir cannot rejoin the cluster");
+}
+
+/// Logs that the server stops, or has stopped.
+pub(super) fn log_end(settings: &Settings, text: &str) {
+    tracing::info!(
+        name = settings.name.as_str(),
+        "data-dir" = settings.data_dir.display().to_string(),
+        "advertise-peer-urls" = ?settings.urls.advertise_peers,
+        "advertise-client-urls" = ?settings.urls.advertise_clients,
+        "{text}"
+    );
+}

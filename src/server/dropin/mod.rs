@@ -1,0 +1,61 @@
+//! The drop-in for etcd: `kat-agent etcd`, or the binary under the name `etcd`.
+//!
+//! It starts from the unit files, static pods, configuration files and scripts that start
+//! stock etcd. Those rely on etcd's flags, on some lines of its log, and on its exit codes.
+//! It serves a member without a KAT node: no keys under `/kat/`, no election.
+//!
+//! ```text
+//!   arguments, ETCD_* or a file ─ Flags ─ Settings ─ serve ─ Member
+//!        parse.rs       file.rs           settings.rs  serve.rs
+//! ```
+//!
+//! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members
+//!   through another etcd, and `srv.rs` in the records that `dns.rs` looks up.
+//! - `flags.rs` is the table of flags; `value.rs`, `number.rs` and `url.rs` check their values.
+//! - `settings.rs` interprets them, with `advertise.rs`, `tls.rs`, `tokens.rs` and
+//!   `log_output.rs`.
+//! - `listeners.rs` binds the ports through `sockets.rs`, and `self_signed.rs` issues certificates.
+//! - `messages.rs` has the log lines that scripts and operators look for; `secrets.rs` keeps
+//!   passwords out of them.
+//! - `proxies/` has `etcd gateway` and `etcd grpc-proxy`.
+//! - `flag_error.rs` is the error type for invalid flags and settings.
+//!
+//! Unsupported flags that an operator would depend on are rejected. Other flags without an effect
+//! are accepted and logged once.
+
+mod advertise;
+mod bootstrap;
+mod discovery;
+mod dns;
+mod file;
+mod flag_error;
+mod flags;
+mod listeners;
+mod log_output;
+mod messages;
+mod number;
+mod parse;
+mod proxies;
+mod secrets;
+mod self_signed;
+mod serve;
+mod settings;
+mod sockets;
+mod srv;
+mod tls;
+mod tokens;
+mod url;
+mod value;
+
+pub use self::flag_error::FlagError;
+pub use self::flags::help;
+#[cfg(any(test, feature = "testing"))]
+pub use self::flags::{flag_rows, gate_rows};
+pub use self::log_output::start_log;
+pub use self::messages::log_refusal;
+pub use self::parse::Flags;
+pub use self::proxies::run_proxy_until_signal;
+pub use self::proxies::{is_proxy, proxy_help, run_proxy};
+pub use self::serve::{Ended, serve};
+pub(super) use self::serve::{Stage, run_member};
+pub use self::settings::Settings;

@@ -1,0 +1,194 @@
+//! [`ProxyFlags`]: the arguments of the proxies. They have the form `start --flag value`, and the
+//! flags may also stand before `start`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::dropin::flag_error::FlagError;
+use crate::dropin::value::{boolean, duration};
+
+/// The flags of both proxies, with their defaults.
+const BOTH: &[(&str, &str)] = &[
+    ("endpoints", "127.0.0.1:2379"),
+    ("listen-addr", "127.0.0.1:23790"),
+    ("trusted-ca-file", ""),
+    ("discovery-srv", ""),
+    ("discovery-srv-name", ""),
+];
+
+/// The flags of the gateway.
+const GATEWAY: &[(&str, &str)] = &[("retry-delay", "1m0s")];
+
+/// The flags of the gRPC proxy.
+const GRPC: &[(&str, &str)] = &[
+    ("endpoints-auto-sync-interval", "0s"),
+    ("advertise-client-url", "127.0.0.1:23790"),
+    ("resolver-prefix", ""),
+    ("resolver-ttl", "0"),
+    ("data-dir", "default.proxy"),
+    ("cert", ""),
+    ("key", ""),
+    ("cacert", ""),
+    ("cert-file", ""),
+    ("key-file", ""),
+    ("client-crl-file", ""),
+    ("listen-cipher-suites", ""),
+    ("tls-min-version", "TLS1.2"),
+    ("tls-max-version", ""),
+];
+
+/// A flag of the gRPC proxy that needs no value.
+const SKIP_VERIFY: &str = "insecure-skip-tls-verify";
+
+/// A flag of both proxies that needs no value.
+const INSECURE_DISCOVERY: &str = "insecure-discovery";
+
+/// The flags of a proxy that need no value.
+fn switches(proxy: &str) -> &'static [&'static str] {
+    if proxy == "gateway" { &[INSECURE_DISCOVERY] } else { &[INSECURE_DISCOVERY, SKIP_VERIFY] }
+}
+
+/// The flags of a proxy that take a value.
+fn known(proxy: &str) -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    BOTH.iter().chain(if proxy == "gateway" { GATEWAY } else { GRPC })
+}
+
+/// The page that `--help` prints for a proxy.
+pub(super) fn help(proxy: &str) -> String {
+    let flags = known(proxy).map(|(name, value)| format!("  --{name} '{value}'\n"));
+    let mut page = format!("Usage:\n  etcd {proxy} start [flags]\n\nFlags:\n");
+    page.extend(flags);
+    page.extend(switches(proxy).iter().map(|name| format!("  --{name}\n")));
+    page
+}
+
+/// The values by flag, with the defaults.
+#[derive(Debug)]
+pub(super) struct ProxyFlags(BTreeMap<&'static str, String>);
+
+impl ProxyFlags {
+    /// Parses the arguments behind the name of the proxy.
+    pub(super) fn parse(proxy: &str, arguments: &[String]) -> Result<ProxyFlags, FlagError> {
+        let defaults = known(proxy).map(|(name, value)| (*name, (*value).to_owned()));
+        let mut flags = ProxyFlags(defaults.collect());
+        flags.0.extend(switches(proxy).iter().map(|name| (*name, "false".to_owned())));
+        let mut has_start = false;
+        let mut rest = arguments.iter();
+        while let Some(argument) = rest.next() {
+            let Some(flag) = argument.strip_prefix("--") else {
+                if argument != "start" || has_start {
+                    let text = format!("unknown command {argument:?} for \"etcd {proxy}\"");
+                    return Err(FlagError::new(text));
+                }
+                has_start = true;
+                continue;
+            };
+            let (name, value) = match flag.split_once('=') {
+                Some((name, value)) => (name, Some(value)),
+                None if switches(proxy).contains(&flag) => (flag, Some("true")),
+                None => (flag, rest.next().map(String::as_str)),
+            };
+            let known = flags.0.get_mut(name);
+            let known = known.ok_or_else(|| FlagError::new(format!("unknown flag: --{name}")))?;
+            let missing = || FlagError::new(format!("flag needs an argument: --{name}"));
+            value.ok_or_else(missing)?.clone_into(known);
+        }
+        if has_start {
+            return Ok(flags);
+        }
+        Err(FlagError::new(format!("usage: etcd {proxy} start [flags]")))
+    }
+
+    /// The value of a flag; one that this proxy does not have is empty.
+    pub(super) fn text(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Whether a flag has its default value.
+    pub(super) fn is_default(&self, name: &str) -> bool {
+        let mut all = BOTH.iter().chain(GATEWAY).chain(GRPC);
+        all.any(|(flag, default)| *flag == name && *default == self.text(name))
+    }
+
+    /// The parts of a list.
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        let parts = self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty());
+        parts.map(str::to_owned).collect()
+    }
+
+    /// A duration.
+    pub(super) fn duration(&self, name: &str) -> Result<Duration, FlagError> {
+        let value = self.text(name);
+        let invalid =
+            || FlagError::new(format!("invalid argument {value:?} for \"--{name}\" flag"));
+        duration(value).ok_or_else(invalid)
+    }
+
+    /// A path; `None` if it is not given.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
+    /// Returns the flags that are set and have no effect: the gateway does not look into
+    /// connections, and the gRPC proxy makes no certificates.
+    pub(super) fn without_effect(&self, proxy: &str) -> Vec<&'static str> {
+        let idle: &[&str] = match proxy {
+            "gateway" => &["trusted-ca-file"],
+            _ => &["data-dir"],
+        };
+        let set = known(proxy).filter(|(name, default)| self.text(name) != *default);
+        set.map(|(name, _)| *name).filter(|name| idle.contains(name)).collect()
+    }
+
+    /// Whether SRV records for endpoints without TLS count.
+    pub(super) fn accepts_insecure_records(&self) -> bool {
+        boolean(self.text(INSECURE_DISCOVERY)) == Some(true)
+    }
+
+    /// Whether the certificates of members are not checked.
+    pub(super) fn trusts_all(&self) -> bool {
+        self.text(SKIP_VERIFY) == "true"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(proxy: &str, arguments: &[&str]) -> Result<ProxyFlags, FlagError> {
+        let owned: Vec<_> = arguments.iter().map(|&word| word.to_owned()).collect();
+        ProxyFlags::parse(proxy, &owned)
+    }
+
+    #[test]
+    fn flags_may_stand_before_and_behind_the_command() {
+        let flags = parse("gateway", &["--endpoints=a:1,b:2", "start", "--retry-delay", "5s"]);
+        let flags = flags.unwrap();
+        assert_eq!(flags.list("endpoints"), ["a:1", "b:2"]);
+        assert_eq!(flags.duration("retry-delay"), Ok(Duration::from_secs(5)));
+        assert_eq!(flags.text("listen-addr"), "127.0.0.1:23790");
+        let flags = parse("grpc-proxy", &["start", "--insecure-skip-tls-verify", "--key", "k"]);
+        let flags = flags.unwrap();
+        assert!(flags.trusts_all() && flags.path("key").is_some() && flags.path("cert").is_none());
+    }
+
+    #[test]
+    fn the_help_lists_the_flags() {
+        let (gateway, grpc) = (help("gateway"), help("grpc-proxy"));
+        assert!(gateway.contains("\n  --retry-delay '1m0s'\n") && !gateway.contains("--cacert"));
+        assert!(grpc.contains("\n  --cacert ''\n") && grpc.contains("--listen-addr"));
+    }
+
+    #[test]
+    fn invalid_arguments_are_refused() {
+        for (arguments, why) in [
+            (&[] as &[&str], "usage: etcd gateway start [flags]"),
+            (&["stop"], "unknown command \"stop\" for \"etcd gateway\""),
+            (&["start", "--cert=c"], "unknown flag: --cert"),
+            (&["start", "--endpoints"], "flag needs an argument: --endpoints"),
+        ] {
+            assert_eq!(parse("gateway", arguments).unwrap_err().text, why);
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! `etcd gateway`: forwards TCP connections to the endpoints in turn, whatever they carry.
+//!
+//! Endpoints from SRV records are used by priority, and share connections by weight. Members that
+//! cannot serve come last, and their connections are closed once another member can replace them.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sd_notify::NotifyState;
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use super::flags::ProxyFlags;
+use super::srv::discover;
+use crate::dropin::dns::Record;
+use crate::dropin::flag_error::FlagError;
+use crate::dropin::sockets::{host_and_port, listen_on_host};
+use crate::dropin::url::authority;
+use crate::process::notify;
+use kat_wire::api::{dial, probe};
+use kat_wire::net::forwarder::{Backends, State};
+
+/// The pause after an error of `accept`: usually no file descriptors are left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The endpoints, as `host:port`.
+struct Endpoints {
+    all: Vec<Endpoint>,
+    next: AtomicUsize,
+    /// How long an endpoint that failed gets no connections.
+    retry_delay: Duration,
+}
+
+struct Endpoint {
+    address: String,
+    /// The address with the scheme that it was given, if any.
+    url: String,
+    host: String,
+    port: u16,
+    priority: u16,
+    weight: u16,
+    failed: Mutex<Option<Instant>>,
+}
+
+/// Forwards connections. Returns only with an error.
+pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
+    let all: Result<_, _> = match &discover(flags).await?[..] {
+        [] => flags.list("endpoints").iter().map(|url| Endpoint::parse(url)).collect(),
+        records => records.iter().map(Endpoint::of_record).collect(),
+    };
+    let endpoints = Arc::new(Endpoints {
+        all: all?,
+        next: AtomicUsize::new(0),
+        retry_delay: flags.duration("retry-delay")?,
+    });
+    if endpoints.all.is_empty() {
+        return Err(FlagError::new("no endpoints found"));
+    }
+    let listener = listen_on_host(flags.text("listen-addr")).await?;
+    if let Ok(own) = listener.local_addr() {
+        endpoints.refuse_loop(own).await?;
+    }
+    let addresses: Vec<_> = endpoints.all.iter().map(|it| it.address.as_str()).collect();
+    tracing::info!(endpoints = addresses.join(","), "ready to proxy client requests");
+    notify(&[NotifyState::Ready]);
+    let urls: Vec<_> = endpoints.all.iter().map(|endpoint| endpoint.url.clone()).collect();
+    let backends = Backends::blind(&urls);
+    loop {
+        match listener.accept().await {
+            Ok((client, _)) => {
+                let (endpoints, backends) = (Arc::clone(&endpoints), Arc::clone(&backends));
+                tokio::spawn(async move {
+                    if let Err(why) = endpoints.forward(client, &backends).await {
+                        tracing::debug!(%why, "a connection has failed");
+                    }
+                });
+            }
+            Err(why) => {
+                tracing::warn!(%why, "cannot accept connections");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+impl Endpoints {
+    /// Refuses an endpoint that leads to the gateway itself: one client would make it connect to
+    /// itself until no file descriptor is left.
+    async fn refuse_loop(&self, own: SocketAddr) -> Result<(), FlagError> {
+        for Endpoint { address, host, .. } in self.all.iter().filter(|it| it.port == own.port()) {
+            let is_own = |found: SocketAddr| {
+                found.ip() == own.ip() || own.ip().is_unspecified() && found.ip().is_loopback()
+            };
+            let found = tokio::net::lookup_host((host.as_str(), 0)).await;
+            if found.is_ok_and(|mut found| found.any(is_own)) {
+                return Err(FlagError::new(format!(
+                    "endpoint {address} should not resolve to the gateway listen addr ({own})"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn forward(&self, mut client: TcpStream, backends: &Backends) -> io::Result<()> {
+        let (mut member, left) = self.connect(backends).await?;
+        client.set_nodelay(true)?;
+        member.set_nodelay(true)?;
+        probe(&client)?;
+        probe(&member)?;
+        let copied = left.run_until_cancelled(copy_bidirectional(&mut client, &mut member)).await;
+        copied.transpose().map(drop)
+    }
+
+    /// Orders the endpoints for the next connection. Those that are down come last, before them
+    /// those that failed lately, and within a priority those without a weight.
+    fn next_order(&self, state: impl Fn(&Endpoint) -> Option<State>) -> Vec<&Endpoint> {
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let rank = |it: &Endpoint| {
+            let down = state(it).filter(|state| state.is_down());
+            (down, it.has_failed(self.retry_delay), it.priority, it.weight == 0)
+        };
+        let mut ranked: Vec<_> = self.all.iter().map(|it| (rank(it), it)).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut order = Vec::new();
+        for class in ranked.chunk_by(|one, other| one.0 == other.0) {
+            let mut class: Vec<_> = class.iter().map(|(_, endpoint)| *endpoint).collect();
+            let first = by_weight(&class, turn).unwrap_or(turn % class.len());
+            class.rotate_left(first);
+            order.extend(class);
+        }
+        order
+    }
+
+    /// Connects to the next endpoint that accepts it. The token is cancelled when the connection
+    /// must leave that endpoint.
+    async fn connect(&self, backends: &Backends) -> io::Result<(TcpStream, CancellationToken)> {
+        let known = backends.ranked().await;
+        let backend = |endpoint: &Endpoint| known.iter().find(|it| it.url == endpoint.url);
+        let mut failure = io::Error::from(io::ErrorKind::NotConnected);
+        for endpoint in self.next_order(|endpoint| backend(endpoint).map(|it| it.state())) {
+            match dial(&endpoint.host, endpoint.port, None).await {
+                Ok(stream) => {
+                    *endpoint.failed.lock() = None;
+                    return Ok((stream, backend(endpoint).map(|it| it.left()).unwrap_or_default()));
+                }
+                Err(why) => {
+                    tracing::warn!(address = endpoint.address, %why, "deactivated endpoint");
+                    *endpoint.failed.lock() = Some(Instant::now());
+                    failure = why;
+                }
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Picks one of the endpoints in proportion to its weight; `None` if they have no weights. Steps
+/// of the golden ratio spread consecutive turns evenly over the total.
+fn by_weight(endpoints: &[&Endpoint], turn: usize) -> Option<usize> {
+    let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
+    let fraction = (turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let point = (fraction * total) >> 32;
+    let mut end = 0;
+    endpoints.iter().position(|endpoint| {
+        end += u64::from(endpoint.weight);
+        point < end
+    })
+}
+
+impl Endpoint {
+    fn of_record(record: &Record) -> Result<Endpoint, FlagError> {
+        let endpoint = Endpoint::parse(&record.endpoint.to_string())?;
+        Ok(Endpoint { priority: record.priority, weight: record.weight, ..endpoint })
+    }
+
+    /// Parses `host:port`, or a URL of which only that and the scheme count.
+    fn parse(url: &str) -> Result<Endpoint, FlagError> {
+        let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
+        let (host, port) = host_and_port(address)
+            .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
+        let host = host.replacen("%25", "%", 1);
+        let url = match url.split_once("://") {
+            Some((scheme, _)) => format!("{}://{address}", scheme.to_ascii_lowercase()),
+            None => address.to_owned(),
+        };
+        let (address, failed) = (address.to_owned(), Mutex::new(None));
+        Ok(Endpoint { address, url, host, port, priority: 0, weight: 0, failed })
+    }
+
+    fn has_failed(&self, within: Duration) -> bool {
+        self.failed.lock().is_some_and(|failed| failed.elapsed() < within)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Endpoints with these priorities and weights. Their ports count from 0.
+    fn endpoints(records: &[(u16, u16)]) -> Endpoints {
+        let endpoint = |(port, &(priority, weight)): (usize, &(u16, u16))| Endpoint {
+            priority,
+            weight,
+            ..Endpoint::parse(&format!("a:{port}")).unwrap()
+        };
+        let all = records.iter().enumerate().map(endpoint).collect();
+        Endpoints { all, next: AtomicUsize::new(0), retry_delay: Duration::from_secs(600) }
+    }
+
+    fn ports(endpoints: &Endpoints) -> Vec<u16> {
+        endpoints.next_order(|_| None).iter().map(|endpoint| endpoint.port).collect()
+    }
+
+    #[test]
+    fn the_best_priority_takes_turns_until_it_fails() {
+        let endpoints = endpoints(&[(2, 0), (1, 0), (1, 0)]);
+        assert_eq!([ports(&endpoints), ports(&endpoints)], [[1, 2, 0], [2, 1, 0]]);
+        *endpoints.all[1].failed.lock() = Some(Instant::now());
+        assert_eq!(ports(&endpoints), [2, 0, 1]);
+    }
+
+    #[test]
+    fn a_member_that_cannot_serve_comes_last_whatever_its_priority() {
+        let endpoints = endpoints(&[(1, 0), (1, 0), (2, 0), (3, 0)]);
+        let states = [State::Silent, State::Failing, State::Opaque, State::Serving];
+        let order = endpoints.next_order(|endpoint| Some(states[usize::from(endpoint.port)]));
+        assert_eq!(order.iter().map(|endpoint| endpoint.port).collect::<Vec<_>>(), [2, 3, 1, 0]);
+    }
+
+    #[test]
+    fn weights_share_the_connections() {
+        let endpoints = endpoints(&[(0, 0), (0, 300), (0, 100)]);
+        let mut counts = [0; 3];
+        (0..40).for_each(|_| counts[usize::from(ports(&endpoints)[0])] += 1);
+        assert!(counts[0] == 0 && (29..=31).contains(&counts[1]), "{counts:?}");
+    }
+}

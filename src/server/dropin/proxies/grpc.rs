@@ -1,0 +1,117 @@
+//! `etcd grpc-proxy`: forwards gRPC calls to the members of a cluster, with TLS on either side.
+
+use sd_notify::NotifyState;
+use tokio_util::sync::CancellationToken;
+
+use super::flags::ProxyFlags;
+use super::srv::discover;
+use crate::dropin::flag_error::FlagError;
+use crate::dropin::sockets::listen_on_host;
+use crate::dropin::tls::for_client;
+use crate::dropin::url::client_url;
+use crate::process::notify;
+use kat_wire::api::{
+    Advertised, BadTls, ClientTls, Listener, ListenerConfig, Protocols, Registry, Tls, TlsOptions,
+    TlsVersion, Upstream, common_name, serve_proxy_as,
+};
+
+/// A proxy that listens.
+pub(super) struct Proxy {
+    listener: Listener,
+    upstream: Upstream,
+    advertised: Option<Advertised>,
+}
+
+impl Proxy {
+    /// Forwards calls until `stop`. Open calls then have a second to finish.
+    pub(super) async fn serve(self, stop: &CancellationToken) {
+        notify(&[NotifyState::Ready]);
+        serve_proxy_as(self.listener, self.upstream, self.advertised, stop.clone()).await;
+    }
+}
+
+/// Finds the members, and binds the port.
+pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
+    let advertised = advertised(flags)?;
+    let refused = |why: BadTls| FlagError::new(why.to_string());
+    if let Some(cert) = flags.path("cert") {
+        // The members would take the proxy's name for the user of every call.
+        let name = common_name(&cert).map_err(refused)?;
+        if !name.is_empty() {
+            let cert = cert.display();
+            return Err(FlagError::new(format!("cert has non empty Common Name ({name}): {cert}")));
+        }
+    }
+    members(flags).check_client_files("").map_err(|bad| FlagError::new(bad.to_string()))?;
+    let every = flags.duration("endpoints-auto-sync-interval")?;
+    let has_tls =
+        flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
+    let endpoints = match &discover(flags).await?[..] {
+        [] => flags.list("endpoints").iter().map(|it| client_url(it, has_tls)).collect(),
+        records => records.iter().map(|record| record.endpoint.to_string()).collect(),
+    };
+    let upstream = Upstream {
+        endpoints,
+        tls: Some(ClientTls::new(&members(flags)).map_err(refused)?),
+        update_every: Some(every).filter(|every| !every.is_zero()),
+    };
+    if upstream.endpoints.is_empty() {
+        return Err(FlagError::new("no endpoints found"));
+    }
+    let options = clients(flags).map_err(refused)?;
+    if let Some(options) = &options {
+        options.check_server_files("").map_err(|bad| FlagError::new(bad.to_string()))?;
+    }
+    let tls = options.map(Tls::new).transpose().map_err(refused)?;
+    let address = flags.text("listen-addr");
+    let listener = listen_on_host(address).await?;
+    let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };
+    tracing::info!(address, endpoints = upstream.endpoints.join(","), "started gRPC proxy");
+    Ok(Proxy { listener: Listener::from(listener).with(config), upstream, advertised })
+}
+
+/// What the proxy lists as members; `None` for the real ones.
+fn advertised(flags: &ProxyFlags) -> Result<Option<Advertised>, FlagError> {
+    let [url, prefix, ttl] =
+        ["advertise-client-url", "resolver-prefix", "resolver-ttl"].map(|flag| flags.text(flag));
+    let invalid = |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.text(flag)));
+    let registry = match (prefix, ttl.parse::<i64>()) {
+        ("", Ok(..=0)) => None,
+        ("", Ok(_)) => return Err(invalid("resolver-prefix")),
+        (_, Ok(..=0) | Err(_)) => return Err(invalid("resolver-ttl")),
+        _ if url.is_empty() => return Err(invalid("advertise-client-url")),
+        (_, Ok(ttl_seconds)) => Some(Registry { prefix: prefix.to_owned(), ttl_seconds }),
+    };
+    if flags.is_default("advertise-client-url") && !flags.is_default("listen-addr") {
+        let hint = "set --advertise-client-url to the address at which clients reach the proxy";
+        tracing::warn!(url, hint, "the member list names the default address of a proxy");
+    }
+    Ok((!url.is_empty()).then(|| Advertised::new(url, registry)))
+}
+
+/// TLS with the members.
+fn members(flags: &ProxyFlags) -> TlsOptions {
+    let file = |flag: &str| flags.path(flag).unwrap_or_default();
+    TlsOptions {
+        ca_file: flags.path("cacert"),
+        trusts_all: flags.trusts_all(),
+        ..for_client(file("cert"), file("key"))
+    }
+}
+
+/// TLS with the clients, if the proxy has a certificate for them.
+fn clients(flags: &ProxyFlags) -> Result<Option<TlsOptions>, BadTls> {
+    let Some(cert) = flags.path("cert-file") else { return Ok(None) };
+    let suites = flags.list("listen-cipher-suites");
+    TlsOptions::check_suites(&suites)?;
+    let version = |flag: &str| TlsVersion::read(flags.text(flag));
+    Ok(Some(TlsOptions {
+        ca_file: flags.path("trusted-ca-file"),
+        crl_file: flags.path("client-crl-file"),
+        oldest: version("tls-min-version")?.unwrap_or(TlsVersion::V12),
+        newest: version("tls-max-version")?.unwrap_or(TlsVersion::V13),
+        suites,
+        rejection: "rejected connection on client endpoint",
+        ..for_client(cert, flags.path("key-file").unwrap_or_default())
+    }))
+}

@@ -1,0 +1,52 @@
+//! Finds the endpoints of a proxy in DNS SRV records.
+//!
+//! The records are read once, at the start. Without `--insecure-discovery`, only those for TLS
+//! count, and only if they accept a connection. If none is left, `--endpoints` applies.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::flags::ProxyFlags;
+use crate::dropin::dns::{Domain, Record};
+use crate::dropin::flag_error::FlagError;
+use kat_proto::endpoint::Socket;
+use kat_wire::api::dial;
+
+/// How long a discovered endpoint may take to accept a connection.
+const DIAL_WITHIN: Duration = Duration::from_secs(5);
+
+/// Returns the records that the proxy uses instead of `--endpoints`, if there are any.
+pub(super) async fn discover(flags: &ProxyFlags) -> Result<Vec<Record>, FlagError> {
+    let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
+    if name.is_empty() {
+        return Ok(Vec::new());
+    }
+    let domain = Domain { name: name.to_owned(), suffix: suffix.to_owned() };
+    let records = domain.records("etcd-client").await.map_err(FlagError::new)?;
+    let endpoints: Vec<_> = records.iter().map(|record| record.endpoint.to_string()).collect();
+    let endpoints = endpoints.join(",");
+    tracing::info!("srv-server" = name, endpoints, "discovered cluster from SRV");
+    if flags.accepts_insecure_records() {
+        return Ok(records);
+    }
+    let checked = join_all(records.into_iter().map(validate)).await;
+    Ok(checked.into_iter().flatten().collect())
+}
+
+async fn validate(record: Record) -> Option<Record> {
+    let error = match &record.endpoint.socket {
+        Socket::Tcp(host, port) if record.endpoint.is_secure => {
+            match timeout(DIAL_WITHIN, dial(host, *port, None)).await {
+                Ok(Ok(_)) => return Some(record),
+                Ok(Err(why)) => why.to_string(),
+                Err(late) => late.to_string(),
+            }
+        }
+        _ => "it is insecure: give --insecure-discovery to use it".to_owned(),
+    };
+    let endpoint = record.endpoint.to_string();
+    tracing::warn!(endpoint, error, "failed to validate discovered endpoints");
+    None
+}

@@ -1,0 +1,68 @@
+//! Starts the proxy that the first argument asks for, and stops it on a signal.
+
+use std::convert::Infallible;
+
+use sd_notify::NotifyState;
+use signal_hook::consts::SIGTERM;
+use tokio_util::sync::CancellationToken;
+
+use super::flags::ProxyFlags;
+use super::{flags, gateway, grpc};
+use crate::dropin::flag_error::FlagError;
+use crate::log::{self, Form, Output};
+use crate::process::{SecondSignal, Stop, notify};
+
+/// Whether the first argument asks for a proxy.
+pub fn is_proxy(arguments: &[String]) -> bool {
+    arguments.first().is_some_and(|word| ["gateway", "grpc-proxy"].contains(&word.as_str()))
+}
+
+/// The help of the proxy that the first argument names, if it is asked for.
+pub fn proxy_help(arguments: &[String]) -> Option<String> {
+    let (proxy, rest) = arguments.split_first()?;
+    let asks = rest.iter().any(|word| ["--help", "-h", "help"].contains(&word.as_str()));
+    asks.then(|| flags::help(proxy))
+}
+
+/// Runs a proxy, and handles no signals. Returns only with an error.
+///
+/// # Errors
+/// A flag cannot be used, or the port is taken.
+pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
+    run(arguments, &CancellationToken::new()).await?;
+    Err(FlagError::new("the proxy has stopped"))
+}
+
+/// Runs a proxy until SIGTERM or SIGINT, and returns that signal.
+pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagError> {
+    let stop = Stop::listen(SecondSignal::IsIgnored).map_err(|why| FlagError::new(why.what))?;
+    let token = stop.token.clone();
+    tokio::spawn(async move {
+        token.cancelled().await;
+        notify(&[NotifyState::Stopping]);
+    });
+    run(arguments, &stop.token).await?;
+    Ok(stop.signal().unwrap_or(SIGTERM))
+}
+
+async fn run(arguments: &[String], stop: &CancellationToken) -> Result<(), FlagError> {
+    let (command, rest) = match arguments.split_first() {
+        Some((command, rest)) => (command.as_str(), rest),
+        None => ("", arguments),
+    };
+    let flags = ProxyFlags::parse(command, rest)?;
+    log::write_to(vec![Output::Stderr], Form::Etcd, log::filter("info"));
+    let without_effect = flags.without_effect(command).join(",");
+    if !without_effect.is_empty() {
+        tracing::warn!(flags = without_effect, "accepted flags that have no effect here");
+    }
+    if command == "gateway" {
+        let ended = stop.run_until_cancelled(Box::pin(gateway::run(&flags))).await;
+        return ended.transpose().map(drop);
+    }
+    // The start may wait for a name server.
+    if let Some(proxy) = stop.run_until_cancelled(Box::pin(grpc::start(&flags))).await {
+        Box::pin(proxy?.serve(stop)).await;
+    }
+    Ok(())
+}

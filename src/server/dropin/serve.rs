@@ -1,0 +1,297 @@
+//! Runs an etcd: binds its ports, opens its member, serves clients, and ends like etcd.
+
+use std::convert::Infallible;
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::bootstrap::named_urls;
+use super::listeners::{ClientListeners, bind_for_clients, bind_for_peers, log_ready};
+use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
+use super::settings::Settings;
+use crate::errors::{Kind, Report, disk};
+use crate::member::{
+    LOCK, Lifecycle, Lock, Member, Routes, check_at_start, create, etcd_limits, member_exists,
+    open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
+};
+use crate::migration::{self, Plan};
+use crate::process::{SecondSignal, Stop, crash_report, notify};
+use kat_wire::api::{Listener, Transport};
+
+/// How long another member may take to take over the raft leadership.
+const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long the store may take to flush when the process ends. Open requests have had a
+/// second before, and scripts kill a process that does not end soon.
+const FLUSH_WITHIN: Duration = Duration::from_millis(400);
+
+/// How writes resume in a store that has reached its quota.
+const FULL_STORE_HINT: &str =
+    "free space as the event store_full says, then: etcdctl defrag; etcdctl alarm disarm";
+
+/// How the process has to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// By this signal, like etcd.
+    Signal(i32),
+    /// With the exit code 0: the member was removed from its cluster.
+    Removed,
+    /// With this exit code. The last line of the log has the reason.
+    Failed(u8),
+}
+
+/// Serves until the process is asked to stop.
+pub async fn serve(settings: Settings) -> Ended {
+    match run(&settings).await {
+        Ok(ended) => ended,
+        Err(report) => {
+            log_failure(&report);
+            Ended::Failed(if report.is_denied() { 1 } else { report.exit })
+        }
+    }
+}
+
+async fn run(settings: &Settings) -> Result<Ended, Report> {
+    log_flags(settings);
+    let stop = Stop::listen(SecondSignal::IsIgnored)?;
+    let on_stage = |stage: Stage<'_>| match stage {
+        Stage::Opened(_) => {}
+        Stage::Serving => notify(&[NotifyState::Ready]),
+        Stage::Stopping => notify(&[NotifyState::Stopping]),
+    };
+    let was_removed = run_member(settings, &stop.token, FLUSH_WITHIN, on_stage).await?;
+    Ok(if was_removed { Ended::Removed } else { last_signal(&stop) })
+}
+
+/// A step in the life of a member.
+pub(crate) enum Stage<'a> {
+    /// Its ports are bound, and its store is open.
+    Opened(&'a Member),
+    /// It has joined a quorum, and serves clients.
+    Serving,
+    /// It begins to stop.
+    Stopping,
+}
+
+/// Runs a member until `stop`, and returns whether it was removed from its cluster before. It
+/// changes nothing that belongs to the process, so embedded members use it too.
+pub(crate) async fn run_member(
+    settings: &Settings,
+    stop: &CancellationToken,
+    flush_within: Duration,
+    mut on_stage: impl FnMut(Stage<'_>),
+) -> Result<bool, Report> {
+    let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
+    // The ports are bound now: clients that connect wait until the member serves them.
+    if let Some(warning) = &settings.token_warning {
+        tracing::warn!("{warning}");
+    }
+    let Some(opened) = stop.run_until_cancelled(open(settings)).await else {
+        return Ok(false);
+    };
+    let Opened { lock, member, peers, was_initialized } = opened?;
+    if settings.flags.is_gate_on("LeaseCheckpoint") {
+        member.replica().enable_lease_checkpoints();
+    }
+    let checks_store = settings.checks_at_start && was_initialized;
+    if !checks_store {
+        member.connect();
+    }
+    let lifecycle =
+        Lifecycle::start(member, lock, peers, metrics, &Routes::default(), &settings.upkeep);
+    let member = &lifecycle.member;
+    lifecycle.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
+    let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
+    lifecycle.spawn(async move { transport.await_store(&urls).await });
+    on_stage(Stage::Opened(member));
+    let serve = async {
+        serve_clients(settings, &lifecycle, clients, checks_store).await?;
+        on_stage(Stage::Serving);
+        std::future::pending::<Result<Infallible, Report>>().await
+    };
+    let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
+    let outcome = tokio::select! {
+        biased;
+        reason = member.replica().crashed() => Err(crash_report(&reason)),
+        Err(failed) = serve => Err(failed),
+        removed = member.removed() => match removed {
+            Ok(()) => {
+                log_removal();
+                Ok(true)
+            }
+            Err(why) => {
+                let report = Kind::EXCLUDED.report("other members refuse this one", why.fix());
+                Err(report.because(why.reason()))
+            }
+        },
+        report = member.diverged() => Err(report),
+        report = migration::supervise(replica, peers, data_dir, wal_dir(settings)) => Err(report),
+        () = stop.cancelled() => Ok(false),
+    };
+    on_stage(Stage::Stopping);
+    log_end(settings, "closing etcd server");
+    if !lifecycle.hand_over(HAND_OVER_WITHIN).await {
+        tracing::warn!("raft leadership transfer timed out");
+    }
+    lifecycle.stop_serving().await;
+    member.save_lost_files().await;
+    if timeout(flush_within, lifecycle.stop()).await.is_err() {
+        tracing::info!("the store is not flushed: the next start replays more of the raft log");
+    }
+    log_end(settings, "closed etcd server");
+    outcome
+}
+
+/// Serves clients once the cluster knows the member.
+async fn serve_clients(
+    settings: &Settings,
+    lifecycle: &Lifecycle,
+    listeners: Vec<Listener>,
+    checks_store: bool,
+) -> Result<(), Report> {
+    let member = &lifecycle.member;
+    if checks_store {
+        check_at_start(member.replica(), member.peers()).await.map_err(|why| {
+            let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
+                       quorum of the others agrees, remove this member, and add it again with a \
+                       new data directory; keep the old one";
+            Kind::STORE.report("the store differs from that of other members", fix).because(why)
+        })?;
+        // Not before: a member with a damaged store must neither vote nor lead.
+        member.connect();
+    }
+    member.publish(&settings.name, &settings.urls.advertise_clients).await?;
+    member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
+    maybe_defragment(settings, member).await;
+    log_published(settings, member);
+    log_ready(&listeners);
+    lifecycle.serve_clients(listeners);
+    Ok(())
+}
+
+/// Defragments the store before it serves, if as much space is unused as the operator says.
+async fn maybe_defragment(settings: &Settings, member: &Member) {
+    let threshold = settings.flags.number("bootstrap-defrag-threshold-megabytes") << 20;
+    if threshold == 0 {
+        return;
+    }
+    let sizes = member.replica().reader().sizes();
+    if sizes.total - sizes.in_use >= threshold && member.replica().defragment().await {
+        return;
+    }
+    tracing::info!(
+        "current-db-size-bytes" = sizes.total,
+        "current-db-size-in-use-bytes" = sizes.in_use,
+        "bootstrap-defrag-threshold-bytes" = threshold,
+        "Skipping defragmentation"
+    );
+}
+
+fn last_signal(stop: &Stop) -> Ended {
+    Ended::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
+}
+
+/// Creates the data directory. An existing one keeps its mode, as with etcd.
+fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    created.map_err(|why| disk("create", data_dir, &why))?;
+    let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
+    let mode = metadata.permissions().mode() & 0o7777;
+    if mode & 0o077 != 0 {
+        let (dir, mode) = (data_dir.display().to_string(), format!("{mode:o}"));
+        tracing::warn!(dir, mode, "the data directory should have mode 0700");
+    }
+    Ok(())
+}
+
+/// A member that was opened, and the listeners for the others.
+struct Opened {
+    lock: Lock,
+    member: Member,
+    peers: Vec<Listener>,
+    /// Whether it had data before.
+    was_initialized: bool,
+}
+
+/// Opens the member, and creates it before if it does not exist.
+///
+/// The other members are asked for the cluster before the port for them is bound: founders
+/// that start at the same time would otherwise wait for one another's answers.
+async fn open(settings: &Settings) -> Result<Opened, Report> {
+    let data_dir = &settings.data_dir;
+    refuse_node(data_dir)?;
+    let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
+    let transport = transport(tls.client, settings.local_address)?;
+    let origin = match settings.bootstrap.clone() {
+        Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
+        None => None,
+    };
+    let takeover = plan_takeover(settings, &transport).await?;
+    let peers = bind_for_peers(settings, tls.server.as_ref())?;
+    make_data_dir(data_dir)?;
+    let new_lock = Some(data_dir.join(LOCK)).filter(|path| takeover.is_some() && !path.exists());
+    let lock = Lock::wait(data_dir).await?;
+    let was_initialized = member_exists(data_dir)?;
+    log_start(settings, was_initialized);
+    let mut settings = settings.clone();
+    // As in etcd, a member without data ignores the flag: founders with the same flags would
+    // otherwise remove one another.
+    settings.replica.force_new_cluster &= was_initialized;
+    let member = open_blocking(move || {
+        let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(&settings));
+        match origin {
+            Some(origin) if !was_initialized => {
+                wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+                create(data_dir, &origin)?;
+            }
+            None if !was_initialized => {
+                let what = format!("{} was emptied meanwhile", data_dir.display());
+                return Err(Kind::STORE.report(what, "start again"));
+            }
+            // A refusal leaves the directory of etcd as it was.
+            _ => migration::take_over(data_dir, wal_dir, takeover)
+                .inspect_err(|_report| drop(new_lock.map(fs::remove_file)))?,
+        }
+        let member = Member::open(data_dir, &settings.replica, settings.api.clone(), transport)?;
+        if member.replica().reader().is_compatible() {
+            migration::remember_wal_dir(data_dir, wal_dir)?;
+        }
+        Ok(member)
+    });
+    Ok(Opened { lock, member: member.await?, peers, was_initialized })
+}
+
+/// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
+/// compatible; `None` for any other directory.
+async fn plan_takeover(
+    settings: &Settings,
+    transport: &Transport,
+) -> Result<Option<(Plan, bool)>, Report> {
+    let settings = settings.clone();
+    let read =
+        move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
+    let Some(plan) = open_blocking(read).await? else { return Ok(None) };
+    let is_compatible = migration::is_compatible(&plan, transport).await?;
+    Ok(Some((plan, is_compatible)))
+}
+
+fn wal_dir(settings: &Settings) -> Option<&Path> {
+    Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
+}
+
+fn log_published(settings: &Settings, member: &Member) {
+    let (id, name) = (member.id().to_string(), settings.name.as_str());
+    let cluster = member.replica().identity().cluster.to_string();
+    let urls = settings.urls.advertise_clients.join(",");
+    tracing::info!(
+        "local-member-id" = id,
+        "local-member-attributes" = format!("{{Name:{name} ClientURLs:[{urls}]}}"),
+        "cluster-id" = cluster,
+        "published local member to cluster through raft"
+    );
+}

@@ -1,0 +1,451 @@
+//! [`Settings`]: what the flags of an etcd mean for the member.
+//!
+//! All flags are checked here, before anything is written to disk.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::advertise::{advertised, await_names, check_hosts};
+use super::bootstrap::Bootstrap;
+use super::flag_error::FlagError;
+use super::flags::{Effect, Stage};
+use super::parse::Flags;
+use super::tls::TlsSettings;
+use super::tokens;
+use super::url::{ListenUrl, urls};
+use super::value::duration;
+use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
+use kat_core::replica::{self, Timings};
+use kat_core::store;
+use kat_proto::endpoint::Endpoint;
+use kat_wire::api::{self, Access, Feature, Names, TokenKind, Web, request_timeout};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The longest election timeout.
+const ELECTION_MILLIS_MAX: i64 = 50_000;
+
+/// The settings of a member, from checked flags.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub(super) name: String,
+    pub(super) data_dir: PathBuf,
+    /// How the member gets its cluster, if it has no data yet.
+    pub(super) bootstrap: Option<Bootstrap>,
+    pub(super) urls: Urls,
+    pub(super) tls: TlsSettings,
+    /// The address from which this member connects to others; `None` leaves it to the system.
+    pub(super) local_address: Option<IpAddr>,
+    pub(super) replica: replica::Options,
+    pub(super) api: api::Options,
+    pub(super) upkeep: Upkeep,
+    /// Whether the store is compared with those of other members before the member connects to
+    /// them.
+    pub(super) checks_at_start: bool,
+    /// A warning about `--auth-token`.
+    pub(super) token_warning: Option<String>,
+    /// The flags, for the log.
+    pub(super) flags: Flags,
+}
+
+/// The URLs of a member.
+#[derive(Clone, Debug)]
+pub(super) struct Urls {
+    pub(super) listen_clients: Vec<ListenUrl>,
+    /// Only for HTTP. If there are any, the URLs for clients are only for gRPC.
+    pub(super) listen_http: Vec<ListenUrl>,
+    pub(super) listen_peers: Vec<ListenUrl>,
+    pub(super) listen_metrics: Vec<ListenUrl>,
+    pub(super) advertise_clients: Vec<String>,
+    pub(super) advertise_peers: Vec<String>,
+}
+
+impl Settings {
+    /// Checks the flags.
+    ///
+    /// # Errors
+    /// A flag is not supported, or flags contradict each other.
+    pub fn from_flags(flags: &Flags) -> Result<Settings, FlagError> {
+        let name = flags.text("name").to_owned();
+        let data_dir = match flags.text("data-dir") {
+            "" => format!("{name}.etcd").into(),
+            given => PathBuf::from(given),
+        };
+        let has_data = member_exists(&data_dir).unwrap_or(false);
+        if !has_data {
+            refuse_older(flags)?;
+        }
+        let replica = replica_options(flags)?;
+        let urls = Urls::from_flags(flags)?;
+        let bootstrap = match has_data {
+            true => None,
+            false => {
+                check_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
+                check_hosts("advertise-client-urls", &urls.advertise_clients)?;
+                await_names(flags, &urls.advertise_peers)?;
+                Some(Bootstrap::from_flags(flags, &name, &urls.advertise_peers)?)
+            }
+        };
+        let (tokens, token_warning) = tokens::kind(flags)?;
+        let mut tls = TlsSettings::from_flags(flags)?;
+        if !has_data {
+            tls.peer.require_domain(flags.text("discovery-srv"));
+        }
+        Ok(Settings {
+            tls,
+            local_address: local_address(flags, &urls.advertise_peers),
+            api: api_options(flags, tokens),
+            upkeep: Upkeep {
+                history: history(flags, has_data)?,
+                checks: checks(flags),
+                data_dir: data_dir.clone(),
+            },
+            checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
+            flags: flags.clone(),
+            name,
+            data_dir,
+            bootstrap,
+            urls,
+            replica,
+            token_warning,
+        })
+    }
+}
+
+impl Urls {
+    fn from_flags(flags: &Flags) -> Result<Urls, FlagError> {
+        let is_advertised = flags.is_file || flags.is_given("advertise-client-urls");
+        if flags.is_given("listen-client-urls") && !is_advertised {
+            let text = "--advertise-client-urls is required when --listen-client-urls is set \
+                        explicitly";
+            return Err(FlagError::new(text));
+        }
+        let listen = |flag: &str| -> Result<Vec<_>, FlagError> {
+            urls(flags.text(flag)).map(ListenUrl::parse).collect()
+        };
+        Ok(Urls {
+            listen_clients: listen("listen-client-urls")?,
+            listen_http: listen("listen-client-http-urls")?,
+            listen_peers: listen("listen-peer-urls")?,
+            listen_metrics: listen("listen-metrics-urls")?,
+            advertise_clients: advertised(flags, "advertise-client-urls", "listen-client-urls"),
+            advertise_peers: advertised(flags, "initial-advertise-peer-urls", "listen-peer-urls"),
+        })
+    }
+}
+
+/// Refuses settings of older releases for a member without data. A takeover accepts them.
+fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
+    if flags.text("v2-deprecation") == "not-yet" {
+        // etcd's text and exit codes: its end-to-end tests look for them.
+        let invalid = r#"invalid value "not-yet""#;
+        return Err(match flags.has_used("ETCD_V2_DEPRECATION") {
+            true => FlagError::new(format!("{invalid} for ETCD_V2_DEPRECATION: {invalid}")),
+            false => FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}")),
+        });
+    }
+    let Some(name) = flags.changed(Effect::Refused).into_iter().next() else { return Ok(()) };
+    let instead = match name {
+        "proxy" => "`etcd gateway` or `etcd grpc-proxy`",
+        _ => "--initial-cluster, --discovery-srv or --discovery-endpoints",
+    };
+    Err(FlagError::new(format!(
+        "--{name} needs the v2 API, and is accepted only for a member that has data: check \
+         --data-dir, or use {instead}"
+    )))
+}
+
+/// The address from which this member connects to others, if the operator wants that to be
+/// the advertised one: the first that other machines can reach.
+fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
+    if !flags.is_gate_on("SetMemberLocalAddr") {
+        return None;
+    }
+    let endpoints = advertised.iter().filter_map(|url| Endpoint::parse(url).ok());
+    let mut addresses = endpoints.filter_map(|endpoint| endpoint.host()?.parse::<IpAddr>().ok());
+    addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
+}
+
+/// How much history automatic compaction keeps. A number without a unit is one of hours, or of
+/// revisions.
+fn history(flags: &Flags, has_data: bool) -> Result<History, FlagError> {
+    let mode = flags.text("auto-compaction-mode");
+    let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
+    let value = value.unwrap_or("0");
+    let number = value.parse::<u32>().ok();
+    let period = number.map(|hours| HOUR * hours).or_else(|| duration(value));
+    match (mode, number, period) {
+        ("periodic" | "revision", Some(0), _) | ("periodic", _, Some(Duration::ZERO)) => {
+            Ok(History::All)
+        }
+        // etcd 3.4 and 3.5 accept an empty mode, and never compact with it.
+        ("", Some(_), _) if has_data => Ok(History::All),
+        ("periodic", _, Some(period)) => Ok(History::Period(period)),
+        ("revision", Some(count), _) => Ok(History::Revisions(count.into())),
+        ("periodic" | "revision", ..) => {
+            Err(FlagError::new(format!("invalid value {value:?} for --auto-compaction-retention")))
+        }
+        _ => Err(FlagError::new(format!("unknown auto-compaction-mode {mode:?}"))),
+    }
+}
+
+/// How often the stores of all members are compared.
+fn checks(flags: &Flags) -> Checks {
+    let every = |flag: &str| Some(flags.duration(flag)).filter(|every| !every.is_zero());
+    Checks {
+        stores: every("corrupt-check-time"),
+        compactions: every("compact-hash-check-time")
+            .filter(|_| flags.is_gate_on("CompactHashCheck")),
+    }
+}
+
+fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
+    let (heartbeat, election) =
+        (flags.number("heartbeat-interval"), flags.number("election-timeout"));
+    let wrong = if heartbeat < 1 {
+        Some("--heartbeat-interval must be >0 (set to 0ms)".to_owned())
+    } else if election < 1 {
+        Some("--election-timeout must be >0 (set to 0ms)".to_owned())
+    } else if election / 5 < heartbeat {
+        Some(format!(
+            "--election-timeout[{election}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat}ms]"
+        ))
+    } else if election > ELECTION_MILLIS_MAX {
+        Some(format!(
+            "--election-timeout[{election}ms] is too long, and should be set less than \
+             {ELECTION_MILLIS_MAX}ms"
+        ))
+    } else {
+        None
+    };
+    if let Some(text) = wrong {
+        return Err(FlagError::new(text));
+    }
+    Ok(replica::Options {
+        timings: Timings {
+            heartbeat: Duration::from_millis(heartbeat.unsigned_abs()),
+            election_ticks: usize::try_from(election / heartbeat).unwrap_or(10),
+            request_timeout: request_timeout(election_timeout(flags)),
+        },
+        request_bytes_max: size(flags, "max-request-bytes"),
+        store: store::Options {
+            quota_bytes: flags.number("quota-backend-bytes"),
+            compaction_rows: match size(flags, "compaction-batch-limit") {
+                0 => store::Options::default().compaction_rows,
+                rows => rows,
+            },
+            ..store::Options::default()
+        },
+        slow_apply: flags.duration("warning-apply-duration"),
+        // Without the flag, a compaction needs no pauses of a fixed length.
+        compaction_pause: flags
+            .is_given("compaction-sleep-interval")
+            .then(|| flags.duration("compaction-sleep-interval")),
+        election_ticks_exact: None,
+        advances_election: flags.is_on("initial-election-tick-advance"),
+        force_new_cluster: flags.is_on("force-new-cluster"),
+        retention: replica::Retention {
+            cut_after: flags.number("snapshot-count").max(1).unsigned_abs(),
+            entries: flags.number("snapshot-catchup-entries").max(0).unsigned_abs(),
+        },
+    })
+}
+
+fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
+    let defaults = api::Options::default();
+    let slow_after = flags.duration("warning-unary-request-duration");
+    let progress_every = flags.duration("watch-progress-notify-interval");
+    // etcd also uses its default for a cost that bcrypt does not have.
+    let bcrypt_cost = u32::try_from(flags.number("bcrypt-cost")).unwrap_or_default();
+    let election = election_timeout(flags);
+    api::Options {
+        answers_bytes_max: defaults.answers_bytes_max,
+        request_bytes_max: size(flags, "max-request-bytes"),
+        txn_ops_max: size(flags, "max-txn-ops"),
+        progress_every: if progress_every.is_zero() {
+            defaults.progress_every
+        } else {
+            progress_every
+        },
+        streams_max: u32::try_from(flags.number("max-concurrent-streams")).unwrap_or(u32::MAX),
+        lease_ttl_min: lease_ttl_min(election),
+        tokens,
+        bcrypt_cost: if (4..=31).contains(&bcrypt_cost) {
+            bcrypt_cost
+        } else {
+            defaults.bcrypt_cost
+        },
+        learners_max: u32::try_from(flags.number("max-learners")).unwrap_or(0),
+        adds_members: true,
+        agent_keys: None,
+        strict_reconfig: flags.is_on("strict-reconfig-check"),
+        election_timeout: election,
+        ping_every: flags.duration("grpc-keepalive-interval"),
+        ping_timeout: flags.duration("grpc-keepalive-timeout"),
+        slow_apply: flags.duration("warning-apply-duration"),
+        slow_after: if slow_after.is_zero() { defaults.slow_after } else { slow_after },
+        is_extensive: flags.text("metrics") == "extensive",
+        features: features(flags),
+        web: Web {
+            access: Access::Listed {
+                hosts: Names::of_flag(flags.list("host-whitelist")),
+                origins: Names::of_flag(flags.list("cors")),
+            },
+            has_gateway: flags.is_on("enable-grpc-gateway"),
+        },
+    }
+}
+
+/// The feature gates, for the metrics.
+fn features(flags: &Flags) -> Vec<Feature> {
+    let stage = |stage: Stage| match stage {
+        Stage::Alpha => "ALPHA",
+        Stage::Beta => "BETA",
+    };
+    let gates = flags.gates();
+    gates
+        .map(|(gate, is_on)| Feature { name: gate.name, stage: stage(gate.stage), is_on })
+        .collect()
+}
+
+fn election_timeout(flags: &Flags) -> Duration {
+    Duration::from_millis(flags.number("election-timeout").unsigned_abs())
+}
+
+fn size(flags: &Flags, name: &str) -> usize {
+    usize::try_from(flags.number(name)).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(arguments: &[&str]) -> Result<Settings, FlagError> {
+        let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
+        Settings::from_flags(&Flags::parse(&owned)?)
+    }
+
+    fn refused(arguments: &[&str]) -> String {
+        settings(arguments).unwrap_err().text
+    }
+
+    #[test]
+    fn without_flags_the_defaults_are_those_of_etcd() {
+        let settings = settings(&[]).unwrap();
+        assert_eq!(settings.name, "default");
+        assert_eq!(settings.data_dir, PathBuf::from("default.etcd"));
+        assert_eq!(settings.urls.advertise_peers, ["http://localhost:2380"]);
+        assert_eq!(settings.urls.listen_clients[0].address.to_string(), "127.0.0.1:2379");
+        assert_eq!(settings.urls.listen_peers[0].address.to_string(), "127.0.0.1:2380");
+        assert_eq!(settings.replica.timings.election_ticks, 10);
+        assert_eq!(settings.replica.timings.request_timeout, Duration::from_secs(7));
+    }
+
+    #[test]
+    fn peers_may_listen_elsewhere_than_they_advertise() {
+        let settings = settings(&["--listen-peer-urls=http://localhost:0", "--name=a"]).unwrap();
+        assert_eq!(settings.urls.listen_peers[0].address.to_string(), "127.0.0.1:0");
+        assert_eq!(settings.urls.advertise_peers, ["http://localhost:2380"]);
+    }
+
+    #[test]
+    fn a_member_may_connect_from_its_advertised_address() {
+        let address = |gates: &str| {
+            let urls = "http://127.0.0.1:1,http://b:1,http://[fd00::1]:1";
+            let advertised = format!("--initial-advertise-peer-urls={urls}");
+            let cluster = urls.split(',').map(|url| format!("default={url}")).collect::<Vec<_>>();
+            let cluster = format!("--initial-cluster={}", cluster.join(","));
+            settings(&[&advertised, &cluster, "--feature-gates", gates]).unwrap().local_address
+        };
+        assert_eq!(address(""), None);
+        assert_eq!(address("SetMemberLocalAddr=true"), Some("fd00::1".parse().unwrap()));
+    }
+
+    #[test]
+    fn flags_that_contradict_each_other_are_refused() {
+        for (arguments, why) in [
+            (
+                &["--listen-client-urls=http://127.0.0.1:1"] as &[&str],
+                "--advertise-client-urls is required",
+            ),
+            (
+                &["--initial-cluster=default=http://localhost:1"],
+                "--initial-cluster has default=http://localhost:1, but",
+            ),
+            (&["--initial-cluster=b=http://b:1"], "couldn't find local name \"default\""),
+            (
+                &["--initial-cluster=default=http://localhost:2380,b=http://localhost:2380"],
+                "initial cluster b=http://localhost:2380,default=http://localhost:2380 has",
+            ),
+            (&["--initial-cluster=default=x"], "error setting up initial cluster: URL scheme"),
+            (&["--election-timeout=100"], "--election-timeout[100ms] should be at least"),
+            (&["--name="], "--name is empty"),
+            (&["--listen-peer-urls=http://example.org:1"], "expected IP"),
+        ] {
+            let refused = refused(arguments);
+            assert!(refused.starts_with(why), "{arguments:?}: {refused}");
+        }
+    }
+
+    #[test]
+    fn settings_of_older_releases_need_a_member_with_data() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(folder.path().join("member/snap")).unwrap();
+        std::fs::write(folder.path().join("member/snap/db"), "").unwrap();
+        let data_dir = format!("--data-dir={}", folder.path().display());
+        for (flag, why) in [
+            ("--discovery=http://127.0.0.1:1/token", "--discovery needs the v2 API"),
+            ("--proxy=on", "--proxy needs the v2 API"),
+            ("--v2-deprecation=not-yet", "invalid value \"not-yet\" for flag -v2-deprecation"),
+            ("--auto-compaction-mode=", "unknown auto-compaction-mode"),
+        ] {
+            assert!(refused(&[flag]).starts_with(why), "{flag}");
+            assert!(settings(&[flag, &data_dir]).unwrap().bootstrap.is_none(), "{flag}");
+        }
+        assert!(settings(&["--proxy=off", "--discovery="]).unwrap().bootstrap.is_some());
+    }
+
+    #[test]
+    fn the_zero_defaults_of_older_releases_mean_the_default() {
+        let zeros = settings(&[
+            "--experimental-compaction-batch-limit=0",
+            "--experimental-watch-progress-notify-interval=0s",
+            "--auto-compaction-retention=",
+        ]);
+        let zeros = zeros.unwrap();
+        assert_eq!(zeros.replica.store.compaction_rows, 1000);
+        assert_eq!(zeros.api.progress_every, Duration::from_secs(600));
+        assert_eq!(zeros.upkeep.history, History::All);
+    }
+
+    #[test]
+    fn tokens_and_passwords_are_configurable() {
+        let api = |arguments: &[&str]| settings(arguments).unwrap().api;
+        let set = api(&["--auth-token-ttl=7", "--bcrypt-cost=4"]);
+        assert!(matches!(set.tokens, TokenKind::Simple(ttl) if ttl == Duration::from_secs(7)));
+        assert_eq!(set.bcrypt_cost, 4);
+        let odd = api(&["--auth-token-ttl=0", "--bcrypt-cost=32"]);
+        assert!(matches!(odd.tokens, TokenKind::Simple(ttl) if ttl == Duration::from_secs(300)));
+        assert_eq!(odd.bcrypt_cost, 10);
+    }
+
+    #[test]
+    fn history_is_kept_for_hours_a_time_or_revisions() {
+        let check = |arguments: &[&str], history: History| {
+            assert_eq!(settings(arguments).unwrap().upkeep.history, history, "{arguments:?}");
+        };
+        let (mode, keep) = ("--auto-compaction-mode=revision", "--auto-compaction-retention");
+        check(&[], History::All);
+        check(&[keep, "2"], History::Period(2 * HOUR));
+        check(&[keep, "90m"], History::Period(HOUR * 3 / 2));
+        check(&[keep, "0s"], History::All);
+        check(&[mode, keep, "1000"], History::Revisions(1000));
+        assert!(refused(&[keep, "-1"]).starts_with("invalid value \"-1\""));
+        assert!(refused(&[mode, keep, "5m"]).starts_with("invalid value \"5m\""));
+        assert!(
+            refused(&["--auto-compaction-mode=often"]).contains("unknown auto-compaction-mode")
+        );
+    }
+}

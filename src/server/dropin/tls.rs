@@ -1,0 +1,291 @@
+//! [`TlsSettings`]: the flags for TLS, and the certificates that they name.
+
+use std::path::{Path, PathBuf};
+
+use super::flag_error::FlagError;
+use super::parse::Flags;
+use super::self_signed::{self, Pair, Purpose};
+use super::url::ListenUrl;
+use crate::errors::{Kind, Report};
+use crate::member::SELF_SIGNED;
+use kat_wire::api::{BadTls, ClientTls, Tls, TlsOptions, TlsVersion};
+
+/// TLS on the listeners for clients, and on those for peers.
+#[derive(Clone, Debug)]
+pub(super) struct TlsSettings {
+    pub(super) client: TlsSide,
+    pub(super) peer: TlsSide,
+}
+
+/// TLS on the listeners of one side.
+#[derive(Clone, Debug)]
+pub(super) struct TlsSide {
+    /// `client` or `peer`.
+    name: &'static str,
+    /// The prefix of the side's flags.
+    prefix: &'static str,
+    /// Paths that are not given are empty.
+    options: TlsOptions,
+    /// Whether the member makes a certificate if none is given.
+    is_auto: bool,
+    /// For how many years such a certificate is valid.
+    years: i64,
+    /// A name that the certificates of other members must have, instead of that of their host.
+    server_name: Option<String>,
+}
+
+impl TlsSettings {
+    /// Checks the flags.
+    pub(super) fn from_flags(flags: &Flags) -> Result<TlsSettings, FlagError> {
+        let version = |flag: &str| {
+            TlsVersion::read(flags.text(flag)).map_err(|why| FlagError::new(why.to_string()))
+        };
+        let oldest = version("tls-min-version")?.unwrap_or(TlsVersion::V12);
+        let newest = version("tls-max-version")?.unwrap_or(TlsVersion::V13);
+        if oldest > newest {
+            let (min, max) = (flags.text("tls-min-version"), flags.text("tls-max-version"));
+            let text = format!("min version ({min}) is greater than max version ({max})");
+            return Err(FlagError::new(text));
+        }
+        let suites = flags.list("cipher-suites");
+        TlsOptions::check_suites(&suites).map_err(|why| FlagError::new(why.to_string()))?;
+        let side = |name: &'static str, prefix: &'static str, rejection: &'static str| {
+            let flag = |flag: &str| format!("{prefix}{flag}");
+            let file = |flag: &str| Some(flags.text(flag)).filter(|path| !path.is_empty());
+            let options = TlsOptions {
+                cert_file: flags.text(&flag("cert-file")).into(),
+                key_file: flags.text(&flag("key-file")).into(),
+                client_pair: (
+                    flags.text(&flag("client-cert-file")).into(),
+                    flags.text(&flag("client-key-file")).into(),
+                ),
+                ca_file: file(&flag("trusted-ca-file")).map(Into::into),
+                client_cert_auth: flags.is_on(&flag("client-cert-auth")),
+                crl_file: file(&format!("{name}-crl-file")).map(Into::into),
+                allowed_names: Vec::new(),
+                allowed_hosts: allowed(flags, &format!("{name}-cert-allowed-hostname")),
+                trusts_all: false,
+                checks_address: false,
+                oldest,
+                newest,
+                suites: suites.clone(),
+                rejection,
+            };
+            let years = flags.number("self-signed-cert-validity");
+            let is_auto = flags.is_on(&flag("auto-tls"));
+            TlsSide { name, prefix, options, is_auto, years, server_name: None }
+        };
+        let client = side("client", "", "rejected connection on client endpoint");
+        let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
+        peer.options.allowed_names = allowed(flags, "peer-cert-allowed-cn");
+        peer.options.checks_address = !flags.is_on("peer-skip-client-san-verification");
+        if !peer.options.allowed_names.is_empty() && !peer.options.allowed_hosts.is_empty() {
+            let text = "--peer-cert-allowed-cn and --peer-cert-allowed-hostname are mutually \
+                        exclusive";
+            return Err(FlagError::new(text));
+        }
+        Ok(TlsSettings { client, peer })
+    }
+}
+
+/// TLS for connections to the etcd through which new members find one another.
+pub(super) fn for_discovery(flags: &Flags) -> TlsOptions {
+    let file = |flag: &str| PathBuf::from(flags.text(flag));
+    TlsOptions {
+        ca_file: Some(file("discovery-cacert")).filter(|path| !path.as_os_str().is_empty()),
+        trusts_all: flags.is_on("discovery-insecure-skip-tls-verify"),
+        ..for_client(file("discovery-cert"), file("discovery-key"))
+    }
+}
+
+/// TLS with a certificate and its key, which may be empty, and no other demands.
+pub(super) fn for_client(cert_file: PathBuf, key_file: PathBuf) -> TlsOptions {
+    TlsOptions { cert_file, key_file, rejection: "", ..TlsOptions::default() }
+}
+
+/// TLS with other members.
+pub(super) struct PeerTls {
+    /// For connections that they open.
+    pub(super) server: Option<Tls>,
+    /// For connections that this member opens.
+    pub(super) client: Option<ClientTls>,
+}
+
+impl TlsSide {
+    /// Whether the listeners have a certificate, given or made.
+    pub(super) fn has_certificate(&self) -> bool {
+        self.is_auto || !self.options.cert_file.as_os_str().is_empty()
+    }
+
+    /// Requires the domain of SRV discovery in the certificates of other members, unless there
+    /// is a CA file. The system's CAs vouch for any host that a forged record could name.
+    pub(super) fn require_domain(&mut self, domain: &str) {
+        if self.options.ca_file.is_none() && !domain.is_empty() {
+            self.server_name = Some(domain.trim_end_matches('.').to_owned());
+        }
+    }
+
+    /// Loads the certificate if one of the URLs to listen on needs it.
+    pub(super) fn load(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<Tls>, Report> {
+        let options = self.prepare(data_dir, urls)?;
+        let tls = options.map(Tls::new).transpose();
+        Ok(tls.map_err(|why| FlagError::new(why.to_string()))?)
+    }
+
+    /// Loads the certificates for both directions. This member may connect to others with TLS
+    /// although it does not listen with it.
+    pub(super) fn load_both(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<PeerTls, Report> {
+        let options = self.prepare(data_dir, urls)?;
+        let own = &self.options;
+        let has_settings = own.ca_file.is_some() || !own.cert_file.as_os_str().is_empty();
+        let for_client = options.clone().or_else(|| has_settings.then(|| own.clone()));
+        if options.is_none() && has_settings {
+            self.check_files(own)?;
+        }
+        let with_name = |tls: ClientTls| match &self.server_name {
+            Some(name) => tls.for_name(name),
+            None => tls,
+        };
+        let client = for_client.map(|options| ClientTls::new(&options).map(with_name)).transpose();
+        let server = options.map(Tls::new).transpose();
+        let refused = |why: BadTls| FlagError::new(why.to_string());
+        Ok(PeerTls { server: server.map_err(refused)?, client: client.map_err(refused)? })
+    }
+
+    /// The options with a certificate, if one of the URLs needs it. If none is given, the
+    /// member makes one, provided that the operator wants that.
+    fn prepare(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<TlsOptions>, Report> {
+        let mut options = self.options.clone();
+        let TlsSide { name, prefix, .. } = self;
+        let is_given =
+            !options.cert_file.as_os_str().is_empty() || !options.key_file.as_os_str().is_empty();
+        let Some(secure) = urls.iter().find(|url| url.endpoint.is_secure) else {
+            if is_given {
+                let text = "no URL to listen on uses TLS: the certificate is ignored";
+                tracing::warn!(side = name, "{text}");
+            }
+            return Ok(None);
+        };
+        if self.is_auto && is_given {
+            tracing::warn!("ignoring {name} auto TLS since certs given");
+        } else if self.is_auto {
+            (options.cert_file, options.key_file) = self.make_certificate(data_dir, urls)?;
+            options.trusts_all = true;
+        } else if !is_given {
+            let text = format!(
+                "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for \
+                 {name} url {} with HTTPS scheme",
+                secure.endpoint
+            );
+            return Err(FlagError::new(text).into());
+        }
+        let (cert, key) =
+            (options.cert_file.display().to_string(), options.key_file.display().to_string());
+        if cert.is_empty() || key.is_empty() {
+            let text =
+                format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
+            return Err(FlagError::new(text).into());
+        }
+        let missing = options.missing_suites();
+        if !missing.is_empty() {
+            let suites = missing.join(",");
+            tracing::warn!(suites, "these cipher suites are not supported");
+        }
+        // The flags do not name a certificate that the member made.
+        self.check_files(&self.options)?;
+        tracing::info!(cert, key, "starting with {name} TLS");
+        Ok(Some(options))
+    }
+
+    /// Reads the files. A report names the flag and the file, and its cause has etcd's text.
+    fn check_files(&self, options: &TlsOptions) -> Result<(), Report> {
+        options.check_server_files(self.prefix).map_err(|bad| {
+            let what = format!("cannot use {}", bad.files);
+            Report { exit: 1, ..Report::usage(what, "correct the flag or the file") }
+                .because(bad.why)
+        })
+    }
+
+    /// Makes a certificate for the hosts of all URLs, unless an earlier start has made it.
+    fn make_certificate(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Pair, Report> {
+        let purpose = Purpose {
+            hosts: urls.iter().filter_map(|url| url.endpoint.host()).collect(),
+            years: self.years,
+            is_for_clients: self.name == "peer",
+        };
+        let directory = data_dir.join(SELF_SIGNED).join(self.name);
+        self_signed::find_or_make(&directory, &purpose).map_err(|why| {
+            let what = format!("failed to get {} self-signed certs", self.name);
+            let report = Kind::STORE.report(what, "check the data directory");
+            Report { exit: 1, ..report.because(why) }
+        })
+    }
+}
+
+/// Names of which a certificate must have one. An empty value is a list with one empty name,
+/// which no host has: then no client is allowed.
+fn allowed(flags: &Flags, flag: &str) -> Vec<String> {
+    match flags.is_given(flag) {
+        true => flags.text(flag).split(',').map(str::to_owned).collect(),
+        false => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tls(arguments: &[&str]) -> Result<TlsSettings, FlagError> {
+        let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
+        TlsSettings::from_flags(&Flags::parse(&owned).unwrap())
+    }
+
+    fn refused(arguments: &[&str]) -> String {
+        tls(arguments).unwrap_err().text
+    }
+
+    #[test]
+    fn versions_and_cipher_suites_are_checked() {
+        let old = refused(&["--tls-min-version=TLS1.1"]);
+        assert_eq!(old, "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)");
+        let crossed = refused(&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"]);
+        assert_eq!(crossed, "min version (TLS1.3) is greater than max version (TLS1.2)");
+        let unknown = refused(&["--cipher-suites=TLS_NONSENSE"]);
+        assert_eq!(unknown, "unexpected TLS cipher suite \"TLS_NONSENSE\"");
+    }
+
+    #[test]
+    fn an_empty_list_of_names_allows_no_client() {
+        let hosts = |arguments: &[&str]| tls(arguments).unwrap().client.options.allowed_hosts;
+        assert!(hosts(&[]).is_empty());
+        assert_eq!(hosts(&["--client-cert-allowed-hostname="]), [""]);
+        assert_eq!(hosts(&["--client-cert-allowed-hostname=a, b"]), ["a", " b"]);
+        let peer = tls(&["--peer-cert-allowed-cn="]).unwrap().peer.options;
+        assert_eq!((peer.allowed_names, peer.allowed_hosts), (vec![String::new()], Vec::new()));
+        let both = ["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
+        assert!(refused(&both).ends_with("mutually exclusive"));
+    }
+
+    #[test]
+    fn peers_from_dns_need_the_domain_unless_there_is_a_ca_file() {
+        let name = |arguments: &[&str], domain: &str| {
+            let mut peer = tls(arguments).unwrap().peer;
+            peer.require_domain(domain);
+            peer.server_name
+        };
+        assert_eq!(name(&[], "a.test.").as_deref(), Some("a.test"));
+        assert_eq!(name(&["--peer-trusted-ca-file=ca"], "a.test"), None);
+        assert_eq!(name(&[], ""), None);
+    }
+
+    #[test]
+    fn a_secure_url_needs_a_certificate_and_its_key() {
+        let url = [ListenUrl::parse("https://127.0.0.1:0").unwrap()];
+        let load = |arguments: &[&str]| {
+            tls(arguments).unwrap().client.load(Path::new("nowhere"), &url).unwrap_err().what
+        };
+        assert!(load(&[]).starts_with("TLS key/cert (--cert-file, --key-file) must be provided"));
+        let half = load(&["--cert-file=c"]);
+        assert_eq!(half, "KeyFile and CertFile must both be present[key: , cert: c]");
+    }
+}

@@ -1,0 +1,114 @@
+//! The flag `--auth-token`: the type of tokens, and the keys of signed ones.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::flag_error::FlagError;
+use super::parse::Flags;
+use super::value::duration;
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+use kat_wire::api::{BadKeys, Jwt, TokenKind};
+
+/// For how long a signed token is valid by default.
+const SIGNED_TTL: &str = "5m";
+/// For how many seconds a simple token is valid by default.
+const SIMPLE_TTL: u64 = 300;
+
+/// The options of signed tokens.
+const OPTIONS: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
+
+/// Returns the type of tokens, and a warning about it.
+pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagError> {
+    let given = flags.text("auth-token");
+    let mut parts = given.split(',');
+    let kind = parts.next().unwrap_or_default();
+    let mut options = BTreeMap::new();
+    for part in parts {
+        let option = part.split_once('=');
+        let (name, value) = option.ok_or_else(|| invalid(format!("{part:?} has no value")))?;
+        options.insert(name, value);
+    }
+    match kind {
+        "simple" => {
+            let seconds = flags.number("auth-token-ttl").unsigned_abs();
+            let ttl = Duration::from_secs(if seconds == 0 { SIMPLE_TTL } else { seconds });
+            // Test harnesses that hide lines below `warn` wait for this one.
+            let warning = "simple token is not cryptographically signed".to_owned();
+            Ok((TokenKind::Simple(ttl), Some(warning)))
+        }
+        "jwt" => {
+            let unknown = options.keys().filter(|name| !OPTIONS.contains(name));
+            let unknown = unknown.copied().collect::<Vec<_>>().join(",");
+            let warning = (!unknown.is_empty()).then(|| format!("unknown JWT options: {unknown}"));
+            Ok((TokenKind::Signed(Arc::new(jwt(&options)?)), warning))
+        }
+        "" => Ok((TokenKind::None, None)),
+        _ => Err(invalid(format!("unknown type {kind:?}"))),
+    }
+}
+
+fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
+    let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
+    let ttl = option("ttl").unwrap_or(SIGNED_TTL);
+    let ttl = duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
+    let method = option("sign-method").unwrap_or_default();
+    let read = |name: &str| {
+        let Some(path) = option(name) else { return Ok(Vec::new()) };
+        let bytes = small_file::read(path, CONFIG_BYTES_MAX);
+        let bytes = bytes.map_err(|why| invalid(format!("cannot read {path}: {why}")))?;
+        // The secret of an HMAC is the bytes as they are. All other keys are PEM text.
+        let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
+        Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
+    };
+    let (public, private) = (read("pub-key")?, read("priv-key")?);
+    let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
+    Jwt::new(method, &public, &private, nanos).map_err(|BadKeys(why)| FlagError::new(why))
+}
+
+fn invalid(why: impl Display) -> FlagError {
+    FlagError::new(format!("invalid --auth-token: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(given: &str) -> Result<(TokenKind, Option<String>), FlagError> {
+        let arguments = [format!("--auth-token={given}")];
+        kind(&Flags::parse(&arguments)?)
+    }
+
+    fn refused(given: &str) -> String {
+        read(given).unwrap_err().text
+    }
+
+    #[test]
+    fn a_type_is_followed_by_options() {
+        assert!(matches!(read("simple"), Ok((TokenKind::Simple(_), Some(_)))));
+        assert!(matches!(read("simple,a=b"), Ok((TokenKind::Simple(_), Some(_)))));
+        assert!(matches!(read(""), Ok((TokenKind::None, None))));
+        for wrong in ["simple,a", "tok", "jwt,ttl=5"] {
+            assert!(refused(wrong).starts_with("invalid --auth-token: "), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn keys_are_read_from_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let key = folder.path().join("key");
+        let given = |rest: &str| format!("jwt,priv-key={}{rest}", key.display());
+        assert!(refused(&given(",sign-method=HS256")).contains("cannot read"));
+        std::fs::write(&key, "secret").unwrap();
+        assert!(matches!(read(&given(",sign-method=HS256")), Ok((TokenKind::Signed(_), None))));
+        let (_, warning) = read(&given(",sign-method=HS256,salt=1,ttl=3s")).unwrap();
+        assert_eq!(warning.as_deref(), Some("unknown JWT options: salt"));
+        let not_pem = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
+        for method in ["RS256", "PS384", "ES512", "EdDSA"] {
+            assert_eq!(refused(&given(&format!(",sign-method={method}"))), not_pem);
+            assert_eq!(refused(&format!("jwt,sign-method={method}")), "auth: missing key data");
+        }
+        assert!(refused(&given(",sign-method=none")).starts_with("unsupported signing method"));
+    }
+}

@@ -1,0 +1,185 @@
+//! [`ListenUrl`]: a URL that a flag gives to listen on, and lists of URLs.
+
+use std::fmt;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
+
+use super::flag_error::FlagError;
+use super::sockets::canonical;
+use kat_proto::endpoint::{Endpoint, Socket};
+
+/// A URL to listen on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ListenUrl {
+    pub(super) endpoint: Endpoint,
+    /// Where the endpoint listens.
+    pub(super) address: Address,
+}
+
+/// An address to listen on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    Tcp(SocketAddr),
+    Unix(PathBuf),
+}
+
+impl Address {
+    /// Tells whether two addresses mean the same socket.
+    pub(super) fn is_same(&self, other: &Address) -> bool {
+        match (self, other) {
+            (Address::Tcp(one), Address::Tcp(other)) => canonical(*one) == canonical(*other),
+            _ => self == other,
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp(address) => address.fmt(f),
+            Address::Unix(path) => path.display().fmt(f),
+        }
+    }
+}
+
+/// Splits a list of URLs.
+pub(super) fn urls(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|url| !url.is_empty())
+}
+
+/// Checks the form of a URL.
+pub(super) fn check_url(url: &str) -> Result<(), FlagError> {
+    parse(url).map(drop)
+}
+
+/// Whether two lists of URLs are those of the same member: they are equal, or their hosts
+/// have the same addresses. This blocks while host names are resolved.
+pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
+    let sorted = |urls: &[String]| {
+        let mut urls = urls.to_vec();
+        urls.sort_unstable();
+        urls
+    };
+    let resolve_alike = || {
+        let mut unmatched: Vec<_> = others.iter().map(|url| resolve(url).ok()).collect();
+        some.iter().all(|url| {
+            let places = resolve(url).unwrap_or_default();
+            let shares =
+                |other: &Option<Vec<_>>| other.iter().flatten().any(|place| places.contains(place));
+            unmatched.iter().position(shares).map(|at| unmatched.swap_remove(at)).is_some()
+        })
+    };
+    some.len() == others.len() && (sorted(some) == sorted(others) || resolve_alike())
+}
+
+/// Returns the addresses that stand for a URL in a comparison, as URLs: the first one of its host,
+/// and the first one of IPv4.
+pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
+    let Ok(endpoint) = parse(url) else { return Ok(Vec::new()) };
+    let Socket::Tcp(host, port) = &endpoint.socket else { return Ok(vec![endpoint]) };
+    if host.is_empty() {
+        return Ok(vec![endpoint]);
+    }
+    let found: Vec<_> = (host.replacen("%25", "%", 1), *port).to_socket_addrs()?.collect();
+    let place = |address: &SocketAddr| Endpoint {
+        is_secure: endpoint.is_secure,
+        socket: Socket::Tcp(address.ip().to_canonical().to_string(), *port),
+    };
+    let chosen = [found.first(), found.iter().find(|address| address.is_ipv4())];
+    Ok(chosen.into_iter().flatten().map(place).collect())
+}
+
+/// Returns the URL of an endpoint in any form that etcd's client takes. One without a scheme has
+/// TLS if the client has TLS settings. A user and a path are ignored.
+pub(super) fn client_url(endpoint: &str, has_tls: bool) -> String {
+    if let Ok(url) = Endpoint::parse(endpoint) {
+        return url.to_string();
+    }
+    let default = if has_tls { "https" } else { "http" };
+    let (scheme, rest) = endpoint.split_once("://").unwrap_or((default, endpoint));
+    format!("{}://{}", scheme.to_ascii_lowercase(), authority(rest))
+}
+
+/// Returns `host:port` of what follows the scheme of a URL.
+pub(super) fn authority(rest: &str) -> &str {
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    authority.rsplit('@').next().unwrap_or_default()
+}
+
+/// Writes the schemes in a list of URLs in lower case. etcd does so before it derives ids from
+/// them. A part of the list may have the form `name=url`.
+pub(super) fn with_lower_case_schemes(list: &str) -> String {
+    let lower = |part: &str| {
+        let end = part.find("://").unwrap_or(0);
+        let mut part = part.to_owned();
+        let begin = part[..end].find('=').map_or(0, |at| at + 1);
+        part[begin..end].make_ascii_lowercase();
+        part
+    };
+    list.split(',').map(lower).collect::<Vec<_>>().join(",")
+}
+
+fn parse(url: &str) -> Result<Endpoint, FlagError> {
+    Endpoint::parse(url).map_err(|why| FlagError::new(format!("{why}: {url}")))
+}
+
+impl ListenUrl {
+    /// Parses a URL whose host is an IP address or `localhost`.
+    pub(super) fn parse(url: &str) -> Result<ListenUrl, FlagError> {
+        let endpoint = parse(url)?;
+        let address = match (&endpoint.socket, endpoint.socket_addr()) {
+            (Socket::Unix(path), _) => Address::Unix(path.clone()),
+            (Socket::Tcp(..), Some(address)) => Address::Tcp(address),
+            (Socket::Tcp(..), None) => {
+                return Err(FlagError::new(format!("expected IP in URL for binding ({url})")));
+            }
+        };
+        Ok(ListenUrl { endpoint, address })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_has_an_ip_address_or_a_path() {
+        let address = |url: &str| ListenUrl::parse(url).map(|url| url.address.to_string());
+        assert_eq!(address("https://localhost:1").as_deref(), Ok("127.0.0.1:1"));
+        assert_eq!(address("unixs:///run/etcd").as_deref(), Ok("/run/etcd"));
+        let refused = address("http://example.org:1").unwrap_err();
+        assert_eq!(refused.text, "expected IP in URL for binding (http://example.org:1)");
+        check_url("http://example.org:1").unwrap();
+        assert_eq!(check_url("x").unwrap_err(), address("x").unwrap_err());
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_has_tls_if_the_client_has() {
+        for (endpoint, plain, secure) in [
+            ("a:1", "http://a:1", "https://a:1"),
+            ("[::1]:1", "http://[::1]:1", "https://[::1]:1"),
+            ("HTTP://u:p@a:1/v3?x", "http://a:1", "http://a:1"),
+            ("unixs:/run/a", "unixs:///run/a", "unixs:///run/a"),
+        ] {
+            assert_eq!([false, true].map(|has_tls| client_url(endpoint, has_tls)), [plain, secure]);
+        }
+    }
+
+    #[test]
+    fn urls_are_the_same_if_they_lead_to_the_same_address() {
+        let same = |some: &[&str], others: &[&str]| {
+            let owned = |urls: &[&str]| urls.iter().map(|&url| url.to_owned()).collect::<Vec<_>>();
+            are_same(&owned(some), &owned(others))
+        };
+        let (a, b) = ("http://a.invalid:1", "http://b.invalid:1");
+        assert!(same(&[a, b], &[b, a]));
+        assert!(same(&["http://localhost:1"], &["http://127.0.0.1:1"]));
+        assert!(!same(&["http://localhost:1"], &["https://127.0.0.1:1"]));
+        assert!(!same(&["http://127.0.0.1:1"], &["http://127.0.0.1:2"]));
+        assert!(same(&["http://[0:0::1]:01"], &["http://[::1]:1"]));
+        assert!(same(&["http://[::ffff:127.0.0.1]:1"], &["http://127.0.0.1:1"]));
+        assert!(!same(&["unix://a"], &["unix://b"]));
+        assert!(!same(&[a], &[a, b]));
+    }
+}

@@ -1,0 +1,214 @@
+//! [`Builder`]: the options of a replicated member.
+//!
+//! Each option sets flags of `kat-agent etcd`, so both derive the same ids, make the same checks
+//! and have the same defaults.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::server::Server;
+use crate::dropin::{Flags, Settings};
+use crate::errors::{Failure, Report};
+use crate::member::Lock;
+
+/// Prefixes of the flags that configure a process, which belongs to the host program.
+const PROCESS_FLAGS: [&str; 6] =
+    ["log", "enable-log-rotation", "config-file", "version", "help", "memory-mlock"];
+
+/// The options of a member; [`Server::builder`] returns it.
+///
+/// Without further options the member is a cluster of its own, on `localhost` and etcd's ports
+/// 2379 and 2380.
+#[derive(Clone)]
+#[must_use = "a builder starts nothing before `start`"]
+pub struct Builder {
+    flags: BTreeMap<String, String>,
+    /// The first path that no flag can hold.
+    invalid_path: Option<PathBuf>,
+}
+
+/// The PEM files for TLS with clients, or with other members.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Tls {
+    cert_file: PathBuf,
+    key_file: PathBuf,
+    ca_file: Option<PathBuf>,
+}
+
+impl Tls {
+    /// Serves `https` URLs with a certificate and its key.
+    pub fn new(cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Tls {
+        Tls { cert_file: cert_file.into(), key_file: key_file.into(), ca_file: None }
+    }
+
+    /// Requires a certificate of one of the CAs in this file from the other side.
+    pub fn trusted_ca(self, ca_file: impl Into<PathBuf>) -> Tls {
+        Tls { ca_file: Some(ca_file.into()), ..self }
+    }
+}
+
+impl Builder {
+    pub(super) fn new(name: String, data_dir: &Path) -> Builder {
+        let builder = Builder { flags: BTreeMap::new(), invalid_path: None };
+        builder.etcd_flag("name", name).path("data-dir", data_dir)
+    }
+
+    /// Sets the URLs at which clients reach the member. It listens on them too, unless
+    /// [`listen_client_urls`](Builder::listen_client_urls) is set.
+    pub fn client_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
+        self.etcd_flag("advertise-client-urls", list(urls))
+    }
+
+    /// Sets the URLs at which other members reach the member. It listens on them too, unless
+    /// [`listen_peer_urls`](Builder::listen_peer_urls) is set.
+    pub fn peer_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
+        self.etcd_flag("initial-advertise-peer-urls", list(urls))
+    }
+
+    /// Sets the addresses to listen on for clients, such as `https://0.0.0.0:2379`. A client URL
+    /// with a host name needs it.
+    pub fn listen_client_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
+        self.etcd_flag("listen-client-urls", list(urls))
+    }
+
+    /// Sets the addresses to listen on for other members. A peer URL with a host name needs it.
+    pub fn listen_peer_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
+        self.etcd_flag("listen-peer-urls", list(urls))
+    }
+
+    /// Bootstraps a new cluster of these members, each a name and a peer URL, this one included.
+    /// All of them get the same list. A member that has data ignores it.
+    pub fn initial_cluster(
+        self,
+        members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+    ) -> Builder {
+        let members = members.into_iter();
+        let pairs = members.map(|(name, url)| format!("{}={}", name.as_ref(), url.as_ref()));
+        self.etcd_flag("initial-cluster", list(pairs)).etcd_flag("initial-cluster-state", "new")
+    }
+
+    /// Joins a running cluster of these members, this one included. `member_add` of an etcd client
+    /// must have added its peer URLs. A member that has data ignores the list.
+    pub fn existing_cluster(
+        self,
+        members: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+    ) -> Builder {
+        self.initial_cluster(members).etcd_flag("initial-cluster-state", "existing")
+    }
+
+    /// Sets a word that distinguishes a new cluster from earlier ones with the same URLs.
+    pub fn cluster_token(self, token: impl Into<String>) -> Builder {
+        self.etcd_flag("initial-cluster-token", token)
+    }
+
+    /// Sets the certificates for the `https` client URLs.
+    pub fn client_tls(self, tls: Tls) -> Builder {
+        self.tls("", tls)
+    }
+
+    /// Sets the certificates for the `https` peer URLs, and for connections to other members.
+    pub fn peer_tls(self, tls: Tls) -> Builder {
+        self.tls("peer-", tls)
+    }
+
+    /// Sets the size at which the store refuses writes; 2 GiB by default.
+    pub fn quota_bytes(self, bytes: u64) -> Builder {
+        self.etcd_flag("quota-backend-bytes", bytes.to_string())
+    }
+
+    /// Compacts revisions that are older than this; none by default.
+    pub fn keep_history(self, period: Duration) -> Builder {
+        self.etcd_flag("auto-compaction-retention", format!("{}ms", period.as_millis()))
+    }
+
+    /// Sets any flag of `kat-agent etcd` by its name, such as `election-timeout`. Flags for the
+    /// log and `config-file` are refused at the start.
+    pub fn etcd_flag(mut self, name: &str, value: impl Into<String>) -> Builder {
+        self.flags.insert(name.trim_start_matches('-').to_owned(), value.into());
+        self
+    }
+
+    /// Binds the ports, and opens or creates the member. It does not wait for a quorum:
+    /// [`Server::ready`] does. It must be called inside a tokio runtime, which then runs some of
+    /// the member's tasks.
+    ///
+    /// # Errors
+    /// An option is invalid, a port is taken, the data directory is damaged or in use, or the
+    /// cluster refuses the member.
+    pub async fn start(self) -> Result<Server, Failure> {
+        let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
+        let settings = self.settings()?;
+        // `kat-agent etcd` would wait for the directory, as etcd does.
+        Lock::check_free(&data_dir)?;
+        Server::start(settings).await
+    }
+
+    fn tls(self, prefix: &str, Tls { cert_file, key_file, ca_file }: Tls) -> Builder {
+        self.path(&format!("{prefix}cert-file"), &cert_file)
+            .path(&format!("{prefix}key-file"), &key_file)
+            .etcd_flag(&format!("{prefix}client-cert-auth"), ca_file.is_some().to_string())
+            .path(&format!("{prefix}trusted-ca-file"), &ca_file.unwrap_or_default())
+    }
+
+    fn path(mut self, flag: &str, path: &Path) -> Builder {
+        match path.to_str() {
+            Some(text) => return self.etcd_flag(flag, text),
+            None => self.invalid_path.get_or_insert_with(|| path.to_owned()),
+        };
+        self
+    }
+
+    fn settings(mut self) -> Result<Settings, Report> {
+        let invalid = |what: String| {
+            Report::usage(what, "correct the options of the builder, which set etcd's flags")
+        };
+        if let Some(path) = self.invalid_path {
+            return Err(invalid(format!("the path {} is not UTF-8", path.display())));
+        }
+        let is_of_process = |flag: &&String| PROCESS_FLAGS.iter().any(|at| flag.starts_with(at));
+        if let Some(flag) = self.flags.keys().find(is_of_process) {
+            return Err(invalid(format!("--{flag} configures a process, not an embedded member")));
+        }
+        for (advertised, listened) in [
+            ("advertise-client-urls", "listen-client-urls"),
+            ("initial-advertise-peer-urls", "listen-peer-urls"),
+        ] {
+            let Some(urls) = self.flags.get(advertised).cloned() else { continue };
+            if let Some(url) = urls.split(',').find(|url| url.ends_with(":0")) {
+                return Err(invalid(format!("no client or member can connect to port 0: {url}")));
+            }
+            self.flags.entry(listened.to_owned()).or_insert(urls);
+        }
+        let arguments: Vec<_> =
+            self.flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+        let settings = Flags::parse(&arguments).and_then(|flags| Settings::from_flags(&flags));
+        settings.map_err(|why| invalid(why.text))
+    }
+}
+
+fn list(items: impl IntoIterator<Item: AsRef<str>>) -> String {
+    items.into_iter().map(|item| item.as_ref().to_owned()).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_option_is_named() {
+        let builder = || Server::builder("a", "nowhere");
+        for (builder, why) in [
+            (builder().etcd_flag("--log-level", "debug"), "--log-level configures a process"),
+            (builder().etcd_flag("colour", "red"), "not defined: -colour"),
+            (builder().peer_urls(["http://127.0.0.1:0"]), "port 0"),
+            (builder().initial_cluster([("b", "http://b:1")]), "couldn't find local name \"a\""),
+        ] {
+            let what = builder.settings().unwrap_err().what;
+            assert!(what.contains(why), "{what}");
+        }
+        let valid = builder().keep_history(Duration::from_secs(90)).quota_bytes(1 << 30);
+        assert!(valid.client_urls(["http://127.0.0.1:1"]).settings().is_ok());
+    }
+}

@@ -1,0 +1,175 @@
+//! [`Server`]: a replicated member that runs as a task of the host program.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tokio::time::{interval, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::transport::Channel;
+
+use super::builder::Builder;
+use crate::dropin::{Settings, Stage, run_member};
+use crate::errors::{Failure, Kind, Report};
+use crate::process::crash_report;
+use kat_core::replica::{Identity, Replica};
+use kat_wire::state::{EtcdClient, EtcdStore, client};
+
+/// How long open calls may keep the store open after the member has stopped.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A running member. Dropping it stops the member in the background; [`Server::stop`] waits for
+/// that.
+pub struct Server {
+    channel: Channel,
+    identity: Identity,
+    phase: watch::Receiver<Phase>,
+    stop: DropGuard,
+}
+
+#[derive(Clone, Debug)]
+enum Phase {
+    Starting,
+    Serving,
+    Stopped(Result<(), Report>),
+}
+
+impl Server {
+    /// Returns the options of a member with this name and data directory. The directory is
+    /// created if it does not exist.
+    pub fn builder(name: impl Into<String>, data_dir: impl AsRef<Path>) -> Builder {
+        Builder::new(name.into(), data_dir.as_ref())
+    }
+
+    pub(super) async fn start(settings: Settings) -> Result<Server, Failure> {
+        let (phases, phase) = watch::channel(Phase::Starting);
+        let (on_open, opened) = oneshot::channel();
+        let token = CancellationToken::new();
+        // It also stops a member whose start is cancelled.
+        let stop = token.clone().drop_guard();
+        tokio::spawn(async move {
+            let outcome = Box::pin(run(&settings, &token, on_open, &phases)).await;
+            phases.send_replace(Phase::Stopped(outcome));
+        });
+        match opened.await {
+            Ok((channel, identity)) => Ok(Server { channel, identity, phase, stop }),
+            Err(_) => Err(outcome(phase).await.err().unwrap_or_else(task_ended).into()),
+        }
+    }
+
+    /// Waits until the member has joined a quorum and serves clients. It waits without limit
+    /// while too few members run.
+    ///
+    /// # Errors
+    /// The member has stopped: the same reason as that of [`Server::stopped`].
+    pub async fn ready(&self) -> Result<(), Failure> {
+        let mut phase = self.phase.clone();
+        let next = phase.wait_for(|phase| !matches!(phase, Phase::Starting)).await;
+        match next.is_ok_and(|phase| matches!(*phase, Phase::Serving)) {
+            true => Ok(()),
+            false => Err(self.stopped().await),
+        }
+    }
+
+    /// Returns keys, watches, transactions and leader election, with deadlines and retries. Each
+    /// call returns a store with a candidacy of its own.
+    pub fn state(&self) -> EtcdStore {
+        EtcdStore::over(&self.channel)
+    }
+
+    /// Returns an etcd client whose calls go through memory.
+    pub fn client(&self) -> EtcdClient {
+        client(&self.channel)
+    }
+
+    /// Returns the id of the member, as in the member list.
+    pub fn member_id(&self) -> u64 {
+        self.identity.member.0
+    }
+
+    /// Returns the id of the cluster.
+    pub fn cluster_id(&self) -> u64 {
+        self.identity.cluster.0
+    }
+
+    /// Waits until the member has stopped without a call of [`Server::stop`], and returns the
+    /// reason: its disk has failed, or it was removed from the cluster (`KAT-E0106`). Its ports
+    /// and its data directory are free then.
+    pub async fn stopped(&self) -> Failure {
+        outcome(self.phase.clone()).await.err().unwrap_or_else(task_ended).into()
+    }
+
+    /// Stops the member: transfers raft leadership, gives open calls a second, flushes the store,
+    /// and releases the ports and the data directory.
+    ///
+    /// # Errors
+    /// The member had stopped before, or its disk fails or hangs now. After a hang the data
+    /// directory stays in use until the disk answers.
+    pub async fn stop(self) -> Result<(), Failure> {
+        drop(self.stop);
+        Ok(outcome(self.phase).await?)
+    }
+}
+
+async fn outcome(mut phase: watch::Receiver<Phase>) -> Result<(), Report> {
+    match phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))).await.as_deref() {
+        Ok(Phase::Stopped(outcome)) => outcome.clone(),
+        _ => Err(task_ended()),
+    }
+}
+
+fn task_ended() -> Report {
+    Kind::STORE
+        .report("the member has stopped", "keep the tokio runtime that has started it running")
+        .because("its task has exited")
+}
+
+/// Runs the member until it stops, and closes its store.
+async fn run(
+    settings: &Settings,
+    stop: &CancellationToken,
+    on_open: oneshot::Sender<(Channel, Identity)>,
+    phases: &watch::Sender<Phase>,
+) -> Result<(), Report> {
+    let (mut on_open, mut replica) = (Some(on_open), None);
+    let connections = CancellationToken::new();
+    let on_stage = |stage: Stage<'_>| match stage {
+        Stage::Opened(member) => {
+            let channel = member.api().host_channel(connections.clone());
+            // The caller may have cancelled the start.
+            on_open.take().map(|to| to.send((channel, member.replica().identity())));
+            replica = Some(member.replica().clone());
+        }
+        Stage::Serving => drop(phases.send_replace(Phase::Serving)),
+        Stage::Stopping => connections.cancel(),
+    };
+    let was_removed = run_member(settings, stop, Duration::MAX, on_stage).await;
+    let crash = replica.as_ref().and_then(Replica::crash_reason);
+    if let Some(replica) = replica {
+        close(replica).await;
+    }
+    if was_removed? {
+        let fix = "to rejoin, add the member again and start it on an empty data directory";
+        return Err(Kind::REMOVED.report("the member was removed from its cluster", fix));
+    }
+    crash.map_or(Ok(()), |reason| Err(crash_report(&reason)))
+}
+
+/// Closes the storage engines, so that the directory can be opened again at once.
+async fn close(replica: Replica) {
+    let mut polls = interval(CLOSE_POLL_INTERVAL);
+    let released = async {
+        while !replica.is_last_handle() {
+            polls.tick().await;
+        }
+    };
+    if timeout(CLOSE_WITHIN, released).await.is_err() {
+        tracing::warn!("an open call keeps the store of the stopped member open");
+    }
+    // Not on a thread of the host's runtime, whose shutdown would wait for a disk that hangs.
+    let (closing, closed) = oneshot::channel::<()>();
+    let closer = std::thread::Builder::new().name("kat-closer".to_owned());
+    closer.spawn(move || drop((replica, closing))).ok();
+    timeout(CLOSE_WITHIN, closed).await.ok();
+}

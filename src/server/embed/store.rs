@@ -1,0 +1,157 @@
+//! [`Store`]: a single member inside another program, which needs no port.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+
+use crate::errors::{Failure, Kind, Report};
+use crate::member::{
+    History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, make_private,
+    member_exists, refuse_node, transport,
+};
+use crate::process::crash_report;
+use kat_core::replica::{self, Timings};
+use kat_core::store;
+use kat_wire::api::{self, Listener, request_timeout};
+use kat_wire::state::{EtcdClient, EtcdStore, client};
+
+/// The election timeout of a member that is always alone: it elects itself at once.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The options of [`start`].
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The name that the member list shows.
+    pub name: String,
+    /// Where etcd clients of other processes are served, without TLS or accounts; nowhere by
+    /// default.
+    pub listen: Option<SocketAddr>,
+    /// The largest size of the store in bytes; 0 is etcd's default, 2 GiB.
+    pub quota_bytes: i64,
+    /// For how long old versions of keys are kept; forever by default.
+    pub keep_history: Option<Duration>,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { name: "embedded".to_owned(), listen: None, quota_bytes: 0, keep_history: None }
+    }
+}
+
+/// A running store. [`Store::stop`] closes it in order; if it is dropped instead, the next
+/// start reads what is missing from the log.
+pub struct Store {
+    lifecycle: Lifecycle,
+    address: Option<SocketAddr>,
+}
+
+/// Opens the store of a directory, or creates it, and returns when it serves. Must be called
+/// inside a tokio runtime with more than one thread.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use kat::state::StateStore as _;
+///
+/// let store = kat::embed::start("/var/lib/app/store", kat::embed::Options::default()).await?;
+/// store.state().put("greeting", b"hello").await?;
+/// store.stop().await;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
+pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Store, Failure> {
+    let data_dir = data_dir.into();
+    make_private(&data_dir)?;
+    refuse_node(&data_dir)?;
+    let lock = Lock::take(&data_dir)?;
+    let (listener, address) = match options.listen {
+        None => (None, None),
+        Some(address) => {
+            let (listener, bound) = listen(address).await?;
+            (Some(listener), Some(bound))
+        }
+    };
+    let (place, name, quota_bytes) = (data_dir.clone(), options.name.clone(), options.quota_bytes);
+    let opened = tokio::task::spawn_blocking(move || open(&place, &name, quota_bytes)).await;
+    let member =
+        opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
+    let history = options.keep_history.map_or(History::All, History::Period);
+    let upkeep = Upkeep::new(history, &data_dir);
+    member.connect();
+    let lifecycle = Lifecycle::start(member, lock, vec![], vec![], &Routes::default(), &upkeep);
+    let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
+    lifecycle.member.publish(&options.name, &urls).await?;
+    lifecycle.serve_clients(listener.into_iter().collect());
+    Ok(Store { lifecycle, address })
+}
+
+async fn listen(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
+    let taken = |why: std::io::Error| {
+        let what = format!("cannot listen on {address}");
+        Kind::PORT_TAKEN.report(what, "choose another address").because(why)
+    };
+    let listener = TcpListener::bind(address).await.map_err(taken)?;
+    let bound = listener.local_addr().map_err(taken)?;
+    Ok((listener.into(), bound))
+}
+
+fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report> {
+    if !member_exists(data_dir)? {
+        // The same cluster id as that of a stock etcd with default flags.
+        let peer_urls = vec!["http://localhost:2380".to_owned()];
+        create(data_dir, &Origin::alone(name, peer_urls, "etcd-cluster"))?;
+    }
+    let api = api::Options {
+        lease_ttl_min: lease_ttl_min(ELECTION_TIMEOUT),
+        election_timeout: ELECTION_TIMEOUT,
+        adds_members: false,
+        ..api::Options::default()
+    };
+    let replica = replica::Options {
+        timings: Timings {
+            heartbeat: ELECTION_TIMEOUT / 10,
+            election_ticks: 10,
+            request_timeout: request_timeout(ELECTION_TIMEOUT),
+        },
+        request_bytes_max: api.request_bytes_max,
+        store: store::Options { quota_bytes, ..store::Options::default() },
+        slow_apply: api.slow_apply,
+        compaction_pause: None,
+        election_ticks_exact: None,
+        advances_election: true,
+        force_new_cluster: false,
+        retention: replica::Retention::default(),
+    };
+    Member::open(data_dir, &replica, api, transport(None, None)?)
+}
+
+impl Store {
+    /// Keys, watches, transactions and leader election, with deadlines and retries.
+    pub fn state(&self) -> EtcdStore {
+        EtcdStore::over(&self.lifecycle.member.api().agent_channel())
+    }
+
+    /// An ordinary etcd client, whose calls go through memory.
+    pub fn client(&self) -> EtcdClient {
+        client(&self.lifecycle.member.api().agent_channel())
+    }
+
+    /// Where clients of other processes are served.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// Waits until a disk failure has stopped the store, and returns it. All writes fail then.
+    pub async fn stopped(&self) -> Failure {
+        crash_report(&self.lifecycle.member.replica().crashed().await).into()
+    }
+
+    /// Gives open calls a second to finish, and flushes the store.
+    pub async fn stop(self) {
+        self.lifecycle.stop().await;
+    }
+}

@@ -1,0 +1,27 @@
+//! A member as a program runs it: its data directory, its lifecycle and its tasks.
+//!
+//! ```text
+//!   embed ─ dropin ─ migration ─ member ─ process ─ log ─ errors ─ config
+//! ```
+//!
+//! - [`embed`] starts a member inside another Rust program.
+//! - [`dropin`] implements `kat-agent etcd`, which replaces an etcd server.
+//! - [`migration`] takes over the data directory of stock etcd, and gives it back.
+//! - [`member`] runs one member, for these two and for a node: what is here, every member has.
+//! - [`process`] handles signals, resource limits and panics; [`log`] writes log lines.
+//! - [`errors`] defines the errors that the operator sees, and their exit codes; [`units`]
+//!   formats durations and sizes.
+//! - [`config`] parses `cluster.kat` and its overrides.
+//!
+//! Imports go to the right only; `tests/tidy/modules.rs` checks this. This crate is a part of
+//! `kat`, and promises nothing by itself.
+
+pub mod config;
+pub mod dropin;
+pub mod embed;
+pub mod errors;
+pub mod log;
+pub mod member;
+pub mod migration;
+pub mod process;
+pub mod units;

@@ -1,0 +1,487 @@
+//! Formats the events of `tracing` as log lines, and writes them.
+//!
+//! One event is one line and one write. There are four formats: text for people, JSON,
+//! the fields of journald, and etcd's JSON, which programs that start an etcd parse.
+//! `event` and the names of fields are stable; the wording of messages may change.
+//!
+//! Control characters are escaped by `printable.rs`. Deliberately not here: results of
+//! commands, which go to standard output.
+
+use std::fmt::{self, Write as _};
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd;
+use std::sync::{Arc, OnceLock};
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde_json::Value;
+use signal_hook::consts::SIGPIPE;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layered, SubscriberExt as _};
+use tracing_subscriber::{Layer, Registry, reload};
+
+use super::printable::{Printable, printable};
+use super::rotation::Rotating;
+use super::spool::Spool;
+use crate::config::LogFormat;
+
+/// The target of the event that says why the process ends.
+pub const FATAL: &str = "kat::fatal";
+
+/// The field whose text is a JSON object with further fields: an event of `tracing`
+/// has at most 32 fields.
+const FIELDS: &str = "fields";
+
+/// The column of the first field in lines for people, if the message is shorter.
+const FIELDS_AT: usize = 40;
+
+/// For how long repetitions of a line are counted instead of written.
+const REPEATS_SECONDS: i64 = 60;
+
+/// A subscriber behind the filter.
+type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
+
+/// The filter of the process, so that SIGHUP can change it.
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+
+/// The format of a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// Text for people, with colours or without.
+    Human(bool),
+    /// `ts`, `level`, `msg`, `event`, fields.
+    Json,
+    /// etcd's JSON: `level`, `ts`, `caller`, `msg`, fields.
+    Etcd,
+    /// etcd's text format: the same, separated by tabs.
+    EtcdConsole,
+}
+
+/// A destination of lines.
+#[derive(Clone, Debug)]
+pub enum Output {
+    Stderr,
+    Stdout,
+    File(Arc<Mutex<File>>),
+    Rotating(Arc<Mutex<Rotating>>),
+}
+
+/// Starts the log of a node. Only the first call has an effect.
+pub fn start(format: LogFormat, level: &str) {
+    let under_journald = std::env::var_os("JOURNAL_STREAM").is_some();
+    let is_terminal = io::stderr().is_terminal();
+    let form = match format {
+        LogFormat::Human => Form::Human(is_terminal && wants_colour()),
+        LogFormat::Auto if is_terminal => Form::Human(wants_colour()),
+        LogFormat::Auto if !under_journald => Form::Json,
+        LogFormat::Auto | LogFormat::Journald if write_to_journal(filter(level)) => return,
+        LogFormat::Auto | LogFormat::Journald | LogFormat::Json => Form::Json,
+    };
+    write_to(vec![Output::Stderr], form, filter(level));
+}
+
+/// Starts logging to journald; returns false if it does not run.
+#[cfg(feature = "program")]
+pub fn write_to_journal(filter: Targets) -> bool {
+    let Ok(journal) = tracing_journald::layer() else { return false };
+    install(filter, Printable::new(Registry::default().with(journal.with_field_prefix(None))));
+    true
+}
+
+/// A build without journald behaves like a machine without it.
+#[cfg(not(feature = "program"))]
+pub fn write_to_journal(_: Targets) -> bool {
+    false
+}
+
+/// Starts logging in one format to all outputs.
+pub fn write_to(outputs: Vec<Output>, form: Form, filter: Targets) {
+    install(filter, Lines::new(outputs, form));
+}
+
+fn install(filter: Targets, lines: impl Layer<Filtered> + Send + Sync) {
+    let (filter, handle) = reload::Layer::new(filter);
+    let subscriber = Registry::default().with(filter).with(lines);
+    // It fails if a subscriber is set already, which then stays.
+    if tracing::subscriber::set_global_default(subscriber).is_ok() {
+        FILTER.set(handle).ok();
+    }
+}
+
+/// Changes the level of a log that was started.
+///
+/// # Errors
+/// The subscriber no longer exists.
+pub fn change_level(level: &str) -> Result<(), reload::Error> {
+    FILTER.get().map_or(Ok(()), |handle| handle.reload(filter(level)))
+}
+
+/// Parses a level, or a list such as `info,store=debug` with levels for modules of this
+/// crate. Events of other crates are shown from `warn` on.
+pub fn filter(level: &str) -> Targets {
+    level.split(',').fold(Targets::new().with_default(Level::WARN), |targets, part| {
+        let (module, level) = part.split_once('=').unwrap_or(("kat", part));
+        let prefix = if module.starts_with("kat") { "" } else { "kat::" };
+        let level = level.parse::<Level>().unwrap_or(Level::INFO);
+        targets.with_target(format!("{prefix}{module}"), level)
+    })
+}
+
+fn wants_colour() -> bool {
+    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    is_set("FORCE_COLOR") || !(is_set("NO_COLOR") || is_dumb)
+}
+
+/// The layer that writes events as lines. Repetitions of a line are counted.
+struct Lines {
+    outputs: Vec<(Output, Arc<Spool>)>,
+    form: Form,
+    last_line: Mutex<Option<LastLine>>,
+}
+
+/// The last line, and how often it was repeated.
+struct LastLine {
+    metadata: &'static Metadata<'static>,
+    message: Message,
+    since: Timestamp,
+    repeats: u32,
+}
+
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut message = Message::default();
+        event.record(&mut message);
+        self.take(event.metadata(), &message, Timestamp::now());
+    }
+}
+
+impl Lines {
+    fn new(outputs: Vec<Output>, form: Form) -> Lines {
+        let outputs = outputs.into_iter().map(|output| (output, Spool::start())).collect();
+        Lines { outputs, form, last_line: Mutex::new(None) }
+    }
+
+    fn take(&self, metadata: &'static Metadata<'static>, message: &Message, now: Timestamp) {
+        let mut last_line = self.last_line.lock();
+        // Programs that start an etcd may count its lines.
+        if matches!(self.form, Form::Human(_) | Form::Json) {
+            if let Some(last) =
+                last_line.as_mut().filter(|last| last.covers(metadata, message, now))
+            {
+                last.repeats += 1;
+                return;
+            }
+            if let Some(last) = last_line.take().filter(|last| last.repeats > 0) {
+                self.write(last.metadata, &last.summary(now), now);
+            }
+            *last_line =
+                Some(LastLine { metadata, message: message.clone(), since: now, repeats: 0 });
+        }
+        self.write(metadata, message, now);
+    }
+
+    fn write(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) {
+        let mut line = self.form.line(metadata, message, now);
+        line.push('\n');
+        let is_etcd = matches!(self.form, Form::Etcd | Form::EtcdConsole);
+        for (output, spool) in &self.outputs {
+            let (output, line) = (output.clone(), line.clone());
+            spool.push(line.len(), move || {
+                // A line that cannot be written is lost. The drop-in for etcd also ends when
+                // the reader of its output has gone: test harnesses rely on that to stop it.
+                let written = output.write(&line);
+                if is_etcd && written.is_err_and(|why| why.kind() == io::ErrorKind::BrokenPipe) {
+                    signal_hook::low_level::emulate_default_handler(SIGPIPE).ok();
+                }
+            });
+        }
+    }
+}
+
+impl LastLine {
+    fn covers(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> bool {
+        let is_young = now.duration_since(self.since).as_secs() < REPEATS_SECONDS;
+        is_young && self.metadata.callsite() == metadata.callsite() && self.message == *message
+    }
+
+    fn summary(&self, now: Timestamp) -> Message {
+        let (Message { text, fields }, repeats) = (&self.message, self.repeats);
+        let seconds = now.duration_since(self.since).as_secs();
+        let text = format!("{text} (repeated {repeats}x in {seconds}s)");
+        Message { text, fields: fields.clone() }
+    }
+}
+
+impl Output {
+    fn write(&self, line: &str) -> io::Result<()> {
+        match self {
+            Output::Stderr => write_unlocked(&io::stderr(), line),
+            Output::Stdout => write_unlocked(&io::stdout(), line),
+            Output::File(file) => file.lock().write_all(line.as_bytes()),
+            Output::Rotating(file) => file.lock().write(line),
+        }
+    }
+}
+
+/// Writes without the lock of a standard stream, for which the end of the process would wait.
+fn write_unlocked(stream: &impl AsFd, line: &str) -> io::Result<()> {
+    let mut rest = line.as_bytes();
+    while !rest.is_empty() {
+        match rustix::io::retry_on_intr(|| rustix::io::write(stream, rest))? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => rest = &rest[written..],
+        }
+    }
+    Ok(())
+}
+
+impl Form {
+    fn line(self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> String {
+        match self {
+            Form::Human(colour) => human(*metadata.level(), message, now, colour),
+            Form::Json => {
+                let level = metadata.level().as_str().to_ascii_lowercase();
+                let (ts, text) = (millis(now), message.text.as_str());
+                object(&[("ts", &ts), ("level", &level), ("msg", text)], &message.fields)
+            }
+            Form::Etcd | Form::EtcdConsole => {
+                let level = match (*metadata.level(), metadata.target()) {
+                    (_, FATAL) => "fatal",
+                    (Level::ERROR, _) => "error",
+                    (Level::WARN, _) => "warn",
+                    (Level::INFO, _) => "info",
+                    (Level::DEBUG | Level::TRACE, _) => "debug",
+                };
+                let file = metadata.file().unwrap_or("kat").trim_start_matches("src/");
+                let caller = format!("{file}:{}", metadata.line().unwrap_or(0));
+                let ts = now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+                let fields = &message.fields;
+                let text = message.text.as_str();
+                if self == Form::EtcdConsole {
+                    let line = format!("{ts}\t{level}\t{caller}\t{}", printable(text));
+                    let fields = object(&[], fields);
+                    return if fields == "{}" { line } else { format!("{line}\t{fields}") };
+                }
+                let head = [("level", level), ("ts", &ts), ("caller", &caller), ("msg", text)];
+                object(&head, fields)
+            }
+        }
+    }
+}
+
+/// Writes a JSON object whose members keep their order.
+fn object(head: &[(&str, &str)], fields: &[(String, Value)]) -> String {
+    let head = head.iter().map(|(name, text)| ((*name).into(), Value::from(*text)));
+    let mut line = String::from("{");
+    for (name, value) in head.chain(fields.iter().cloned()) {
+        let comma = if line.len() == 1 { "" } else { "," };
+        write!(line, "{comma}{}:{value}", Value::String(name)).expect("memory takes any text");
+    }
+    line.push('}');
+    // JSON does not escape all control characters of terminals, such as U+009B.
+    printable(&line).into_owned()
+}
+
+fn millis(now: Timestamp) -> String {
+    now.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()
+}
+
+fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> String {
+    let colour_code = match level {
+        Level::ERROR => "\x1b[31m",
+        Level::WARN => "\x1b[33m",
+        Level::INFO => "\x1b[32m",
+        _ => "\x1b[2m",
+    };
+    let (on, off) = if colour { (colour_code, "\x1b[0m") } else { ("", "") };
+    let text = printable(&message.text);
+    let mut line = format!("{} {on}{level:<5}{off} {text}", millis(now));
+    if !message.fields.is_empty() {
+        let gap = FIELDS_AT.saturating_sub(text.chars().count()).max(2);
+        line.extend(std::iter::repeat_n(' ', gap));
+    }
+    for (at, (name, value)) in message.fields.iter().enumerate() {
+        let gap = if at == 0 { "" } else { " " };
+        let is_bare = |text: &str| {
+            !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+        };
+        let shown = match value {
+            Value::String(text) if is_bare(text) && !text.contains('"') => text.clone(),
+            other => other.to_string(),
+        };
+        write!(line, "{gap}{name}={}", printable(&shown)).expect("memory takes any text");
+    }
+    line
+}
+
+/// The text and the fields of an event, in their order.
+#[derive(Clone, Default, PartialEq)]
+struct Message {
+    text: String,
+    fields: Vec<(String, Value)>,
+}
+
+impl Message {
+    fn take(&mut self, field: &Field, value: Value) {
+        match (field.name(), value) {
+            ("message", Value::String(text)) => self.text = text,
+            (FIELDS, Value::String(text)) => match serde_json::from_str(&text) {
+                Ok(Value::Object(more)) => self.fields.extend(more),
+                _ => self.fields.push((FIELDS.to_owned(), text.into())),
+            },
+            (name, value) => self.fields.push((name.to_owned(), value)),
+        }
+    }
+}
+
+impl Visit for Message {
+    /// A list of strings has the same form in Rust and in JSON.
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let text = format!("{value:?}");
+        let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
+        self.take(field, list.flatten().map_or_else(|| text.into(), Value::from));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.take(field, value.into());
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.take(field, value.into());
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.take(field, value.into());
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        self.take(field, value.into());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.take(field, value.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Formats the events of `log`.
+    fn lines(form: Form, level: &str, log: impl FnOnce()) -> String {
+        let mut file = tempfile::tempfile().unwrap();
+        let output = Output::File(Arc::new(Mutex::new(file.try_clone().unwrap())));
+        let lines = Lines::new(vec![output], form);
+        let spool = Arc::clone(&lines.outputs[0].1);
+        let subscriber = Registry::default().with(filter(level)).with(lines);
+        tracing::subscriber::with_default(subscriber, log);
+        spool.flush(std::time::Instant::now() + std::time::Duration::from_secs(60));
+        let mut text = String::new();
+        io::Seek::rewind(&mut file).unwrap();
+        io::Read::read_to_string(&mut file, &mut text).unwrap();
+        text
+    }
+
+    fn ready() {
+        tracing::info!(event = "store_ready", member = "8e9e", took = 312, "Successfully done");
+    }
+
+    #[test]
+    fn a_line_of_json_has_time_level_text_and_fields() {
+        let line: Value = serde_json::from_str(&lines(Form::Json, "info", ready)).unwrap();
+        assert_eq!(line["level"], "info");
+        assert_eq!(line["msg"], "Successfully done");
+        assert_eq!((&line["event"], &line["took"]), (&"store_ready".into(), &312.into()));
+        let ts = line["ts"].as_str().unwrap();
+        assert!(ts.len() == 24 && ts.ends_with('Z') && ts.contains('T'), "{ts}");
+    }
+
+    #[test]
+    fn a_line_for_people_has_its_fields_behind_the_text() {
+        let line = lines(Form::Human(false), "info", ready);
+        assert!(line.contains("INFO  Successfully done  "), "{line}");
+        assert!(line.ends_with("event=store_ready member=8e9e took=312\n"), "{line}");
+        let quoted = lines(Form::Human(false), "info", || tracing::warn!(why = "a b", "text"));
+        assert!(quoted.ends_with("why=\"a b\"\n"), "{quoted}");
+    }
+
+    #[test]
+    fn a_line_of_etcd_names_its_caller() {
+        let line = lines(Form::Etcd, "info", || {
+            tracing::error!(target: FATAL, error = "bind", "cannot start");
+        });
+        let line: Value = serde_json::from_str(&line).unwrap();
+        assert_eq!((&line["level"], &line["error"]), (&"fatal".into(), &"bind".into()));
+        assert!(line["caller"].as_str().unwrap().starts_with("agent/log/lines.rs:"), "{line}");
+        let ts = line["ts"].as_str().unwrap();
+        assert!(ts.len() == 27 && ts.ends_with('Z'), "{ts}");
+    }
+
+    #[test]
+    fn a_client_cannot_forge_a_line_or_command_a_terminal() {
+        let forged = "x\n2026-01-01T00:00:00.000Z ERROR forged\u{1b}[2J\u{9b}1m\r\u{2028}y";
+        for form in [Form::Human(false), Form::Json, Form::Etcd, Form::EtcdConsole] {
+            let text = lines(form, "info", || {
+                tracing::info!(name = forged, list = ?[forged], why = %forged, "leader {forged}");
+            });
+            assert_eq!(text.lines().count(), 1, "{form:?}: {text}");
+            let harmful = |c: char| c.is_control() && c != '\t' || c == '\u{2028}';
+            assert!(!text.trim_end().contains(harmful), "{form:?}: {text:?}");
+            assert_eq!(text.matches("forged").count(), 4, "{form:?}: {text}");
+            if matches!(form, Form::Json | Form::Etcd) {
+                let line: Value = serde_json::from_str(&text).unwrap();
+                assert_eq!(line["name"], forged);
+            }
+        }
+    }
+
+    #[test]
+    fn a_line_that_repeats_itself_is_counted() {
+        let log = || {
+            for _ in 0..42 {
+                tracing::warn!(why = "x", "again");
+            }
+            tracing::warn!(why = "y", "again");
+        };
+        let text = lines(Form::Human(false), "info", log);
+        assert_eq!(text.lines().count(), 3, "{text}");
+        assert!(text.contains("again (repeated 41x in 0s)"), "{text}");
+        assert_eq!(lines(Form::Etcd, "info", log).lines().count(), 43);
+    }
+
+    #[test]
+    fn the_most_specific_and_then_the_last_level_counts() {
+        for (list, target, most) in [
+            ("error", "kat::api", Level::ERROR),
+            ("error", "h2", Level::WARN),
+            ("trace", "kat::api", Level::TRACE),
+            ("store=debug", "kat::api", Level::WARN),
+            ("store=debug,info", "kat::store::apply", Level::DEBUG),
+            ("info,kat::store=debug", "kat::store", Level::DEBUG),
+            ("kat=debug", "kat::api", Level::DEBUG),
+            ("debug,store::apply=error,store=trace", "kat::store::apply", Level::ERROR),
+            ("store=debug,store=error", "kat::store", Level::ERROR),
+            ("info,h2=trace", "h2", Level::WARN),
+        ] {
+            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+            let found = levels.into_iter().find(|level| filter(list).would_enable(target, level));
+            assert_eq!(found, Some(most), "{list}: {target}");
+        }
+    }
+
+    #[test]
+    fn a_module_can_have_its_own_level() {
+        let log = || {
+            tracing::debug!(target: "kat::agent", "hidden");
+            tracing::debug!(target: "kat::store::apply", "shown");
+            tracing::info!(target: "h2", "another crate");
+        };
+        let text = lines(Form::Human(false), "info,store=debug", log);
+        assert!(text.contains("shown") && !text.contains("hidden"), "{text}");
+        assert!(!text.contains("another crate"), "{text}");
+    }
+}

@@ -1,0 +1,275 @@
+//! A log file that is rotated: renamed when it is full, and replaced by a new one.
+//!
+//! The renamed file stays in the same directory, with the time of the rotation in its
+//! name. The operator chooses how many are kept, for how long, and whether they are
+//! compressed; by default all are kept. Files with other names are left alone.
+//!
+//! The first file is private. Each later one, compressed or not, gets the owner, the group and the
+//! mode of the file that it replaces, so that a log shipper keeps its access.
+
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
+};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use serde::Deserialize;
+
+/// The default size at which a file is rotated.
+const MEGABYTES: u64 = 100;
+
+/// The time in the name of a rotated file.
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// When a file is rotated, and how long rotated files are kept: the value of etcd's
+/// `--log-rotation-config-json`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Rotation {
+    /// The size of a file, in MiB.
+    maxsize: u64,
+    /// For how many days rotated files are kept; 0 is for ever.
+    maxage: u32,
+    /// How many rotated files are kept; 0 is all.
+    maxbackups: usize,
+    /// Whether names have the local time instead of UTC.
+    localtime: bool,
+    /// Whether rotated files are compressed with gzip.
+    compress: bool,
+}
+
+impl Default for Rotation {
+    fn default() -> Rotation {
+        Rotation { maxsize: MEGABYTES, maxage: 0, maxbackups: 0, localtime: false, compress: false }
+    }
+}
+
+impl Rotation {
+    fn bytes_max(&self) -> u64 {
+        let megabytes = if self.maxsize == 0 { MEGABYTES } else { self.maxsize };
+        megabytes.saturating_mul(1 << 20)
+    }
+
+    /// The current time, as it is written in names.
+    fn now(&self) -> DateTime {
+        let zone = if self.localtime { TimeZone::system() } else { TimeZone::UTC };
+        zone.to_datetime(Timestamp::now())
+    }
+}
+
+/// The current log file.
+#[derive(Debug)]
+pub struct Rotating {
+    path: PathBuf,
+    rotation: Rotation,
+    bytes_max: u64,
+    file: File,
+    bytes: u64,
+}
+
+impl Rotating {
+    /// Opens the file, and creates it and its directories if they do not exist.
+    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
+        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+            DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+        }
+        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+        let bytes = file.metadata()?.len();
+        let bytes_max = rotation.bytes_max();
+        Ok(Rotating { path: path.to_owned(), rotation, bytes_max, file, bytes })
+    }
+
+    /// Writes a line, and rotates the file before if the line would make it too large.
+    pub(crate) fn write(&mut self, line: &str) -> io::Result<()> {
+        let length = line.len() as u64;
+        if self.bytes > 0 && self.bytes + length > self.bytes_max {
+            self.rotate()?;
+        }
+        self.file.write_all(line.as_bytes())?;
+        self.bytes += length;
+        Ok(())
+    }
+
+    fn rotate(&mut self) -> io::Result<()> {
+        let before = self.file.metadata()?;
+        match fs::rename(&self.path, rotated_name(&self.path, self.rotation.now())) {
+            // The operator has moved or removed the file: logging continues in a new one.
+            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
+            Ok(()) | Err(_) => {}
+        }
+        let file = Rotating::open(&self.path, self.rotation.clone())?;
+        inherit(&file.file, &before);
+        *self = Rotating { bytes_max: self.bytes_max, ..file };
+        let (path, rotation) = (self.path.clone(), self.rotation.clone());
+        // Compression takes long, and writers of the log must not wait for it.
+        std::thread::spawn(move || clean_up(&path, &rotation).ok());
+        Ok(())
+    }
+}
+
+/// Gives a file the owner, the group and the mode of another, as far as this process may. A group
+/// that is not the same gets no access.
+fn inherit(file: &File, from: &Metadata) {
+    let (owner, group) = (Some(from.uid()), Some(from.gid()));
+    let owned = fchown(file, owner, group).or_else(|_| fchown(file, None, group));
+    let mode = from.mode() & if owned.is_ok() { 0o777 } else { 0o707 };
+    file.set_permissions(Permissions::from_mode(mode)).ok();
+}
+
+/// The new name of a file that is rotated at a time.
+fn rotated_name(path: &Path, time: DateTime) -> PathBuf {
+    let (stem, extension) = parts(path);
+    path.with_file_name(format!("{stem}-{}{extension}", time.strftime(TIME_FORMAT)))
+}
+
+/// The name of a file without its extension, and the extension with its dot.
+fn parts(path: &Path) -> (String, String) {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    match name.rfind('.') {
+        Some(at) => (name[..at].to_owned(), name[at..].to_owned()),
+        None => (name, String::new()),
+    }
+}
+
+/// Removes rotated files that are too many or too old, and compresses the rest.
+fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
+    let now = rotation.now();
+    for (at, (time, old)) in rotated_files(path)?.into_iter().enumerate() {
+        let age = Duration::try_from(now.duration_since(time)).unwrap_or_default();
+        let is_old = rotation.maxage > 0 && age > DAY * rotation.maxage;
+        if is_old || rotation.maxbackups > 0 && at >= rotation.maxbackups {
+            fs::remove_file(&old)?;
+        } else if rotation.compress && old.extension().is_none_or(|extension| extension != "gz") {
+            compress(&old)?;
+        }
+    }
+    Ok(())
+}
+
+/// The rotated files with their times, the newest first.
+fn rotated_files(path: &Path) -> io::Result<Vec<(DateTime, PathBuf)>> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let (stem, extension) = parts(path);
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder.unwrap_or(Path::new(".")))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let plain = name.strip_suffix(".gz").unwrap_or(&name);
+        let time = plain.strip_prefix(&format!("{stem}-")).and_then(|n| n.strip_suffix(&extension));
+        if let Some(Ok(time)) = time.map(|time| DateTime::strptime(TIME_FORMAT, time)) {
+            found.push((time, entry.path()));
+        }
+    }
+    found.sort_unstable_by(|a, b| b.cmp(a));
+    Ok(found)
+}
+
+fn compress(old: &Path) -> io::Result<()> {
+    let mut name = old.as_os_str().to_owned();
+    name.push(".gz");
+    let compressed =
+        OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&name)?;
+    inherit(&compressed, &fs::metadata(old)?);
+    let mut encoder = GzEncoder::new(compressed, Compression::default());
+    io::copy(&mut File::open(old)?, &mut encoder)?;
+    encoder.finish()?;
+    fs::remove_file(old)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use flate2::read::GzDecoder;
+
+    use super::*;
+
+    fn rotation(json: &str) -> Rotation {
+        serde_json::from_str(json).unwrap()
+    }
+
+    #[test]
+    fn what_is_not_configured_has_its_default() {
+        assert_eq!(rotation("{}"), Rotation::default());
+        assert_eq!(rotation(r#"{"maxsize":0}"#).bytes_max(), 100 << 20);
+        let given = rotation(r#"{"maxsize":1,"compress":true,"unknown":[]}"#);
+        assert_eq!(given, Rotation { maxsize: 1, compress: true, ..Rotation::default() });
+    }
+
+    fn names(folder: &Path) -> Vec<String> {
+        let entries = fs::read_dir(folder).unwrap();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    #[test]
+    fn a_full_file_is_renamed_with_the_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("new/a.log");
+        let open = || Rotating { bytes_max: 10, ..Rotating::open(&path, rotation("{}")).unwrap() };
+        let mut log = open();
+        log.write("longer than a file may be\n").unwrap();
+        log.write("next\n").unwrap();
+        log.write("too\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "next\ntoo\n");
+        let old = rotated_files(&path).unwrap();
+        assert_eq!(old.len(), 1, "{old:?}");
+        assert_eq!(fs::read_to_string(&old[0].1).unwrap(), "longer than a file may be\n");
+        let mut again = open();
+        assert_eq!(again.bytes, 9, "the existing lines count");
+        again.write("\n").unwrap();
+        assert_eq!(again.bytes, 10);
+        fs::remove_file(&path).unwrap();
+        again.write("goes on\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "goes on\n");
+    }
+
+    #[test]
+    fn new_and_compressed_files_keep_the_owner_and_the_mode() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.log");
+        let mut log = Rotating { bytes_max: 1, ..Rotating::open(&path, rotation("{}")).unwrap() };
+        // Only root may do this; another user checks its own ids.
+        fchown(&log.file, Some(1), Some(4)).ok();
+        log.file.set_permissions(Permissions::from_mode(0o640)).unwrap();
+        let access = |path: &Path| fs::metadata(path).map(|it| (it.uid(), it.gid(), it.mode()));
+        let before = access(&path).unwrap();
+        log.write("first\n").unwrap();
+        log.write("second\n").unwrap();
+        assert_eq!(access(&path).unwrap(), before);
+        compress(&rotated_files(&path).unwrap()[0].1).unwrap();
+        assert_eq!(access(&rotated_files(&path).unwrap()[0].1).unwrap(), before);
+    }
+
+    #[test]
+    fn rotated_files_are_removed_or_compressed_and_others_stay() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.log");
+        let at = |text: &str| format!("a-2026-01-0{text}T00-00-00.000.log");
+        for name in [at("1"), at("2"), at("3"), "a-b.log".to_owned(), "b.log".to_owned()] {
+            fs::write(folder.path().join(name), "text").unwrap();
+        }
+        let rotation = rotation(r#"{"maxbackups":2,"compress":true}"#);
+        clean_up(&path, &rotation).unwrap();
+        let compressed = |text: &str| format!("{}.gz", at(text));
+        let wanted = [compressed("2"), compressed("3"), "a-b.log".to_owned(), "b.log".to_owned()];
+        assert_eq!(names(folder.path()), wanted);
+        let mut text = String::new();
+        let file = File::open(folder.path().join(compressed("3"))).unwrap();
+        GzDecoder::new(file).read_to_string(&mut text).unwrap();
+        assert_eq!(text, "text");
+        clean_up(&path, &rotation).unwrap();
+        assert_eq!(names(folder.path()).len(), 4, "compressed files are left alone");
+    }
+}

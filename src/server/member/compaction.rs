@@ -1,0 +1,89 @@
+//! Automatic compaction: the history is kept for a period, or for a number of revisions.
+//!
+//! The intervals are those of etcd. In the mode `periodic` the revision is recorded ten
+//! times in each period, and at least every six minutes; in the mode `revision` it is
+//! checked every five minutes. Unlike in etcd, a restart delays neither: the records are
+//! on disk (`samples.rs`), and the first check follows the start. The raft leader proposes
+//! the compaction, which goes through the log like that of a client. Deliberately not
+//! here: freeing the space on disk, which the store does.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::samples::SampleFile;
+use kat_core::replica::Replica;
+use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::CompactionRequest;
+
+/// Longer periods are sampled as often as this one.
+const PERIOD_MAX: Duration = Duration::from_secs(3600);
+/// How often the revision is recorded in a period.
+const SAMPLES_PER_PERIOD: u32 = 10;
+/// How often the number of revisions is checked.
+const CHECK_EVERY: Duration = Duration::from_secs(300);
+/// How often a member that does not lead checks whether it does now.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// How much history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum History {
+    /// All of it.
+    All,
+    /// Revisions that are younger than this.
+    Period(Duration),
+    /// This number of revisions.
+    Revisions(i64),
+}
+
+/// Compacts periodically. It never returns.
+pub(crate) async fn run(replica: Replica, history: History, data_dir: PathBuf) {
+    let (pace, mode) = match history {
+        History::All => return std::future::pending().await,
+        History::Period(period) => (period.min(PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic"),
+        History::Revisions(_) => (CHECK_EVERY, "revision"),
+    };
+    let pace = pace.max(Duration::from_millis(1));
+    let mut samples = None;
+    loop {
+        // The first check must not come before the first election: the process may not live to
+        // see the second one.
+        if replica.ready().await.is_err() {
+            sleep(pace.min(RETRY_AFTER)).await;
+            continue;
+        }
+        let revision = replica.reader().revision();
+        let target = match history {
+            History::All => None,
+            History::Revisions(count) => Some(revision - count),
+            History::Period(period) => {
+                let file = match samples.take() {
+                    Some(file) => file,
+                    None => SampleFile::open(&data_dir, &replica).await,
+                };
+                samples.insert(file).record(revision, period, pace).await
+            }
+        };
+        let target = target.filter(|it| *it > replica.reader().compact_revision().max(0));
+        match target {
+            Some(target) if replica.status().is_leader => {
+                compact(&replica, target, mode).await;
+                sleep(pace).await;
+            }
+            // This member may lead soon, and not for long.
+            Some(_) => sleep(pace.min(RETRY_AFTER)).await,
+            None => sleep(pace).await,
+        }
+    }
+}
+
+async fn compact(replica: &Replica, revision: i64, mode: &str) {
+    let request = CompactionRequest { revision, physical: false };
+    match replica.propose(&Caller::default(), Request::Compact(request)).await {
+        Ok(_) => {
+            tracing::info!(event = "auto_compaction", revision, mode, "completed auto compaction");
+        }
+        Err(why) => tracing::warn!(event = "auto_compaction", %why, mode, "failed auto compaction"),
+    }
+}

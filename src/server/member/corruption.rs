@@ -1,0 +1,284 @@
+//! Compares the stores of all members, and raises the alarm `CORRUPT` if they differ.
+//!
+//! Members compare checksums (HashKV) at a revision. Checksums with the same compact revision
+//! must be equal. The raft leader compares periodically if the operator wants that: the whole
+//! store, or the checksums that compactions leave, which cost nothing to compute. A member may
+//! also compare its store with the others before it connects to them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+
+use kat_core::replica::Replica;
+use kat_core::store::{Caller, Hashed, Request};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::ids::MemberId;
+use kat_wire::api::Transport;
+
+/// How long other members have to compute a checksum.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+
+/// How much longer than this member others may take for a checksum when it starts: the cluster
+/// may need its vote.
+const ANSWER_LATER_BY: Duration = Duration::from_secs(5);
+
+/// How often stores are compared; `None` is never.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Checks {
+    /// The whole store.
+    pub(crate) stores: Option<Duration>,
+    /// The checksums of compactions.
+    pub(crate) compactions: Option<Duration>,
+}
+
+/// The checksum of another member; `None` if it has not answered.
+type Answer = (MemberId, Option<pb::HashKvResponse>);
+
+/// Compares stores periodically. It never returns.
+pub(crate) async fn run(replica: Replica, peers: Transport, checks: Checks) {
+    let stores = async {
+        let Some(every) = checks.stores else { return };
+        let mut ticks = interval_at(Instant::now() + every, every);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if replica.status().is_leader
+                && let Err(why) = compare_stores(&replica, &peers).await
+            {
+                tracing::warn!(why, "failed to check hash KV");
+            }
+        }
+    };
+    let compactions = async {
+        let Some(every) = checks.compactions else { return };
+        let mut ticks = interval_at(Instant::now() + every, every);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut compared = 0;
+        loop {
+            ticks.tick().await;
+            if replica.status().is_leader {
+                compare_compactions(&replica, &peers, &mut compared).await;
+            }
+        }
+    };
+    tokio::join!(stores, compactions);
+}
+
+/// Compares the store of a member that has just started with the others. Those that do not
+/// answer are skipped, as in etcd: when all members start at the same time, none does.
+///
+/// # Errors
+/// Another member has the same history, and other data.
+pub(crate) async fn check_at_start(replica: &Replica, peers: &Transport) -> Result<(), String> {
+    let own = replica.identity().member;
+    tracing::info!("local-member-id" = own.to_string(), "starting initial corruption check");
+    let begin = Instant::now();
+    let hashed = hash(replica).await?;
+    let patience = begin.elapsed() + ANSWER_LATER_BY;
+    for (member, answer) in ask(replica, peers, hashed.revision, patience).await {
+        if answer.is_some_and(|answer| differs(&hashed, &answer)) {
+            let other = member.to_string();
+            tracing::warn!(
+                "remote-peer-id" = other,
+                "found different hash values from remote peer"
+            );
+            return Err(format!("{own} found data inconsistency with peers"));
+        }
+    }
+    tracing::info!("initial corruption checking passed; no corruption");
+    Ok(())
+}
+
+/// Whether the data of another member is not what it should be.
+fn differs(own: &Hashed, answer: &pb::HashKvResponse) -> bool {
+    own.compact_revision == answer.compact_revision && own.hash != answer.hash
+}
+
+async fn compare_stores(replica: &Replica, peers: &Transport) -> Result<(), String> {
+    let before = hash(replica).await?;
+    let answers = ask(replica, peers, before.revision, ANSWER_WITHIN).await;
+    replica.linearize().await.map_err(|why| why.to_string())?;
+    let after = hash(replica).await?;
+    if let Some(member) = suspect(replica.identity().member, &before, &after, &answers) {
+        raise_alarm(replica, member).await;
+    }
+    let checked = answers.iter().filter(|(_, answer)| answer.is_some()).count();
+    tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
+    Ok(())
+}
+
+/// The first member whose data cannot be right, judged by the raft leader's checksums from
+/// before and after it has asked the others.
+fn suspect(
+    leader: MemberId,
+    before: &Hashed,
+    after: &Hashed,
+    answers: &[Answer],
+) -> Option<MemberId> {
+    let is_same_history =
+        (before.revision, before.compact_revision) == (after.revision, after.compact_revision);
+    if is_same_history && before.hash != after.hash {
+        return Some(leader);
+    }
+    let is_wrong = |answer: &pb::HashKvResponse| {
+        let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+        revision > after.revision
+            || answer.compact_revision > after.compact_revision
+            || differs(before, answer)
+    };
+    let wrong = answers.iter().find(|(_, answer)| answer.as_ref().is_some_and(is_wrong));
+    wrong.map(|(member, _)| *member)
+}
+
+/// Compares the checksums of compactions, the newest first, until one was compared with all
+/// members. `compared` is the newest revision for which that was done.
+async fn compare_compactions(replica: &Replica, peers: &Transport, compared: &mut i64) {
+    let mut hashes = replica.reader().compaction_hashes();
+    hashes.retain(|hashed| hashed.revision > *compared);
+    let count = hashes.len();
+    for hashed in hashes.into_iter().rev() {
+        let answers = ask(replica, peers, hashed.revision, ANSWER_WITHIN).await;
+        match judge(replica.identity().member, &hashed, &answers) {
+            Verdict::Equal => *compared = hashed.revision,
+            Verdict::Incomplete => continue,
+            Verdict::Corrupt(members) => {
+                for member in members {
+                    tracing::error!(
+                        "peer-id" = member.to_string(),
+                        "Detected compaction hash mismatch"
+                    );
+                    raise_alarm(replica, member).await;
+                }
+            }
+        }
+        break;
+    }
+    tracing::info!("number-of-hashes" = count, "finished compaction hash check");
+}
+
+/// What the checksums of one compaction say.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// All members have the same.
+    Equal,
+    /// Those that have one have the same.
+    Incomplete,
+    /// These members differ from the majority. Without a majority it is member 0, as in etcd.
+    Corrupt(Vec<MemberId>),
+}
+
+fn judge(leader: MemberId, hashed: &Hashed, answers: &[Answer]) -> Verdict {
+    let mut by_hash = BTreeMap::from([(hashed.hash, vec![leader])]);
+    let mut count = 0;
+    for (member, answer) in answers {
+        let answer = answer.as_ref();
+        let Some(answer) =
+            answer.filter(|answer| answer.compact_revision == hashed.compact_revision)
+        else {
+            continue;
+        };
+        count += 1;
+        by_hash.entry(answer.hash).or_default().push(*member);
+    }
+    if by_hash.len() == 1 {
+        return if count == answers.len() { Verdict::Equal } else { Verdict::Incomplete };
+    }
+    let majority = answers.len().div_ceil(2) + 1;
+    let of_majority = by_hash.iter().find(|(_, members)| members.len() >= majority);
+    let Some(of_majority) = of_majority.map(|(hash, _)| *hash) else {
+        return Verdict::Corrupt(vec![MemberId(0)]);
+    };
+    by_hash.remove(&of_majority);
+    Verdict::Corrupt(by_hash.into_values().flatten().collect())
+}
+
+/// The checksum of the own store as it is now.
+async fn hash(replica: &Replica) -> Result<Hashed, String> {
+    let reader = replica.reader().clone();
+    let hashed = tokio::task::spawn_blocking(move || reader.hash_kv(0)).await;
+    hashed.map_err(|why| why.to_string())?.map_err(|why| why.to_string())
+}
+
+/// Asks all other members for their checksums at a revision. This member need not be connected
+/// to them.
+async fn ask(
+    replica: &Replica,
+    peers: &Transport,
+    revision: i64,
+    patience: Duration,
+) -> Vec<Answer> {
+    let (cluster, own) = (replica.identity().cluster, replica.identity().member.0);
+    let members = replica.reader().members().into_iter().filter(|member| member.id != own);
+    let ask = async |member: pb::Member| {
+        let answer = timeout(patience, peers.hash_kv(cluster, &member.peer_ur_ls, revision)).await;
+        let member = MemberId(member.id);
+        let answer = answer.map_err(|_elapsed| "no answer in time".to_owned());
+        let answer = answer.and_then(|answer| answer.map_err(|why| why.message().to_owned()));
+        if let Err(error) = &answer {
+            let peer = member.to_string();
+            tracing::warn!("peer-id" = peer, revision, error, "failed hash kv request");
+        }
+        (member, answer.ok())
+    };
+    join_all(members.map(ask)).await
+}
+
+/// Raises the alarm `CORRUPT` for a member.
+pub(crate) async fn raise_alarm(replica: &Replica, member: MemberId) {
+    let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Corrupt.into());
+    let request = pb::AlarmRequest { action, member_id: member.0, alarm };
+    if let Err(why) = replica.propose(&Caller::default(), Request::Alarm(request)).await {
+        tracing::error!(%why, "member hashes differ, but no alarm could be raised");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEADER: MemberId = MemberId(1);
+
+    fn hashed(hash: u32, compact_revision: i64, revision: i64) -> Hashed {
+        Hashed { hash, compact_revision, revision }
+    }
+
+    /// The checksum of a member that has the same revisions as [`hashed`].
+    fn answer(id: u64, hash: u32, compact_revision: i64, revision: i64) -> Answer {
+        let header = Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });
+        let hash_revision = revision;
+        let answer = pb::HashKvResponse { header, hash, compact_revision, hash_revision };
+        (MemberId(id), Some(answer))
+    }
+
+    #[test]
+    fn a_member_with_other_data_is_found() {
+        let (before, after) = (hashed(7, 2, 9), hashed(8, 2, 10));
+        let suspect = |answer| suspect(LEADER, &before, &after, &[answer]);
+        assert_eq!(suspect(answer(2, 7, 2, 9)), None);
+        assert_eq!(suspect((MemberId(2), None)), None);
+        assert_eq!(suspect(answer(2, 6, 1, 9)), None, "it has not compacted yet");
+        assert_eq!(suspect(answer(2, 6, 2, 9)), Some(MemberId(2)));
+        assert_eq!(suspect(answer(2, 7, 2, 11)), Some(MemberId(2)), "a revision too many");
+        assert_eq!(suspect(answer(2, 7, 3, 9)), Some(MemberId(2)), "a compaction too many");
+        let own = super::suspect(LEADER, &before, &hashed(8, 2, 9), &[]);
+        assert_eq!(own, Some(LEADER), "the same revision has another checksum");
+    }
+
+    #[test]
+    fn the_majority_decides_which_compaction_is_right() {
+        let own = hashed(7, 2, 9);
+        let judge = |answers: &[Answer]| judge(LEADER, &own, answers);
+        let equal = |id| answer(id, 7, 2, 9);
+        assert_eq!(judge(&[equal(2), equal(3)]), Verdict::Equal);
+        assert_eq!(judge(&[equal(2), (MemberId(3), None)]), Verdict::Incomplete);
+        assert_eq!(judge(&[equal(2), answer(3, 6, 1, 9)]), Verdict::Incomplete);
+        let corrupt = |ids: &[u64]| Verdict::Corrupt(ids.iter().map(|id| MemberId(*id)).collect());
+        assert_eq!(judge(&[equal(2), answer(3, 6, 2, 9)]), corrupt(&[3]));
+        assert_eq!(judge(&[answer(2, 6, 2, 9), answer(3, 6, 2, 9)]), corrupt(&[1]));
+        assert_eq!(judge(&[answer(2, 6, 2, 9)]), corrupt(&[0]));
+        assert_eq!(judge(&[answer(2, 6, 2, 9), answer(3, 5, 2, 9)]), corrupt(&[0]));
+    }
+}

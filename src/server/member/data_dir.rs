@@ -1,0 +1,156 @@
+//! The names of the files in a data directory, its permissions, and whether it can be renamed.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use super::marker::{SNAP, WAL};
+use crate::errors::{Kind, Report, disk, quoted};
+
+/// The directory of the member: its raft log and its store.
+pub const MEMBER: &str = "member";
+/// The same directory while the member is created.
+pub const NEW_MEMBER: &str = "member.new";
+/// The directory of the raft log, below [`MEMBER`].
+pub const LOG: &str = "log";
+/// The directory of the store, below [`MEMBER`]. Later generations add a number to the name.
+pub const STATE: &str = "state";
+/// The directory below an existing [`MEMBER`] in which a new member is written.
+pub(super) const STAGING: &str = "new";
+/// The same for a member that is made of the files of stock etcd.
+pub const IMPORT: &str = "import";
+/// The database of stock etcd, below [`MEMBER`].
+pub const DATABASE: &str = "snap/db";
+/// The lock file.
+pub const LOCK: &str = "lock";
+/// The directory of certificates that a member makes for itself; etcd's name for it.
+pub const SELF_SIGNED: &str = "fixtures";
+/// The certificates of a node.
+pub const PKI: &str = "pki";
+/// The record of a node. Without it, the directory belongs to a drop-in etcd.
+pub const NODE_RECORD: &str = "kat-state.json";
+/// The same text once more, for an operator who finds the first file damaged.
+pub const RECORD_COPY: &str = "kat-state.json.copy";
+/// The socket on which a running node answers commands.
+pub const SOCKET: &str = "agent.sock";
+/// The file that a node removes when its disk is full.
+pub const RESERVE: &str = "reserve";
+/// A directory that `mkfs` creates in a new file system.
+pub const LOST_AND_FOUND: &str = "lost+found";
+
+/// Tells whether a data directory holds a member of kat or of stock etcd, or a part of one.
+///
+/// What a volume or a deployment puts into [`MEMBER`] before the first start does not count:
+/// `lost+found`, placeholder files, empty `snap` and `wal` directories.
+pub fn member_exists(data_dir: &Path) -> Result<bool, Report> {
+    let member_dir = data_dir.join(MEMBER);
+    let cannot_read = |why: io::Error| disk("read", &member_dir, &why);
+    let entries = match fs::read_dir(&member_dir) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => {
+            let target = fs::read_link(&member_dir);
+            return target.map_or(Ok(false), |target| Err(dangling(&member_dir, &target)));
+        }
+        entries => entries.map_err(cannot_read)?,
+    };
+    let is_staged = is_staged(&member_dir, &member_dir.join(STAGING));
+    for entry in entries {
+        let entry = entry.map_err(cannot_read)?;
+        let (name, path) = (entry.file_name(), entry.path());
+        let is_data = match &*name.to_string_lossy() {
+            LOG | IMPORT => true,
+            STATE => !is_staged,
+            // As a file it is the marker, which shows that there was a member.
+            SNAP => !path.is_dir() || path.join("db").try_exists().map_err(cannot_read)?,
+            WAL => has_wal(&path),
+            name => name.starts_with("state.") || name.ends_with(".imported"),
+        };
+        if is_data {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Lists the files of etcd's WAL in a directory, which may not exist; the oldest is first.
+pub fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    // etcd ignores other names than SEQUENCE-INDEX.wal.
+    let is_hex = |text: &str| u64::from_str_radix(text, 16).is_ok();
+    files.retain(|path| {
+        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal"));
+        stem.and_then(|it| it.split_once('-')).is_some_and(|(a, b)| is_hex(a) && is_hex(b))
+    });
+    files.sort();
+    Ok(files)
+}
+
+/// Tells whether a directory holds a WAL of etcd. One that cannot be read may hold one.
+pub(super) fn has_wal(directory: &Path) -> bool {
+    directory.is_dir() && !wal_files(directory).is_ok_and(|files| files.is_empty())
+}
+
+/// Tells whether the log of a new member is still in its staging directory (`staging.rs`).
+pub(super) fn is_staged(member_dir: &Path, staging: &Path) -> bool {
+    staging.join(LOG).exists() && !member_dir.join(LOG).exists()
+}
+
+fn dangling(link: &Path, target: &Path) -> Report {
+    let what = format!("{} links to {}, which does not exist", link.display(), target.display());
+    Kind::IO.report(what, "mount its volume; for a new member, create the directory")
+}
+
+/// Tells whether a file system is mounted on a directory: it cannot be renamed then.
+pub fn is_mount_point(path: &Path) -> bool {
+    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS);
+    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Refuses the data directory of a node: its store needs the node's agent.
+pub fn refuse_node(data_dir: &Path) -> Result<(), Report> {
+    if !data_dir.join(NODE_RECORD).exists() {
+        return Ok(());
+    }
+    let what = format!("{} belongs to a node of kat", data_dir.display());
+    let fix = format!("kat-agent run --data-dir {}", quoted(data_dir));
+    Err(Kind::ETCD_STORE.report(what, fix).because(format!("{NODE_RECORD} is there")))
+}
+
+/// Creates a directory with mode 0700, or changes the mode of an existing one if other
+/// users can enter it.
+pub fn make_private(path: &Path) -> Result<(), Report> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|why| disk("create", path, &why))?;
+    let mode = fs::metadata(path).map_err(|why| disk("read", path, &why))?.permissions().mode();
+    if mode & 0o077 != 0 {
+        let (shown, mode) = (path.display().to_string(), format!("{:o}", mode & 0o7777));
+        tracing::warn!(
+            event = "perm_repaired",
+            path = shown,
+            mode,
+            "set the directory's mode \
+                                                                     to 0700"
+        );
+        let changed = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
+        changed.map_err(|why| disk("make private", path, &why))?;
+    }
+    rustix::fs::access(path, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)
+        .map_err(|why| disk("write into", path, &why.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_point_is_recognised() {
+        assert!(is_mount_point(Path::new("/proc")));
+        assert!(!is_mount_point(Path::new("/proc/self")));
+    }
+}

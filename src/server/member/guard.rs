@@ -1,0 +1,137 @@
+//! [`Guard`]: a thread that records how far the raft log is synced, and notices files that another
+//! program has deleted or emptied.
+//!
+//! | lost file | the member |
+//! |---|---|
+//! | the last segment, deleted | writes it again from the open file |
+//! | any other segment, or an emptied one | flushes the store, so that a start can skip the gap |
+//! | a write-ahead log of RocksDB | writes its rows into tables |
+//! | a file of the store | saves a copy of the store for the next start, and crashes |
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::Builder;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use kat_core::engine::{Guarded, RaftLog, RocksGenerations};
+use kat_core::replica::Replica;
+
+/// The pause between two turns. With the sync of a turn, the record is at most a second late.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long the stop waits for the thread, whose disk may hang; and how long after a crash or a
+/// stall of the member.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const CRASHED_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a caller waits for a check, which may have to copy the store.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The thread. It also ends when this is dropped.
+pub(super) struct Guard {
+    requests: Sender<Request>,
+    /// Disconnected when the thread has ended.
+    ended: Mutex<Receiver<()>>,
+}
+
+/// A turn that does not wait for the end of the pause.
+enum Request {
+    /// It responds when the files are checked.
+    Check(oneshot::Sender<()>),
+    /// It is the last one.
+    Stop,
+}
+
+struct Files {
+    log: Arc<RaftLog>,
+    states: Arc<RocksGenerations>,
+    replica: Replica,
+    /// Whether the previous turn has found that the log has lost entries.
+    had_lost_entries: bool,
+    /// Whether the last record has failed, which is logged once.
+    is_failing: bool,
+}
+
+impl Guard {
+    /// Starts the thread for the engines of a running member.
+    pub(super) fn start(
+        log: Arc<RaftLog>,
+        states: Arc<RocksGenerations>,
+        replica: Replica,
+    ) -> Guard {
+        let (requests, received) = mpsc::channel();
+        let files = Files { log, states, replica, had_lost_entries: false, is_failing: false };
+        let (running, ended) = mpsc::channel();
+        let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
+            files.run(&received);
+            drop(running);
+        });
+        thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
+        Guard { requests, ended: Mutex::new(ended) }
+    }
+
+    /// Checks the files now, and waits until what they have lost is saved.
+    pub(super) async fn check(&self) {
+        let (respond, response) = oneshot::channel();
+        if self.requests.send(Request::Check(respond)).is_ok() {
+            timeout(CHECK_TIMEOUT, response).await.ok();
+        }
+    }
+
+    /// Checks the files once more, and records where the log ends. The other threads of the member
+    /// have ended. This blocks.
+    pub(super) fn stop(self, has_crashed: bool) {
+        // The thread has ended already if it has crashed the member.
+        self.requests.send(Request::Stop).ok();
+        let limit = if has_crashed { CRASHED_STOP_TIMEOUT } else { STOP_TIMEOUT };
+        self.ended.into_inner().recv_timeout(limit).ok();
+    }
+}
+
+impl Files {
+    fn run(mut self, requests: &Receiver<Request>) {
+        let (replica, mut request) = (self.replica.clone(), None);
+        while replica.contain(|| self.check()).is_some() {
+            match request {
+                Some(Request::Stop) => return self.report(self.log.record_stop()),
+                Some(Request::Check(respond)) => respond.send(()).unwrap_or_default(),
+                None => {}
+            }
+            self.report(self.log.record());
+            request = match requests.recv_timeout(PAUSE) {
+                Ok(request) => Some(request),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+        }
+    }
+
+    fn check(&mut self) {
+        let log = self.log.guard();
+        let has_lost_entries = log != Guarded::Whole;
+        if has_lost_entries {
+            // First: the store may end the process.
+            self.report(self.log.record());
+        }
+        self.states.guard();
+        // The second flush covers the entries that were not yet applied at the first.
+        if std::mem::replace(&mut self.had_lost_entries, has_lost_entries) || has_lost_entries {
+            self.replica.reader().flush();
+        }
+        if let Guarded::Broken(why) = log {
+            self.log.fail(&why);
+        }
+    }
+
+    fn report(&mut self, recorded: io::Result<()>) {
+        let was_failing = std::mem::replace(&mut self.is_failing, recorded.is_err());
+        if let (Err(error), false) = (recorded, was_failing) {
+            let text = "cannot record how far the raft log is synced";
+            tracing::warn!(event = "log_record_failed", %error, "{text}");
+        }
+    }
+}

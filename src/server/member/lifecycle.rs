@@ -1,0 +1,158 @@
+//! [`Lifecycle`]: the steps of every member, in a node, in the drop-in for etcd and embedded.
+//! A front end does its own work between the steps. A task of all members is one line in `start`.
+//!
+//! Other members are served first: a member becomes ready for clients only when it has a
+//! raft leader, and there is none before a majority is connected. Until the member is connected
+//! ([`Member::connect`]), others hear that it is not ready.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::Router;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::compaction::{self, History};
+use super::corruption::{self, Checks};
+use super::lock::Lock;
+use super::member::Member;
+use super::{stock_release, usage, versions};
+use crate::errors::{Kind, Report};
+use kat_core::replica::Part;
+use kat_wire::api::Listener;
+
+/// How long the stop waits for the tasks of clients, and then for the others. The API ends its
+/// requests sooner, unless a thread is blocked.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The listeners of a member. They are bound before anything is written to disk, and
+/// accept no connection until the member serves them.
+#[derive(Debug, Default)]
+pub struct Listeners {
+    pub clients: Vec<Listener>,
+    pub peers: Vec<Listener>,
+    pub(crate) metrics: Vec<Listener>,
+}
+
+/// What a member does by itself from time to time.
+#[derive(Clone, Debug)]
+pub struct Upkeep {
+    /// How much history automatic compaction keeps.
+    pub(crate) history: History,
+    /// How often the stores of all members are compared.
+    pub(crate) checks: Checks,
+    /// Where automatic compaction keeps its samples.
+    pub(crate) data_dir: PathBuf,
+}
+
+impl Upkeep {
+    /// The upkeep of a member with the default checks.
+    pub fn new(history: History, data_dir: &Path) -> Upkeep {
+        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned() }
+    }
+}
+
+/// Routes of the program that runs a member, beside those of the API.
+#[derive(Clone, Debug, Default)]
+pub struct Routes {
+    /// On the metrics listeners that only this machine can reach.
+    pub(crate) local: Router,
+    /// For other members.
+    pub peers: Router,
+}
+
+/// Runs work that opens or checks a member, on a thread that may block.
+pub async fn open_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Report> + Send + 'static,
+) -> Result<T, Report> {
+    tokio::task::spawn_blocking(work).await.map_err(|why| {
+        Kind::STORE.report("the store cannot be opened", "check the log").because(why)
+    })?
+}
+
+/// An open member, with its tasks and the lock of its directory. Dropping it aborts the tasks.
+pub struct Lifecycle {
+    /// Serve clients.
+    clients: Mutex<JoinSet<()>>,
+    stop_clients: CancellationToken,
+    /// Serve other members and metrics, and do the upkeep.
+    others: Mutex<JoinSet<()>>,
+    stop_others: CancellationToken,
+    pub member: Member,
+    lock: Lock,
+}
+
+impl Lifecycle {
+    /// Serves other members and the metrics from now on, and starts the tasks of every member.
+    pub fn start(
+        member: Member,
+        lock: Lock,
+        peers: Vec<Listener>,
+        metrics: Vec<Listener>,
+        routes: &Routes,
+        upkeep: &Upkeep,
+    ) -> Lifecycle {
+        let (api, replica, transport) = (member.api(), member.replica(), member.peers());
+        let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
+        tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
+        tasks.spawn(usage::run(replica.clone()));
+        tasks.spawn(replica.pulse(Part::Listeners));
+        tasks.spawn(versions::run(replica.clone(), transport.clone()));
+        tasks.spawn(stock_release::run(replica.clone(), transport.clone()));
+        tasks.spawn(corruption::run(replica.clone(), transport.clone(), upkeep.checks));
+        for listener in peers {
+            let (api, stop, more) = (api.clone(), stop_others.clone(), routes.peers.clone());
+            tasks.spawn(async move { api.serve_peers(listener, more, stop).await });
+        }
+        for listener in metrics {
+            let (api, stop) = (api.clone(), stop_others.clone());
+            let more = if listener.is_local() { routes.local.clone() } else { Router::new() };
+            tasks.spawn(async move { api.serve_metrics(listener, more, stop).await });
+        }
+        let (clients, stop_clients) = (Mutex::default(), CancellationToken::new());
+        Lifecycle { clients, stop_clients, others: Mutex::new(tasks), stop_others, member, lock }
+    }
+
+    /// Runs a task of the front end for as long as the member serves.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.others.lock().spawn(task);
+    }
+
+    /// Serves clients from now on.
+    pub fn serve_clients(&self, listeners: Vec<Listener>) {
+        for listener in listeners {
+            let (api, stop) = (self.member.api().clone(), self.stop_clients.clone());
+            self.clients.lock().spawn(async move { api.serve(listener, stop).await });
+        }
+    }
+
+    /// Lets another voter lead, if this member does. Returns false if the time has run out.
+    pub async fn hand_over(&self, limit: Duration) -> bool {
+        timeout(limit, self.member.replica().hand_over()).await.is_ok()
+    }
+
+    /// Waits for open requests of clients, as long as the API allows, and ends all tasks.
+    /// Other members are served until then: a write needs them.
+    pub async fn stop_serving(&self) {
+        self.stop_clients.cancel();
+        let mut clients = std::mem::take(&mut *self.clients.lock());
+        timeout(STOP_TIMEOUT, async { while clients.join_next().await.is_some() {} }).await.ok();
+        self.stop_others.cancel();
+        let mut others = std::mem::take(&mut *self.others.lock());
+        timeout(STOP_TIMEOUT, others.shutdown()).await.ok();
+    }
+
+    /// Stops serving unless that is done, flushes the store, and releases the directory.
+    pub async fn stop(self) {
+        self.stop_serving().await;
+        self.member.stop().await;
+        drop(self.lock);
+    }
+}
+
+/// The shortest lease, in seconds: one and a half election timeouts, as in etcd.
+pub fn lease_ttl_min(election: Duration) -> i64 {
+    i64::try_from((election * 3 / 2).as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,386 @@
+//! [`Member`]: one member of an etcd cluster, created once and opened at every start.
+//!
+//! Its name and client URLs are proposed to the cluster when it starts; until then the member
+//! list has no name for it, as in etcd.
+
+use std::io::{Read, Seek};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::data_dir::{LOG, MEMBER, STATE};
+use super::file_system::engine_failure;
+use super::guard::Guard;
+use super::lock::Lock;
+use super::origin::Origin;
+use super::{marker, staging, stock, versions};
+use crate::errors::{Kind, Report, damaged, disk, newer};
+use kat_core::engine::{self, Damage, Engine as _, RaftLog, RocksGenerations};
+use kat_core::replica::{
+    Engines, Failure, FoundError, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica,
+    Running, SystemClock, Unavailable, Unusable, check_engines, found, found_from, rename_cluster,
+    set_first_boot, skip_gap, start_with_limits,
+};
+use kat_core::store::stock::{Limits, begin_compatible};
+use kat_core::store::{self, Caller, ImportAs, ImportError, Imported, Request};
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
+use kat_wire::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
+
+/// A file that every RocksDB database has.
+const ENGINE_FILE: &str = "CURRENT";
+
+pub(super) const LOG_ENGINE: engine::Options =
+    engine::Options { families: LOG_FAMILIES, wal: true };
+
+/// The pause before a member proposes its name again.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// How long a removed member continues to run, as in etcd.
+const LEAVE_AFTER: Duration = Duration::from_secs(1);
+
+/// A running member.
+pub struct Member {
+    running: Running,
+    guard: Guard,
+    replica: Replica,
+    peers: Transport,
+    api: Api,
+}
+
+/// Creates a member without keys.
+pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
+    staging::create(data_dir, |directory| {
+        let engines = engines(directory)?;
+        found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
+        if origin.is_compatible {
+            let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
+            begin_compatible(&*state);
+            if let Some(release) = origin.stock_release {
+                release.save(&*state);
+            }
+        }
+        randomize_boot(&engines);
+        Ok(())
+    })
+}
+
+/// Makes the commands of a new member differ from those of an earlier one with the same ids, so
+/// that their clusters can be told apart. The number is small, because every command holds it.
+pub fn randomize_boot(engines: &Engines) {
+    let random = getrandom::u64().expect("the system has random numbers");
+    set_first_boot(&*engines.log, random % (1 << 20));
+}
+
+/// Creates a member of a new cluster, whose store is made of a snapshot.
+pub fn create_from(
+    data_dir: &Path,
+    identity: Identity,
+    file: impl Read + Seek,
+    import_as: &ImportAs,
+) -> Result<Imported, Report> {
+    staging::create(data_dir, |directory| {
+        found_from(&engines(directory)?, identity, file, import_as).map_err(Report::from)
+    })
+}
+
+impl From<FoundError> for Report {
+    fn from(why: FoundError) -> Report {
+        match why {
+            FoundError::Engine(why) => engine_failure(&why),
+            FoundError::Snapshot(ImportError::Newer(version)) => newer("the snapshot", &version),
+            FoundError::Snapshot(ImportError::Damaged(why)) => {
+                let fix = "use another snapshot: nothing was changed";
+                Kind::BAD_SNAPSHOT
+                    .report("cannot create a store from the snapshot", fix)
+                    .because(why)
+            }
+        }
+    }
+}
+
+/// Prepares the connections of a member to others. Before the member is opened, other
+/// members can be asked for their cluster. The connections come from the local address, if
+/// there is one.
+pub fn transport(tls: Option<ClientTls>, local: Option<IpAddr>) -> Result<Transport, Report> {
+    Transport::new(TransportOptions { tls, local }).map_err(|why| {
+        Kind::IO.report("cannot start the peer transport thread", "start again").because(why)
+    })
+}
+
+/// Returns the limits with which a member applies the entries of stock etcd.
+pub fn etcd_limits(api: &api::Options) -> Limits {
+    Limits { ttl_min: api.lease_ttl_min, learners_max: api.learners_max }
+}
+
+/// Opens the storage engines below a directory, and creates them if they do not exist.
+pub fn engines(place: &Path) -> Result<Engines, Report> {
+    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+    let log = log.map_err(|why| engine_failure(&why))?;
+    let states = RocksGenerations::new(place.to_owned(), STATE, store::ENGINE);
+    let has_gap = log.gap().is_some();
+    let engines = Engines { log: Arc::new(log), states: Arc::new(states) };
+    if has_gap {
+        skip_gap(&engines).map_err(|why| unusable(place, &why))?;
+    }
+    Ok(engines)
+}
+
+/// Opens the log of an existing member for reading.
+fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
+    check_files(place)?;
+    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+    let log = log.map_err(|why| engine_failure(&why))?;
+    Ok((Arc::new(log), Arc::new(RocksGenerations::new(place.to_owned(), STATE, store::ENGINE))))
+}
+
+impl Member {
+    /// Refuses a damaged member as [`Member::open`] does, and changes no file. This blocks for
+    /// about as long. The caller holds the lock of the directory.
+    pub fn check(data_dir: &Path) -> Result<(), Report> {
+        let place = data_dir.join(MEMBER);
+        let (log, states) = inspect(&place)?;
+        check_engines(&Engines { log, states }).map_err(|why| unusable(&place, &why))
+    }
+
+    /// Opens the member of a data directory and starts its threads. It has no connections to
+    /// other members yet. This blocks. The caller holds the lock of the directory. If the member is
+    /// refused as damaged, no file has changed.
+    pub fn open(
+        data_dir: &Path,
+        options: &Options,
+        api: api::Options,
+        peers: Transport,
+    ) -> Result<Member, Report> {
+        let place = data_dir.join(MEMBER);
+        let (log, states) = inspect(&place)?;
+        let engines = Engines { log: log.clone(), states: states.clone() };
+        let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
+        let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
+            .map_err(|why| unusable(&place, &why))?;
+        marker::ensure(&place);
+        Lock::sign(data_dir);
+        let replica = running.replica();
+        let guard = Guard::start(log, states, replica.clone());
+        let api = Api::new(replica.clone(), peers.clone(), api);
+        Ok(Member { running, guard, replica, peers, api })
+    }
+
+    /// Gives the cluster of a member that does not run another id: its other members cannot
+    /// connect any more. This blocks.
+    pub fn rename_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), Report> {
+        let place = data_dir.join(MEMBER);
+        rename_cluster(&engines(&place)?, cluster).map_err(|why| unusable(&place, &why))
+    }
+
+    /// Connects the member to the others, from now on.
+    pub fn connect(&self) {
+        self.peers.attach(self.replica.clone());
+    }
+
+    pub fn api(&self) -> &Api {
+        &self.api
+    }
+
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    pub fn peers(&self) -> &Transport {
+        &self.peers
+    }
+
+    pub fn id(&self) -> MemberId {
+        self.replica.identity().member
+    }
+
+    /// Waits for a raft leader, and publishes the name and the client URLs of this member
+    /// to the cluster. Returns when linearizable reads work.
+    pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Report> {
+        loop {
+            match self.try_publish(name, client_urls).await {
+                Ok(()) => {
+                    let replica = self.replica.clone();
+                    tokio::task::spawn_blocking(move || replica.complete_history()).await.ok();
+                    return Ok(());
+                }
+                Err(Failure::Unavailable(Unavailable::Stopped)) => {
+                    return Err(Kind::STORE.report("the store stopped", "read its log"));
+                }
+                Err(Failure::Unavailable(why)) => {
+                    tracing::debug!(%why, "cannot publish the member yet");
+                }
+                Err(why) => {
+                    let fix = "check the store's alarms and members";
+                    let what = "cannot publish this member's name";
+                    return Err(Kind::STORE.report(what, fix).because(why));
+                }
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Publishes these peer URLs if the member has none, which is so after it was removed and
+    /// then forced a new cluster.
+    pub(crate) async fn ensure_peer_urls(&self, peer_urls: &[String]) -> Result<(), Report> {
+        let (member, members) = (self.id().0, self.replica.reader().members());
+        if !members.iter().any(|row| row.id == member && row.peer_ur_ls.is_empty()) {
+            return Ok(());
+        }
+        let update = Request::MemberUpdate(MemberUpdate { member, peer_urls: peer_urls.to_vec() });
+        let updated = self.replica.change_members(&Caller::default(), update).await;
+        updated.map(drop).map_err(|why| {
+            Kind::STORE.report("cannot publish the peer URLs", "start again").because(why)
+        })
+    }
+
+    /// Returns a failure once this member cannot have a quorum, because the others have its
+    /// cluster id but another history.
+    pub(crate) async fn diverged(&self) -> Report {
+        let what = "this member and the others were not bootstrapped or restored together";
+        let fix = "nothing was changed; decide which data the cluster is to have.\n\
+                   that of a snapshot: stop all members, and restore each from the same file\n\
+                   that of this member: stop the others, and start it with --force-new-cluster\n\
+                   that of the others: start this member with the directory that it had with \
+                   them; without one, remove it and add it again, with a new directory";
+        Kind::EXCLUDED.report(what, fix).because(self.peers.diverged().await)
+    }
+
+    /// Returns when the member was removed from its cluster, after a pause in which the
+    /// other members learn of it. They tell a member that has not received its removal.
+    ///
+    /// # Errors
+    /// They refuse this process, because of the data directory that it has.
+    pub async fn removed(&self) -> Result<(), Exclusion> {
+        let why = tokio::select! {
+            () = self.replica.removed() => Exclusion::Removed,
+            why = self.peers.excluded() => why,
+        };
+        if why != Exclusion::Removed {
+            return Err(why);
+        }
+        tracing::warn!("this member was removed from its cluster: shutting down");
+        tokio::time::sleep(LEAVE_AFTER).await;
+        Ok(())
+    }
+
+    async fn try_publish(&self, name: &str, client_urls: &[String]) -> Result<(), Failure> {
+        let replica = &self.replica;
+        replica.ready().await?;
+        let me = self.id().0;
+        let row = replica.reader().members().into_iter().find(|member| member.id == me);
+        // A new member has not received the store yet. A proposal would be in that store, and
+        // its caller would learn nothing of it.
+        let row = row.ok_or(Unavailable::NotProposed)?;
+        if row.name != name || row.client_ur_ls != client_urls {
+            let attributes = MemberAttributes {
+                member: me,
+                name: name.to_owned(),
+                client_urls: client_urls.to_vec(),
+            };
+            let request = Request::MemberAttributes(attributes);
+            replica.propose(&Caller::default(), request).await?;
+        }
+        // Later the raft leader changes it in `versions.rs`.
+        if replica.reader().cluster_version().is_none() {
+            if !replica.status().is_leader {
+                return Err(Unavailable::TimedOut.into());
+            }
+            versions::update(replica, &self.peers).await?;
+        }
+        Ok(replica.linearize().await?)
+    }
+
+    /// Saves the contents of files that were deleted just now. A caller that does not wait for the
+    /// end of [`Member::stop`] needs this first.
+    pub(crate) async fn save_lost_files(&self) {
+        if self.replica.stall().is_none() {
+            self.guard.check().await;
+        }
+    }
+
+    /// Stops the threads and flushes all data to disk.
+    pub async fn stop(self) {
+        let Member { running, guard, replica, peers, api } = self;
+        let begin = Instant::now();
+        peers.stop().await;
+        drop((peers, api));
+        let stop = move || {
+            running.stop();
+            guard.stop(replica.crash_reason().is_some());
+        };
+        if tokio::task::spawn_blocking(stop).await.is_err() {
+            tracing::warn!("the store did not shut down cleanly");
+        }
+        tracing::debug!(took = ?begin.elapsed(), "the store is on disk");
+    }
+}
+
+pub(super) fn unusable(place: &Path, why: &Unusable) -> Report {
+    match why {
+        Unusable::Damaged(why) => {
+            engine_failure(&Damage::Io(format!("{}: {why}", place.display())))
+        }
+        Unusable::Newer(version) => newer(place.display(), version),
+    }
+}
+
+/// Checks that a directory holds a member of kat, and changes nothing in it.
+pub(super) fn check_files(place: &Path) -> Result<(), Report> {
+    stock::refuse(place)?;
+    let log = place.join(LOG);
+    if RaftLog::exists(&log) { Ok(()) } else { require_file(&log.join(ENGINE_FILE)) }
+}
+
+fn require_file(path: &Path) -> Result<(), Report> {
+    match path.try_exists() {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(damaged(format!("{} is missing", path.display()))),
+        Err(why) => Err(disk("read", path, &why)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::super::data_dir::member_exists;
+    use super::super::stopped::tests::options;
+    use super::*;
+
+    #[test]
+    fn a_first_start_that_crashed_in_a_prepared_directory_is_repeated() {
+        let folder = tempfile::tempdir().unwrap();
+        let (data_dir, place) = (folder.path(), folder.path().join(MEMBER));
+        // The store has moved up, and the log has not.
+        for left in ["state/stale", "new/log", "lost+found"] {
+            fs::create_dir_all(place.join(left)).unwrap();
+        }
+        assert_eq!(member_exists(data_dir), Ok(false));
+        create(data_dir, &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+        assert!(!place.join("state/stale").exists() && !place.join("new").exists());
+        check_files(&place).unwrap();
+        // What remains of a member that has served is never overwritten.
+        for part in [LOG, STATE] {
+            fs::remove_dir_all(place.join(part)).unwrap();
+            assert_eq!(member_exists(data_dir), Ok(true), "without {part}");
+        }
+    }
+
+    #[test]
+    fn what_an_unfinished_snapshot_has_left_is_removed_before_the_store_is_opened() {
+        let folder = tempfile::tempdir().unwrap();
+        create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+        let place = folder.path().join(MEMBER);
+        let half_made = place.join("state.7").join("000004.sst");
+        fs::create_dir(half_made.parent().unwrap()).unwrap();
+        fs::write(&half_made, "all the space of the disk").unwrap();
+        // As on a full disk, the store cannot be opened for writing.
+        let obstacle = place.join(STATE).join("LOCK");
+        fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
+        let peers = transport(None, None).unwrap();
+        let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
+        assert!(opened.is_err() && !half_made.exists());
+    }
+}

@@ -1,0 +1,74 @@
+//! One running member of an etcd cluster: its data on disk, its raft node, its API.
+//!
+//! `node`, `etcd` and `embed` start a member with these modules:
+//!
+//! ```text
+//!   data_dir ─ lock ─ origin ─ member ─ lifecycle ┬ compaction
+//!                                                 ├ versions
+//!                                                 └ corruption
+//! ```
+//!
+//! - `data_dir.rs`: the names of the files in a data directory.
+//! - `lock.rs`: one process for each data directory.
+//! - `origin.rs`: the IDs and initial membership for bootstrap.
+//! - `member.rs`: creates a member, opens it, publishes its name and URLs.
+//! - `staging.rs`: creates a new member atomically, so that it is crash-safe.
+//! - `file_system.rs`: distinguishes file system errors from store corruption.
+//! - `marker.rs`: the file that prevents stock etcd from starting on the directory.
+//! - `stock.rs`: refuses data of stock etcd that is not taken over.
+//! - `lifecycle.rs`: serves the listeners, runs the tasks, hands over and stops.
+//! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
+//!   written.
+//! - `versions.rs`: negotiates the cluster version.
+//! - `corruption.rs`: compares the hashes of all members.
+//! - `monitor.rs`: logs alarms and a lost quorum.
+//! - `usage.rs`: logs what fills a store at its quota.
+//! - `stopped.rs`: reads the store of a stopped member without modifying it.
+//! - `salvage.rs`: reads the store of a member whose raft log is damaged.
+//! - `guard.rs`: records how far the raft log is synced, and notices lost files.
+//!
+//! Deliberately not here: the configuration, and the keys under `/kat/`.
+
+mod compaction;
+mod corruption;
+mod data_dir;
+mod file_system;
+mod guard;
+mod lifecycle;
+mod lock;
+pub(super) mod marker;
+#[expect(clippy::module_inception, reason = "the folder is about this type")]
+mod member;
+mod monitor;
+mod origin;
+mod salvage;
+mod samples;
+mod snapshots;
+mod staging;
+mod stock;
+mod stock_release;
+mod stopped;
+mod usage;
+mod versions;
+
+pub use compaction::History;
+pub(super) use corruption::{Checks, check_at_start, raise_alarm as raise_corrupt};
+pub use data_dir::{
+    DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,
+    RESERVE, SELF_SIGNED, SOCKET, STATE, is_mount_point, make_private, member_exists, refuse_node,
+    wal_files,
+};
+pub(super) use file_system::engine_failure;
+pub use lifecycle::{Lifecycle, Listeners, Routes, Upkeep, lease_ttl_min, open_blocking};
+pub use lock::Lock;
+pub(super) use marker::{SNAP, WAL};
+pub use member::{Member, create, create_from, engines, etcd_limits, randomize_boot, transport};
+pub use monitor::{alarm_name, watch_health};
+pub use origin::{NamedMembers, Origin};
+pub use salvage::Salvaged;
+pub(super) use samples::NAME as REVISION_TIMES;
+pub use snapshots::cannot_catch_up;
+pub(super) use staging::write_in_place;
+pub(super) use stock::refuse_orphaned_wal;
+pub use stopped::{StoppedMember, catch, with_engines};
+pub use usage::is_worth_freeing;

@@ -1,0 +1,170 @@
+//! Logs that a member has active alarms or no quorum.
+//!
+//! Both conditions are logged when they begin and when they end. A lost quorum is also
+//! logged once a minute while it lasts; an alarm is not, because every write fails with
+//! it. Deliberately not here: any attempt to resolve the condition.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use kat_core::replica::Replica;
+use kat_proto::etcdserverpb::{AlarmMember, AlarmType};
+
+/// How often the member is checked.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a member may have no raft leader before its quorum counts as lost.
+const ELECTION_MAX: Duration = Duration::from_secs(5);
+/// How often a lost quorum is logged again.
+const REMIND_EVERY: Duration = Duration::from_secs(60);
+
+/// The conditions that were logged, so that only changes are logged.
+#[derive(Debug, Default)]
+struct Monitor {
+    alarms: Vec<AlarmMember>,
+    /// Since when there is no raft leader.
+    leaderless: Option<Duration>,
+    /// When the lost quorum was last logged.
+    reminded: Option<Duration>,
+}
+
+/// A change to log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Notice {
+    Raised(AlarmMember),
+    Cleared(AlarmMember),
+    NoQuorum(Duration),
+    Quorum(Duration),
+}
+
+/// Logs alarms and a lost quorum. It never returns. `hint` says how writes resume when the
+/// store has reached its quota.
+pub async fn watch_health(replica: Replica, hint: &'static str) {
+    let (mut monitor, begin) = (Monitor::default(), Instant::now());
+    let mut ticks = interval(CHECK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let has_leader = replica.status().leader.is_some();
+        let notices = monitor.update(begin.elapsed(), has_leader, replica.reader().alarms());
+        notices.iter().for_each(|notice| log(notice, &replica, hint));
+    }
+}
+
+impl Monitor {
+    fn update(&mut self, now: Duration, has_leader: bool, alarms: Vec<AlarmMember>) -> Vec<Notice> {
+        let raised = alarms.iter().filter(|alarm| !self.alarms.contains(alarm));
+        let cleared = self.alarms.iter().filter(|alarm| !alarms.contains(alarm));
+        let mut notices: Vec<_> = raised.cloned().map(Notice::Raised).collect();
+        notices.extend(cleared.cloned().map(Notice::Cleared));
+        self.alarms = alarms;
+        if has_leader {
+            let (since, reminded) = (self.leaderless.take(), self.reminded.take());
+            let since = since.filter(|_| reminded.is_some());
+            notices.extend(since.map(|since| Notice::Quorum(now - since)));
+            return notices;
+        }
+        let since = *self.leaderless.get_or_insert(now);
+        let next = self.reminded.map_or(since + ELECTION_MAX, |last| last + REMIND_EVERY);
+        if now >= next {
+            self.reminded = Some(now);
+            notices.push(Notice::NoQuorum(now - since));
+        }
+        notices
+    }
+}
+
+fn log(notice: &Notice, replica: &Replica, hint: &str) {
+    let of = |alarm: &AlarmMember| (alarm_name(alarm), format!("{:x}", alarm.member_id));
+    match notice {
+        Notice::Raised(alarm) if alarm.alarm == AlarmType::Nospace as i32 => {
+            let member = format!("{:x}", alarm.member_id);
+            let sizes = replica.reader().sizes();
+            let (size, quota) = (sizes.total, sizes.quota);
+            if size < quota / 10 * 9 {
+                // Its agent has logged the reason, or a client has raised the alarm.
+                let text = "a member is out of space: only reads and deletions are served";
+                tracing::warn!(event = "no_space", member, size, quota, "{text}");
+                return;
+            }
+            let text = "the store has reached its quota: only reads and deletions are served";
+            tracing::error!(event = "quota_reached", member, size, quota, hint, "{text}");
+        }
+        Notice::Raised(alarm) => {
+            let ((alarm, member), event) = (of(alarm), "alarm_raised");
+            tracing::error!(event, alarm, member, "alarm {alarm} is active");
+        }
+        Notice::Cleared(alarm) => {
+            let ((alarm, member), event) = (of(alarm), "alarm_cleared");
+            tracing::info!(event, alarm, member, "alarm {alarm} is cleared");
+        }
+        Notice::NoQuorum(lasting) => {
+            let (event, lasting) = ("no_quorum", format!("{}s", lasting.as_secs()));
+            let voters = replica.reader().voters().len();
+            let needed = voters / 2 + 1;
+            let text = "waiting for quorum: no writes and no linearizable reads are served";
+            tracing::warn!(event, lasting, voters, needed, "{text}");
+        }
+        Notice::Quorum(lasted) => {
+            let (event, lasted) = ("quorum", format!("{}s", lasted.as_secs()));
+            tracing::info!(event, lasted, "there is a quorum again");
+        }
+    }
+}
+
+/// Returns the name of an alarm's type.
+pub fn alarm_name(alarm: &AlarmMember) -> String {
+    match AlarmType::try_from(alarm.alarm) {
+        Ok(known) => known.as_str_name().to_owned(),
+        Err(_) => alarm.alarm.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_lost_quorum_is_logged_once_a_minute_and_at_its_end() {
+        let mut monitor = Monitor::default();
+        let mut logged = Vec::new();
+        for second in 0..200 {
+            let has_leader = !(10..140).contains(&second);
+            let notices = monitor.update(at(second), has_leader, Vec::new());
+            logged.extend(notices.into_iter().map(|notice| (second, notice)));
+        }
+        let expected = [
+            (15, Notice::NoQuorum(at(5))),
+            (75, Notice::NoQuorum(at(65))),
+            (135, Notice::NoQuorum(at(125))),
+            (140, Notice::Quorum(at(130))),
+        ];
+        assert_eq!(logged, expected);
+    }
+
+    #[test]
+    fn an_election_is_not_logged_as_a_lost_quorum() {
+        let mut monitor = Monitor::default();
+        for second in 0..100 {
+            let has_leader = second % 5 == 4;
+            assert_eq!(monitor.update(at(second), has_leader, Vec::new()), []);
+        }
+    }
+
+    #[test]
+    fn an_alarm_is_logged_when_it_is_raised_and_when_it_is_cleared() {
+        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
+        let mut monitor = Monitor::default();
+        let mut update = |alarms: &[u64]| {
+            monitor.update(at(0), true, alarms.iter().map(|member| alarm(*member)).collect())
+        };
+        assert_eq!(update(&[1]), [Notice::Raised(alarm(1))]);
+        assert_eq!(update(&[1]), []);
+        assert_eq!(update(&[1, 2]), [Notice::Raised(alarm(2))]);
+        assert_eq!(update(&[2]), [Notice::Cleared(alarm(1))]);
+    }
+}

@@ -1,0 +1,205 @@
+//! [`SampleFile`]: when the store had which revision, for periodic compaction.
+//!
+//! The samples are in `member/revision-times`, so that a member which restarts more often than its
+//! retention compacts all the same. Earlier releases ignore the file. A file that is missing,
+//! damaged or of another cluster only delays the next compaction by one period.
+//!
+//! The file holds ages, and the time of day at which it was written. While the member runs, the
+//! monotonic clock ages the samples. The time of day only says for how long it was stopped, so a
+//! machine whose clock begins in 1970 loses that time and no more.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::data_dir::MEMBER;
+use kat_core::engine::synced::{self, DEFAULT_MODE};
+use kat_core::replica::Replica;
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+
+/// The name of the file, in the directory of the member.
+pub(crate) const NAME: &str = "revision-times";
+
+/// The most samples in a period. Those of a longer period are further apart.
+const SAMPLES_MAX: u32 = 2000;
+
+/// The beginning of 2020, in milliseconds. An earlier time of day is that of a clock that is not
+/// set yet, and says nothing about the time since.
+const CLOCK_MIN: i64 = 1_577_836_800_000;
+
+/// The samples of a member, and their file.
+pub(super) struct SampleFile {
+    path: PathBuf,
+    cluster: u64,
+    opened: Instant,
+    samples: Samples,
+    has_failed: bool,
+}
+
+impl SampleFile {
+    /// Reads the samples of earlier runs.
+    pub(super) async fn open(data_dir: &Path, replica: &Replica) -> SampleFile {
+        let (path, cluster) = (data_dir.join(MEMBER).join(NAME), replica.identity().cluster.0);
+        let to_read = path.clone();
+        let text = spawn_blocking(move || small_file::read_text(to_read, CONFIG_BYTES_MAX)).await;
+        let text = text.ok().and_then(Result::ok).unwrap_or_default();
+        let mut samples =
+            Samples::decode(&text, cluster, Timestamp::now().as_millisecond()).unwrap_or_default();
+        // A store that was put back writes those revisions again.
+        let newest = replica.reader().revision();
+        samples.0.retain(|(_, revision)| *revision <= newest);
+        SampleFile { path, cluster, opened: Instant::now(), samples, has_failed: false }
+    }
+
+    /// Records a revision, at most once in `pace`. Returns the newest one that is older than
+    /// `period`.
+    pub(super) async fn record(
+        &mut self,
+        revision: i64,
+        period: Duration,
+        pace: Duration,
+    ) -> Option<i64> {
+        let now = millis(self.opened.elapsed());
+        let is_new = self.samples.add(now, revision, millis(pace.max(period / SAMPLES_MAX)));
+        let old = self.samples.older_than(now, millis(period));
+        if is_new {
+            let text = self.samples.encode(now, self.cluster, Timestamp::now().as_millisecond());
+            let (path, new) = (self.path.clone(), self.path.with_extension("new"));
+            let write = move || synced::replace(&path, &new, text.as_bytes(), DEFAULT_MODE);
+            if let Ok(Err(why)) = spawn_blocking(write).await
+                && !std::mem::replace(&mut self.has_failed, true)
+            {
+                let (event, path) = ("auto_compaction", self.path.display().to_string());
+                let text = "cannot record the times of revisions: a restart delays the compaction";
+                tracing::warn!(event, path, %why, "{text}");
+            }
+        }
+        old
+    }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Times and the revisions that the store had then; the oldest first. A time is in milliseconds
+/// since the file was opened, so those of earlier runs are negative.
+#[derive(Debug, Default)]
+struct Samples(VecDeque<(i64, i64)>);
+
+impl Samples {
+    /// Adds a sample, unless the last one has the same revision or is too young.
+    fn add(&mut self, now: i64, revision: i64, spacing: i64) -> bool {
+        let follows = |(at, last): &(i64, i64)| *last < revision && now - at >= spacing;
+        let is_new = self.0.back().is_none_or(follows);
+        if is_new {
+            self.0.push_back((now, revision));
+        }
+        is_new
+    }
+
+    /// Returns the newest revision that is older than `period`, and forgets those before it.
+    fn older_than(&mut self, now: i64, period: i64) -> Option<i64> {
+        let newest = self.0.partition_point(|(at, _)| now - at >= period).checked_sub(1)?;
+        self.0.drain(..newest);
+        self.0.front().map(|(_, revision)| *revision)
+    }
+
+    /// A line with the checksum of the rest, one with the cluster and the time of day, and one for
+    /// each sample with its age and its revision.
+    fn encode(&self, now: i64, cluster: u64, time_of_day: i64) -> String {
+        let lines = self.0.iter().map(|(at, revision)| format!("{} {revision}\n", now - at));
+        let body = format!("{cluster:x} {time_of_day}\n{}", lines.collect::<Vec<_>>().concat());
+        format!("{:08x}\n{body}", crc32c::crc32c(body.as_bytes()))
+    }
+
+    fn decode(text: &str, cluster: u64, time_of_day: i64) -> Option<Samples> {
+        let (checksum, body) = text.split_once('\n')?;
+        let mut lines = body.lines().map(|line| line.split_once(' '));
+        let (id, written) = lines.next()??;
+        if checksum != format!("{:08x}", crc32c::crc32c(body.as_bytes()))
+            || id != format!("{cluster:x}")
+        {
+            return None;
+        }
+        let written: i64 = written.parse().ok()?;
+        let stopped = if written < CLOCK_MIN { 0 } else { time_of_day.max(written) - written };
+        let sample = |line: Option<(&str, &str)>| {
+            let (age, revision) = line?;
+            Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))
+        };
+        lines.map(sample).collect::<Option<_>>().map(Samples)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_younger_than_the_period_are_kept() {
+        let mut samples = Samples::default();
+        let mut take = |now: i64, revision: i64| {
+            samples.add(now, revision, 1);
+            samples.older_than(now, 10)
+        };
+        assert_eq!([take(0, 5), take(4, 7), take(9, 9)], [None; 3]);
+        assert_eq!(take(10, 11), Some(5));
+        assert_eq!(take(11, 11), Some(5), "the compaction may have failed");
+        assert_eq!(take(30, 12), Some(11), "the newest of several");
+    }
+
+    /// Runs a member again and again, for `up` after it was stopped for `down`. Its revision is the
+    /// true time. Returns the longest history that it had at the end of a run.
+    fn longest_history(up: i64, down: i64, clock: impl Fn(i64, i64) -> i64) -> i64 {
+        const PERIOD: i64 = 1000;
+        let (mut file, mut compacted, mut longest) = (String::new(), 0, 0);
+        for start in (0..400).map(|run| run * (up + down)) {
+            let mut samples = Samples::decode(&file, 7, clock(start, 0)).unwrap_or_default();
+            for now in (0..up).step_by(100) {
+                let is_new = samples.add(now, start + now, 100);
+                if let Some(old) = samples.older_than(now, PERIOD) {
+                    assert!(old <= start + now - PERIOD, "{old} is too young at {}", start + now);
+                    compacted = old;
+                }
+                if is_new {
+                    file = samples.encode(now, 7, clock(start, now));
+                }
+                assert!(samples.0.len() <= 12, "{samples:?}");
+            }
+            longest = longest.max(start + up - compacted);
+        }
+        longest
+    }
+
+    #[test]
+    fn a_member_that_restarts_more_often_than_its_retention_compacts() {
+        for (up, down) in [(1, 20), (50, 50), (350, 10), (990, 0), (200, 5000)] {
+            let longest = longest_history(up, down, |start, now| CLOCK_MIN + start + now);
+            assert!(longest <= 1300 + up + down, "{up} {down}: {longest}");
+        }
+        let longest = longest_history(550, 50, |_, now| now);
+        assert!(longest < 3000, "with a clock that begins at zero: {longest}");
+        // The clock is set after the file was written, and before it is read.
+        let file = Samples([(0, 17)].into()).encode(0, 7, 5000);
+        assert_eq!(Samples::decode(&file, 7, CLOCK_MIN).unwrap().0, [(0, 17)]);
+    }
+
+    #[test]
+    fn a_file_that_is_damaged_or_of_another_cluster_has_no_samples() {
+        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, CLOCK_MIN);
+        let read = Samples::decode(&text, 7, CLOCK_MIN + 100).unwrap();
+        assert_eq!(read.0, [(-5130, 17), (-110, 90)]);
+        assert!(Samples::decode(&text, 8, 1100).is_none());
+        for at in 0..text.len() {
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] ^= 1;
+            assert!(Samples::decode(&String::from_utf8(bytes).unwrap(), 7, 1100).is_none());
+            assert!(Samples::decode(&text[..at], 7, 1100).is_none());
+        }
+    }
+}

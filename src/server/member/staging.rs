@@ -1,0 +1,78 @@
+//! Creates the files of a member so that a crash leaves either no member or a whole one.
+//!
+//! Without a `member` directory, the member is written beside it and renamed. An existing one may
+//! be a link or a mount point, and is never replaced: the member is written into a directory below
+//! it, and its store and then its log move up. As long as the log is still in the staging
+//! directory, the member has served no client, and the next attempt starts over.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use super::data_dir::{LOG, MEMBER, NEW_MEMBER, STAGING, STATE, is_staged};
+use super::marker;
+use crate::errors::{Report, disk};
+use kat_core::engine::synced::{self, sync_directory};
+
+/// Writes a new member into a data directory. `write` gets an empty directory for its engines.
+pub fn create<T>(
+    data_dir: &Path,
+    write: impl FnOnce(&Path) -> Result<T, Report>,
+) -> Result<T, Report> {
+    let (member_dir, beside) = (data_dir.join(MEMBER), data_dir.join(NEW_MEMBER));
+    remove(&beside)?;
+    if member_dir.is_dir() {
+        let staging = member_dir.join(STAGING);
+        let written = write_in_place(&member_dir, &staging, write)?;
+        marker::ensure(&member_dir);
+        remove(&staging)?;
+        return Ok(written);
+    }
+    let written = write_into(&beside, write)?;
+    marker::ensure(&beside);
+    let renamed = synced::rename(&beside, &member_dir);
+    renamed.map_err(|why| disk("move into place", &beside, &why))?;
+    Ok(written)
+}
+
+/// Writes a member into a staging directory below `member_dir`, and moves its parts up. The empty
+/// staging directory remains.
+pub(crate) fn write_in_place<T>(
+    member_dir: &Path,
+    staging: &Path,
+    write: impl FnOnce(&Path) -> Result<T, Report>,
+) -> Result<T, Report> {
+    if is_staged(member_dir, staging) {
+        remove(&member_dir.join(STATE))?;
+        sync_directory(member_dir).map_err(|why| disk("write", member_dir, &why))?;
+    }
+    remove(staging)?;
+    // The next attempt also removes what is left after an error.
+    let written = write_into(staging, write).inspect_err(|_report| drop(remove(staging)))?;
+    for part in [STATE, LOG] {
+        let moved = synced::rename(&staging.join(part), &member_dir.join(part));
+        moved.map_err(|why| disk("move into place", &staging.join(part), &why))?;
+    }
+    Ok(written)
+}
+
+fn write_into<T>(
+    directory: &Path,
+    write: impl FnOnce(&Path) -> Result<T, Report>,
+) -> Result<T, Report> {
+    // The mode is not checked: some file systems have one for all files, and refuse to change it.
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created.map_err(|why| disk("create", directory, &why))?;
+    let written = write(directory)?;
+    sync_directory(directory).map_err(|why| disk("write", directory, &why))?;
+    Ok(written)
+}
+
+/// Removes a directory with its contents, if it exists.
+fn remove(directory: &Path) -> Result<(), Report> {
+    match fs::remove_dir_all(directory) {
+        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(disk("remove", directory, &why)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,57 @@
+//! Refuses data of stock etcd where it is not taken over (`server/migration/`).
+
+use std::path::Path;
+
+use super::data_dir::{DATABASE, IMPORT, LOG, MEMBER, has_wal};
+use super::marker::{SNAP, WAL};
+use crate::errors::{Kind, Report, quoted};
+
+/// Refuses a member directory with data of stock etcd, and changes nothing in it.
+pub(super) fn refuse(member_dir: &Path) -> Result<(), Report> {
+    if !member_dir.join(DATABASE).exists() && !has_wal(&member_dir.join(WAL)) {
+        return Ok(());
+    }
+    let has_served = member_dir.join(LOG).exists() && !member_dir.join(IMPORT).exists();
+    Err(if has_served { both_stores(member_dir) } else { refusal(member_dir) })
+}
+
+/// Refuses to create a member while `--wal-dir` holds the log of a stock etcd.
+pub(crate) fn refuse_orphaned_wal(data_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+    if !has_wal(wal_dir) {
+        return Ok(());
+    }
+    let what = format!("--wal-dir {} holds the log of a stock etcd", wal_dir.display());
+    let fix = "nothing was changed: check --data-dir, and that its volume is mounted. To start a \
+               new member on purpose, name an empty --wal-dir";
+    let why = format!("{what}, but {} has no member", data_dir.display());
+    Err(Kind::STORE.report(what, fix).because(why))
+}
+
+fn refusal(member_dir: &Path) -> Report {
+    let shown = member_dir.display();
+    if !member_dir.join(DATABASE).exists() {
+        let what = format!("{shown} holds the WAL of stock etcd, but no {DATABASE}");
+        return Kind::STORE.report(what, "nothing was changed: check that its volumes are mounted");
+    }
+    let what = format!("{shown} holds data of stock etcd");
+    let fix = "nothing was changed: `kat-agent etcd` takes it over, with the flags of that etcd";
+    Kind::STORE.report(what, fix)
+}
+
+/// Reports that stock etcd has run in a directory of kat that had no marker.
+fn both_stores(member_dir: &Path) -> Report {
+    let aside = member_dir.with_file_name("stock-etcd");
+    let parts = [SNAP, WAL].map(|name| member_dir.join(name));
+    let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
+    let (parts, target, aside) = (parts.join(" "), quoted(&aside.join(MEMBER)), quoted(&aside));
+    let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
+    let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
+               files were copied here. The keys from before are intact in kat's store";
+    let fix = format!(
+        "nothing was changed. To get the keys back, stop stock etcd, move its files aside, and \
+         start kat again:\n\
+         mkdir -p {target} && mv {parts} {target}\n\
+         keys that only stock etcd has stay in those files: it serves them with --data-dir {aside}"
+    );
+    Kind::STORE.report(what, fix).because(why)
+}

@@ -1,0 +1,33 @@
+//! Announces the release of the stock members to the kat members of a compatible cluster.
+//!
+//! Releases of etcd give some entries different results, and kat follows the one beside it
+//! (`store/stock/releases.rs`). The cluster version does not do: it has no patch number, and it
+//! stays behind while a kat member leads. Any kat member announces, because stock etcd may lead.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use kat_core::replica::Replica;
+use kat_wire::api::Transport;
+
+/// How often the releases of the connected members are looked at. That sends no request.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// The pause after an announcement. In a partition, two members may see different releases.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Announces each release that changes the rules, until the migration is finished.
+pub(super) async fn run(replica: Replica, peers: Transport) {
+    while replica.reader().is_compatible() {
+        let release = peers.oldest_stock_release();
+        if (release.is_some() || peers.all_run_kat()) && !replica.reader().follows(release) {
+            if replica.announce_release(release).await.is_ok() {
+                let release = release.map_or_else(|| "newest".to_owned(), |it| it.to_string());
+                let event = "migration_release";
+                tracing::info!(event, release, "applying entries as this release of etcd does");
+            }
+            sleep(PAUSE).await;
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}

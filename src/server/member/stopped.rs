@@ -1,0 +1,255 @@
+//! [`StoppedMember`]: the store of a member that no process runs, to read.
+//!
+//! The storage engine writes files when it opens a store, and the operator may want to see the
+//! data directory exactly as it is: before a recovery, or because it is damaged. So the member
+//! is opened in a temporary directory. There, the large files are links, which the engine never
+//! writes to, and the others are copies: the end of the raft log, and lists of files.
+//! If the directory has too little space for what the engine writes, one in memory is used.
+//!
+//! - Nothing below the data directory changes, and its lock is not held.
+//! - What opens here also opens when the node starts: it is the same code.
+
+use std::env;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::panic::{self, AssertUnwindSafe};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+
+use tempfile::TempDir;
+
+use super::data_dir::{LOG, MEMBER, STATE};
+use super::lock::Lock;
+use super::member::{check_files, engines, unusable};
+use crate::errors::{Kind, Report, damage, damaged, disk};
+use kat_core::engine::Damage;
+use kat_core::engine::segments::SEALED;
+use kat_core::replica::{
+    Engines, Identity, LOADER, Options, Stopped, last_log_entry, read_stopped,
+};
+use kat_core::store::Reader;
+use kat_proto::ids::{LogIndex, Term};
+
+/// The extension of RocksDB's tables. Like sealed segments, they never change.
+const TABLE: &str = "sst";
+/// The beginning of the names of files that say what the engine did, and hold no data.
+const ENGINE_LOG: &str = "LOG";
+/// A directory in memory, for copies that the temporary directory does not take.
+const IN_MEMORY: &str = "/dev/shm";
+
+/// The store of a member that no process runs.
+pub struct StoppedMember {
+    /// The store, with every write in the raft log that may have been acknowledged.
+    pub reader: Reader,
+    /// The ids of the cluster and the member.
+    pub identity: Identity,
+    /// The last entry of the raft log, which may not be committed, and its term.
+    pub last: (LogIndex, Term),
+    /// The term that the member is in: it may have voted in a later one than that of the entry.
+    pub term: Term,
+    /// Removed after the store is closed: fields are dropped in their order.
+    _copy: TempDir,
+}
+
+impl StoppedMember {
+    /// Reads the member of a data directory. This blocks, and takes as long as the start of the
+    /// node.
+    pub fn open(data_dir: &Path, options: &Options) -> Result<StoppedMember, Report> {
+        Lock::check_free(data_dir)?;
+        let place = data_dir.join(MEMBER);
+        check_files(&place)?;
+        let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+        let temporary = env::temp_dir();
+        let read = read_in(&temporary, &place, options).or_else(|first| {
+            if first.is_damage() {
+                return Err(first);
+            }
+            let again = read_in(Path::new(IN_MEMORY), &place, options);
+            again.map_err(|second| if second.is_damage() { second } else { first })
+        });
+        // Nothing is written to the disk of the member, so that one is not full.
+        let read = read.map_err(|why| if why.is_full() { no_room(&temporary) } else { why });
+        // A node that has started meanwhile may have changed files while they were read.
+        Lock::check_free(data_dir).and(read)
+    }
+}
+
+/// Works on a copy of the engines of a member, in which nothing is applied. This blocks. The caller
+/// holds the lock of the directory.
+pub fn with_engines<T>(
+    data_dir: &Path,
+    work: impl FnOnce(&Engines) -> Result<T, Report>,
+) -> Result<T, Report> {
+    let place = data_dir.join(MEMBER);
+    check_files(&place)?;
+    let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+    let copy =
+        copy_anywhere(&place, &[LOG, STATE]).map_err(|why| disk("copy files of", &place, &why))?;
+    let done = catch(|| work(&engines(copy.path())?));
+    let done = done.unwrap_or_else(|why| Err(damage(&Damage::Io(why))));
+    done.map_err(|report| about(report, copy.path(), &place))
+}
+
+/// Reads a member in a temporary directory below another one.
+fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMember, Report> {
+    let copy = copy_to(parent, place, &[LOG, STATE]);
+    let copy = copy.map_err(|why| disk("copy files of", place, &why))?;
+    let path = copy.path().to_owned();
+    let read = catch(|| read(copy, options)).unwrap_or_else(|why| Err(damage(&Damage::Io(why))));
+    read.map_err(|report| about(report, &path, place))
+}
+
+/// Reports that the engine cannot write its temporary files.
+fn no_room(temporary: &Path) -> Report {
+    let what = format!("{} has too little space to read the store", temporary.display());
+    let fix = "free space there, or set TMPDIR to a directory on another file system";
+    Kind::NO_SPACE.report(what, fix).because("the storage engine writes temporary files there")
+}
+
+fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
+    let engines = engines(copy.path())?;
+    let last = last_log_entry(&*engines.log).map_err(damaged)?;
+    let Stopped { reader, identity, term } =
+        read_stopped(&engines, &options.store).map_err(|why| unusable(copy.path(), &why))?;
+    drop(engines);
+    Ok(StoppedMember { reader, identity, last, term, _copy: copy })
+}
+
+/// Returns the text of a panic as an error. The engine panics when it reads damaged data, which
+/// must end a node, but not a command that looks for the damage.
+pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    let hook = Arc::new(panic::take_hook());
+    let (here, of_others) = (thread::current().id(), Arc::clone(&hook));
+    panic::set_hook(Box::new(move |panic| {
+        let current = thread::current();
+        if current.id() != here && current.name() != Some(LOADER) {
+            of_others(panic);
+        }
+    }));
+    let done = panic::catch_unwind(AssertUnwindSafe(work));
+    panic::set_hook(Box::new(move |panic| hook(panic)));
+    done.map_err(|payload| match payload.downcast::<String>() {
+        Ok(text) => *text,
+        Err(_) => "the storage engine failed".to_owned(),
+    })
+}
+
+/// Names the member's own files in an error, and not the copies.
+fn about(report: Report, copy: &Path, place: &Path) -> Report {
+    let (copy, place) = (copy.display().to_string(), place.display().to_string());
+    let why = report.why.map(|why| why.replace(&copy, &place));
+    Report { what: report.what.replace(&copy, &place), why, ..report }
+}
+
+/// Does the same as [`copy_to`] in any directory: a container may have no temporary one.
+pub(super) fn copy_anywhere(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+    copy_to(&env::temp_dir(), place, engines)
+        .or_else(|_| copy_to(Path::new(IN_MEMORY), place, engines))
+}
+
+/// Makes a directory with links to the tables of some engines of a member, and copies of their
+/// other files. What stock etcd has left beside them may be large, and is not needed.
+fn copy_to(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+    let copy = tempfile::Builder::new()
+        .prefix("kat-agent-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(parent)?;
+    for engine in fs::read_dir(place)? {
+        let engine = engine?;
+        let name = engine.file_name().to_string_lossy().into_owned();
+        let kind = name.split_once('.').map_or(&*name, |(kind, _generation)| kind);
+        if !engines.contains(&kind) || kind == LOG && name != LOG || !engine.path().is_dir() {
+            continue;
+        }
+        let target = copy.path().join(engine.file_name());
+        fs::create_dir(&target)?;
+        for file in fs::read_dir(engine.path())? {
+            let file = file?;
+            let (path, target) = (file.path(), target.join(file.file_name()));
+            if file.file_name().to_string_lossy().starts_with(ENGINE_LOG) || !path.is_file() {
+                continue;
+            }
+            match path.extension().is_some_and(|end| end == TABLE || end == SEALED) {
+                true => symlink(&path, &target)?,
+                false => fs::copy(&path, &target).map(|_| ())?,
+            }
+        }
+    }
+    Ok(copy)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::BTreeMap;
+    use std::path::PathBuf;
+
+    use super::super::member::create;
+    use super::super::origin::Origin;
+    use super::*;
+    use kat_core::replica::{Retention, Timings};
+    use kat_core::store;
+
+    pub(in super::super) fn options() -> Options {
+        let second = std::time::Duration::from_secs(1);
+        Options {
+            timings: Timings { heartbeat: second, election_ticks: 10, request_timeout: second },
+            request_bytes_max: 1 << 20,
+            store: store::Options::default(),
+            slow_apply: second,
+            compaction_pause: None,
+            election_ticks_exact: None,
+            advances_election: false,
+            force_new_cluster: false,
+            retention: Retention::default(),
+        }
+    }
+
+    /// All files below a directory, with what they hold.
+    fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let below = entries.flat_map(|path| match path.is_dir() {
+            true => contents(&path),
+            false => BTreeMap::from([(path.clone(), fs::read(&path).unwrap())]),
+        });
+        below.collect()
+    }
+
+    #[test]
+    fn reading_a_stopped_member_changes_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let origin = Origin::alone("a", vec!["http://a:1".into()], "t");
+        create(folder.path(), &origin).unwrap();
+        // Left by stock etcd, whose store was taken over.
+        let imported = folder.path().join("member/snap.imported");
+        fs::create_dir(&imported).unwrap();
+        fs::write(imported.join("db"), "large").unwrap();
+        let before = contents(folder.path());
+        let member = StoppedMember::open(folder.path(), &options()).unwrap();
+        assert_eq!(member.last, (LogIndex(1), Term(1)));
+        assert_eq!(member.reader.revision(), 1);
+        assert_eq!(member.reader.members()[0].id, origin.identity.member.0);
+        let copy = member._copy.path().to_owned();
+        assert!(copy.join("log").exists() && !copy.join("snap.imported").exists());
+        drop(member);
+        assert!(!copy.exists());
+        assert_eq!(contents(folder.path()), before);
+    }
+
+    #[test]
+    fn damaged_data_is_an_error_that_names_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+        let files = contents(&folder.path().join("member/state"));
+        let table = files.keys().find(|path| path.extension().is_some_and(|end| end == TABLE));
+        let (table, bytes) = files.get_key_value(table.unwrap()).unwrap();
+        let damaged: Vec<_> = bytes.iter().map(|byte| byte ^ 1).collect();
+        fs::write(table, &damaged).unwrap();
+        let report = StoppedMember::open(folder.path(), &options()).err().unwrap();
+        assert_eq!(report.exit, 11, "{report}");
+        let place = folder.path().canonicalize().unwrap().display().to_string();
+        assert!(report.to_string().contains(&place), "{report}");
+        assert_eq!(fs::read(table).unwrap(), damaged);
+    }
+}

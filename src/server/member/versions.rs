@@ -1,0 +1,133 @@
+//! The cluster version, which all members agree on: the oldest version among them.
+//!
+//! The raft leader asks the other members for their versions, as often as in etcd. During a
+//! downgrade the cluster version is the previous one, until the operator cancels the
+//! downgrade or older servers take over.
+//!
+//! A new cluster gets the oldest version of the members that answer. A member that does not
+//! answer can only raise it later, which it never has to: it has this version or a newer one,
+//! or it is refused. etcd begins with 3.0.0 in this case.
+//!
+//! A compatible cluster keeps its version until the migration is finished: stock etcd crashes on
+//! one above its own.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+
+use kat_core::replica::{Failure, Replica, Unavailable};
+use kat_core::store::{Caller, FORMAT, Request};
+use kat_proto::kat::log::ClusterVersion;
+use kat_wire::api::{Transport, Version};
+
+/// How often the raft leader checks the version.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+/// How long a member has to answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+/// Checks the version periodically. It never returns.
+pub(crate) async fn run(replica: Replica, peers: Transport) {
+    let mut ticks = interval_at(Instant::now() + CHECK_EVERY, CHECK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        if replica.status().is_leader
+            && let Err(why) = update(&replica, &peers).await
+        {
+            tracing::warn!(%why, "cannot update the cluster version");
+        }
+    }
+}
+
+/// Proposes the version and the format of the store, unless the cluster has them already.
+pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), Failure> {
+    let reader = replica.reader();
+    if reader.is_compatible() && reader.cluster_version().is_some() {
+        return Ok(());
+    }
+    let others = others(replica, peers).await;
+    if reader.is_compatible() && others.iter().any(Option::is_none) {
+        return Err(Unavailable::TimedOut.into());
+    }
+    let parsed = |version: Option<String>| version.and_then(|version| Version::parse(&version));
+    let (now, target) = (parsed(reader.cluster_version()), parsed(reader.downgrade()));
+    let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
+    let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
+    let format = newer_format(reader.format(), FORMAT, &formats);
+    let Some(version) = decide(now, target, &versions).or(now.filter(|_| format.is_some())) else {
+        return Ok(());
+    };
+    let (version, format) = (version.to_string(), format.unwrap_or_default());
+    tracing::info!(version, format, "updating cluster version");
+    let writer = env!("CARGO_PKG_VERSION").to_owned();
+    let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
+    replica.propose(&Caller::default(), request).await.map(|_| ())
+}
+
+/// The versions of the other members, and the newest formats that they know; `None` for those
+/// that do not answer.
+async fn others(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
+    let own = replica.identity().member.0;
+    let members = replica.reader().members().into_iter().filter(|member| member.id != own);
+    let ask = async |urls: Vec<String>| {
+        let answer = timeout(ANSWER_WITHIN, peers.version(&urls)).await.ok()?.ok()?;
+        let format = answer.format.or(replica.reader().is_compatible().then_some(0))?;
+        Some((Version::parse(&answer.server)?, format))
+    };
+    join_all(members.map(|member| ask(member.peer_ur_ls))).await
+}
+
+/// The format that the store gets, if all members know a newer one than it has. Until then,
+/// each of them can still be put back to its previous version.
+fn newer_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
+    let known = others.iter().try_fold(own, |least, other| Some(least.min((*other)?)))?;
+    Some(known).filter(|known| *known > now)
+}
+
+/// The next version of a cluster; `None` if it stays as it is.
+fn decide(
+    now: Option<Version>,
+    downgrade: Option<Version>,
+    others: &[Option<Version>],
+) -> Option<Version> {
+    let oldest = others.iter().flatten().copied().fold(Version::OWN, Version::min);
+    let Some(now) = now else { return Some(oldest) };
+    if downgrade.is_some() {
+        return downgrade.filter(|target| *target != now);
+    }
+    Some(oldest).filter(|oldest| *oldest > now && others.iter().all(Option::is_some))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_is_that_of_the_oldest_member() {
+        let (own, old) = (Version::OWN, Version::OWN.before());
+        assert_eq!(decide(None, None, &[]), Some(own));
+        assert_eq!(decide(None, None, &[Some(own), old]), old);
+        assert_eq!(decide(None, None, &[Some(own), None]), Some(own));
+        assert_eq!(decide(old, None, &[Some(own), None]), None, "one does not answer");
+        assert_eq!(decide(old, None, &[Some(own), Some(own)]), Some(own));
+        assert_eq!(decide(Some(own), None, &[old]), None, "it never falls by itself");
+    }
+
+    #[test]
+    fn the_format_rises_when_all_members_know_it() {
+        assert_eq!(newer_format(1, 2, &[]), Some(2));
+        assert_eq!(newer_format(1, 3, &[Some(2), Some(3)]), Some(2));
+        assert_eq!(newer_format(1, 2, &[Some(2), Some(1)]), None, "one is not upgraded");
+        assert_eq!(newer_format(1, 2, &[Some(2), None]), None, "one does not answer");
+        assert_eq!(newer_format(2, 2, &[Some(2)]), None);
+    }
+
+    #[test]
+    fn a_downgrade_lowers_the_version_until_it_is_cancelled() {
+        let (own, old) = (Some(Version::OWN), Version::OWN.before());
+        assert_eq!(decide(own, old, &[own]), old);
+        assert_eq!(decide(old, old, &[own]), None);
+        assert_eq!(decide(old, None, &[own]), own);
+    }
+}

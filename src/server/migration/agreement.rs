@@ -1,0 +1,81 @@
+//! Compares members, leases and users with the other members of a compatible cluster, and keeps
+//! the roles in the lists of stock members right.
+//!
+//! A difference is reported, and prevents `migrate finish`. It raises no alarm: clusters of etcd
+//! have served for years with a leftover lease or member, and the alarm would stop their writes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use kat_core::replica::Replica;
+use kat_proto::ids::MemberId;
+use kat_wire::transport::Transport;
+
+/// How often the members are compared, and how soon again after a difference or without an answer.
+const COMPARE_EVERY: Duration = Duration::from_secs(600);
+const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
+/// The time for the members to settle, after a start or a change of members.
+const SETTLE_FOR: Duration = Duration::from_secs(1);
+/// How often the roles are looked at here, and at stock members while there is a learner.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+const ASK_EVERY: Duration = Duration::from_secs(10);
+
+/// Does both. It never returns.
+pub(super) async fn watch(replica: &Replica, peers: &Transport) {
+    tokio::join!(compare(replica, peers), keep_roles(replica, peers));
+}
+
+async fn compare(replica: &Replica, peers: &Transport) {
+    let (own, mut differing) = (replica.identity().member.0, BTreeSet::new());
+    loop {
+        sleep(SETTLE_FOR).await;
+        let members = replica.reader().members();
+        let others: Vec<_> = members.iter().filter(|member| member.id != own).collect();
+        let answers = join_all(others.iter().map(|member| peers.compare_state(member))).await;
+        differing.retain(|id| others.iter().any(|member| member.id == *id));
+        let compared = answers.iter().flatten().count();
+        for (member, answer) in others.iter().zip(answers) {
+            match answer {
+                Ok(None) => drop(differing.remove(&member.id)),
+                Ok(Some(why)) => {
+                    differing.insert(member.id);
+                    let (event, member) = ("migration_diverged", MemberId(member.id).to_string());
+                    tracing::error!(event, member, "another member differs from this one in {why}");
+                }
+                Err(why) => tracing::debug!(why = why.message(), "a member cannot be compared"),
+            }
+        }
+        peers.set_differing_members(differing.len());
+        let is_equal = differing.is_empty() && compared > 0;
+        if is_equal {
+            let text = "no difference in members, leases and users was found";
+            tracing::info!(event = "migration_state_equal", members = compared, "{text}");
+        }
+        let pause = if is_equal || others.is_empty() { COMPARE_EVERY } else { COMPARE_AGAIN_AFTER };
+        timeout(pause, replica.members_changed(&members)).await.ok();
+    }
+}
+
+async fn keep_roles(replica: &Replica, peers: &Transport) {
+    let (reader, mut examined, mut next_question) = (replica.reader(), Vec::new(), Instant::now());
+    loop {
+        let (members, mislisted) = (reader.members(), reader.mislisted_members());
+        let is_open = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
+        let is_new = mislisted.iter().any(|id| !examined.contains(id));
+        if is_open && (is_new || Instant::now() >= next_question) {
+            next_question = Instant::now() + ASK_EVERY;
+            if let Err(why) = peers.correct_roles().await {
+                tracing::debug!(why = why.message(), "the roles cannot be corrected yet");
+            }
+        }
+        examined = reader.mislisted_members();
+        examined.retain(|id| mislisted.contains(id));
+        if matches!(timeout(POLL_EVERY, replica.members_changed(&members)).await, Ok(None)) {
+            // The member is stopping.
+            sleep(POLL_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! `kat-agent migrate back`: converts the directory of a stopped member into one of stock etcd.
+//!
+//! The file `back` exists from before the first change until after the last. Only while it does
+//! may either set of files be discarded: etcd's before `snap` is exchanged, and kat's after that.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use super::files::{
+    Files, GOING_BACK, MARGIN_BYTES, NEW_SNAP, QUOTA, WAL_DIR, remove, require_space, sync,
+};
+use super::quota::{self, Excess};
+use super::takeover;
+use crate::errors::{Failure, Kind, Report, damaged, disk};
+use crate::member::{
+    DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files,
+    with_engines,
+};
+use kat_core::replica::Identity;
+use kat_core::replica::stock::{Leaving, NoWayBack};
+use kat_proto::ids::LogIndex;
+
+/// The name of the first file of a WAL: its sequence number, and the index that it begins with.
+const WAL_FILE: &str = "0000000000000000-0000000000000000.wal";
+
+/// etcd preallocates two WAL files when it starts.
+const PREALLOCATED_BYTES: u64 = 128 << 20;
+
+/// A member that was given back to etcd.
+#[derive(Debug)]
+pub struct Returned {
+    pub(crate) identity: Identity,
+    pub(crate) cluster_version: Option<String>,
+    /// The last entry in the database; the WAL has all later ones.
+    pub(crate) applied: LogIndex,
+    pub(crate) wal_dir: PathBuf,
+    /// The size of the database, if etcd needs a larger quota for it.
+    pub(crate) excess: Option<Excess>,
+}
+
+/// Gives a data directory back to etcd; `None` if it was etcd's already. This blocks.
+pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Returned>, Failure> {
+    refuse_node(data_dir).map_err(|_node| no_way_back(&NoWayBack::Finished))?;
+    let mut files = Files::new(data_dir, wal_dir);
+    if files.belongs_to_etcd() && !files.has(GOING_BACK) {
+        return Ok(None);
+    }
+    if !files.has(LOG) && !files.has(GOING_BACK) {
+        let what = format!("{} holds no member", data_dir.display());
+        return Err(Kind::NO_CLUSTER.report(what, "name etcd's --data-dir").into());
+    }
+    let lock = Lock::hold(data_dir)?;
+    files.refuse_diverged()?;
+    if let Some(known) = files.read_path(WAL_DIR).filter(|_| wal_dir.is_none()) {
+        if !known.parent().is_some_and(Path::is_dir) {
+            let what = format!("the member's --wal-dir is {}, which is not here", known.display());
+            return Err(Report::usage(what, "name its path on this machine with --wal-dir").into());
+        }
+        files.wal_dir = known;
+    }
+    resume(&files)?;
+    takeover::complete(&files)?;
+    let mut returned = None;
+    // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
+    if !files.has(DATABASE) || files.has(LOG) {
+        let converted = with_engines(data_dir, |engines| {
+            convert(&files, &Leaving::new(engines).map_err(|why| no_way_back(&why))?)
+        });
+        // This discards etcd's files after a failure, and kat's after a success.
+        let resumed = resume(&files);
+        returned = Some(converted?);
+        resumed?;
+    }
+    // etcd warns of files that it does not know.
+    remove(&data_dir.join(LOCK))?;
+    drop(lock);
+    Ok(returned)
+}
+
+/// Writes etcd's files, and commits them.
+fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
+    let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
+    if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
+        let what = format!("{} holds the WAL of another member", wal_dir.display());
+        return Err(Report::usage(what, "nothing was changed: check --wal-dir"));
+    }
+    let (store_bytes, log_bytes) = member.bytes();
+    let (database, wal) = (store_bytes + store_bytes / 4, log_bytes + PREALLOCATED_BYTES);
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    match device(wal_dir).is_some_and(|it| Some(it) != device(member_dir)) {
+        true => require_space(wal_dir, wal)?,
+        // The preallocated files fit where kat's were.
+        false => require_space(member_dir, database + log_bytes + MARGIN_BYTES)?,
+    }
+    require_space(member_dir, database + MARGIN_BYTES)?;
+    let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
+    files.write(GOING_BACK, absolute.as_os_str().as_bytes())?;
+    let (owner, snap) = (Owner::of(member_dir)?, files.path(NEW_SNAP));
+    let (index, term) = member.position();
+    owner.create_directory(&snap)?;
+    owner.create_file(&snap.join("db"), |file| Ok(member.write_database(file)?))?;
+    let database = snap.join("db").metadata().map_or(0, |metadata| metadata.len());
+    let excess = quota::check(files, database + log_bytes);
+    if let Some(bytes) = member.snap() {
+        let name = format!("{:016x}-{:016x}.snap", term.0, index.0);
+        owner.create_file(&snap.join(name), |file| Ok(file.write_all(&bytes)?))?;
+    }
+    owner.create_directory(wal_dir)?;
+    owner.create_file(&wal_dir.join(WAL_FILE), |file| member.write_wal(file))?;
+    marker::exchange_for(member_dir, NEW_SNAP).map_err(|why| disk("rename", &snap, &why))?;
+    let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
+    Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
+}
+
+/// Completes a way back that is committed, and discards one that is not.
+pub(super) fn resume(files: &Files) -> Result<(), Report> {
+    if !files.has(GOING_BACK) {
+        return Ok(());
+    }
+    if files.has(DATABASE) {
+        let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
+        let mut stores =
+            entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));
+        stores.try_for_each(|store| remove(&store.path()))?;
+        remove(&files.path(LOG))?;
+        [WAL_DIR, QUOTA, REVISION_TIMES].iter().try_for_each(|name| remove(&files.path(name)))?;
+        files.remove_old()?;
+    } else {
+        // The command may have seen the directory under another path than the member does.
+        let written = files.read_path(GOING_BACK);
+        for wal_dir in written.iter().flat_map(|it| [it, &files.wal_dir]).filter(|it| it.is_dir()) {
+            remove(&wal_dir.join(WAL_FILE))?;
+            sync(wal_dir)?;
+        }
+        fs::remove_dir(files.path(WAL)).ok();
+        marker::ensure(&files.member_dir);
+    }
+    remove(&files.path(NEW_SNAP))?;
+    sync(&files.member_dir)?;
+    remove(&files.path(GOING_BACK))?;
+    sync(&files.member_dir)
+}
+
+/// The user and the group of the data directory. etcd must be able to write the files that root
+/// has created.
+struct Owner(u32, u32);
+
+impl Owner {
+    fn of(path: &Path) -> Result<Owner, Report> {
+        let metadata = path.metadata().map_err(|why| disk("read", path, &why))?;
+        Ok(Owner(metadata.uid(), metadata.gid()))
+    }
+
+    fn create_directory(&self, path: &Path) -> Result<(), Report> {
+        if path.is_dir() {
+            return Ok(());
+        }
+        let created = DirBuilder::new().mode(0o700).create(path);
+        created.map_err(|why| disk("create", path, &why))?;
+        self.complete(path)
+    }
+
+    fn create_file(
+        &self,
+        path: &Path,
+        fill: impl FnOnce(&mut BufWriter<File>) -> Result<(), NoWayBack>,
+    ) -> Result<(), Report> {
+        let write = || {
+            let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+            let mut file = BufWriter::with_capacity(1 << 20, file);
+            fill(&mut file)?;
+            Ok(file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?)
+        };
+        write().map_err(|why| match why {
+            NoWayBack::Io(why) => disk("write", path, &why),
+            other => no_way_back(&other),
+        })?;
+        self.complete(path)
+    }
+
+    /// Sets the owner of a new file, and makes its name durable.
+    fn complete(&self, path: &Path) -> Result<(), Report> {
+        let Owner(user, group) = *self;
+        if Owner::of(path)?.0 != user {
+            let changed = chown(path, Some(user), Some(group));
+            changed.map_err(|why| disk("set the owner of", path, &why))?;
+        }
+        sync(path.parent().filter(|it| it.is_dir()).unwrap_or(Path::new(".")))
+    }
+}
+
+fn no_way_back(why: &NoWayBack) -> Report {
+    let fix = match why {
+        NoWayBack::Finished => {
+            "nothing was changed. To move the keys to stock etcd, of the version that the cluster \
+             came from or a newer one: `etcdctl snapshot save`, and `etcdutl snapshot restore` for \
+             each member"
+        }
+        NoWayBack::Finishing => {
+            "nothing was changed: start kat on the member again. If `migrate finish` has failed, \
+             repeat it: it finishes, or lists the members that can still go back. Until it has \
+             finished, a new member with stock etcd can take the place of this one"
+        }
+        NoWayBack::Misread(_) => {
+            "nothing was changed: start the member with its cluster, so that it applies the \
+             entry, stop it with SIGTERM, and try again"
+        }
+        NoWayBack::Damaged(_) | NoWayBack::Io(_) => return damaged(why),
+    };
+    Kind::NO_WAY_BACK.report("this member has no way back to etcd", fix).because(why)
+}

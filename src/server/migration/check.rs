@@ -1,0 +1,77 @@
+//! `kat-agent migrate check`: reads everything that a takeover reads, and changes nothing.
+
+use std::path::Path;
+
+use super::files::{Files, free_bytes, require_space};
+use super::others::{self, TlsFiles};
+use super::plan::{Plan, seconds};
+use crate::errors::{Failure, Kind, Report};
+use crate::member::{LOG, catch, transport};
+use kat_core::replica::Identity;
+use kat_core::store::stock::Limits;
+use kat_proto::ids::MemberId;
+use kat_wire::transport::Program;
+
+/// A directory that kat can take over.
+#[derive(Debug)]
+pub struct Checked {
+    pub(crate) identity: Identity,
+    pub(crate) cluster_version: Option<String>,
+    /// The revision of the database. The WAL may have later writes.
+    pub(crate) revision: i64,
+    /// The free space that the takeover needs, and that there is.
+    pub(crate) disk_bytes: u64,
+    pub(crate) free_bytes: u64,
+    /// An estimate of the time until the first read.
+    pub(crate) seconds: u64,
+    /// The other members: id, name, and program if they have answered.
+    pub(crate) others: Vec<(MemberId, String, Option<String>)>,
+}
+
+/// Checks the directory of a stopped etcd, and asks the other members. This blocks.
+pub async fn check(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    tls: &TlsFiles,
+) -> Result<Checked, Failure> {
+    // The flag of the member is not known here, and only the list of other members depends on it.
+    let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
+    let Some(plan) = reading(|| Plan::read(data_dir, wal_dir, limits))? else {
+        let (what, fix) = match Files::new(data_dir, wal_dir).has(LOG) {
+            true => ("belongs to kat already", "there is nothing to take over"),
+            false => {
+                ("holds no database of etcd", "name etcd's --data-dir, which contains member/")
+            }
+        };
+        return Err(Kind::TAKEOVER.report(format!("{} {what}", data_dir.display()), fix).into());
+    };
+    // Without files, members with TLS are reported as not answering.
+    let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
+    let others = others::ask(&plan, &transport(tls.transpose()?, None)?).await?;
+    let (imported, row_bytes) = reading(|| plan.measure())?;
+    let (disk_bytes, member_dir) = (plan.space(row_bytes), &plan.files.member_dir);
+    require_space(member_dir, disk_bytes)?;
+    let name = |program| match program {
+        Program::Stock(version) => format!("etcd {version}"),
+        Program::Compatible | Program::Finished => "kat".to_owned(),
+    };
+    let others =
+        others.into_iter().map(|(it, program)| (MemberId(it.id), it.name, program.map(name)));
+    Ok(Checked {
+        identity: plan.takeover.identity(),
+        cluster_version: plan.takeover.cluster_version().cloned(),
+        revision: imported.revision,
+        disk_bytes,
+        free_bytes: free_bytes(member_dir),
+        seconds: seconds(row_bytes + plan.takeover.log_bytes(), imported.versions),
+        others: others.collect(),
+    })
+}
+
+/// Reports a panic in a reader of etcd's files as an error: they may be damaged in any way.
+fn reading<T>(work: impl FnOnce() -> Result<T, Report>) -> Result<T, Report> {
+    catch(work).unwrap_or_else(|why| {
+        let fix = "nothing was changed: check that etcd itself starts on this directory";
+        Err(Kind::TAKEOVER.report("cannot read the files of etcd", fix).because(why))
+    })
+}

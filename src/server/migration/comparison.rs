@@ -1,0 +1,270 @@
+//! Compares the store of a compatible member with those of the others, and logs the phase.
+//!
+//! Two programs apply the same log here, so HashKV is compared without being asked for: at the
+//! start, after each compaction, whose hash costs nothing, and every ten minutes. Hashes are
+//! comparable if their compact revisions are equal. HashKV covers only keys; `agreement.rs`
+//! compares the rest.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::files::{DIVERGED, Files, QUOTA, WAL_DIR, diverged, remove};
+use super::{agreement, quota};
+use crate::errors::Report;
+use crate::member::{cannot_catch_up, raise_corrupt};
+use kat_core::replica::Replica;
+use kat_core::store::Hashed;
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::ids::MemberId;
+use kat_wire::net::blocking::run_blocking;
+use kat_wire::transport::{Transport, check_stock_version};
+
+/// How often the phase and the compactions are looked at.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How often the whole store is compared, and how soon again if no member could be compared.
+const COMPARE_EVERY: Duration = Duration::from_secs(600);
+const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
+/// How often a member is asked for one hash, and the pause between: it may lag, or still compact.
+const ATTEMPTS_MAX: usize = 4;
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// How often the operator is reminded that the migration can be finished.
+const REMIND_EVERY: Duration = Duration::from_secs(3600);
+
+/// Watches a member until its migration is finished, and then removes etcd's old files. It returns
+/// only if the member must stop: it has diverged, or is a learner that cannot catch up.
+pub(crate) async fn supervise(
+    replica: &Replica,
+    peers: &Transport,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Report {
+    tokio::select! {
+        report = cannot_catch_up(peers) => report,
+        report = follow_phase(replica, peers, data_dir, wal_dir) => report,
+    }
+}
+
+async fn follow_phase(
+    replica: &Replica,
+    peers: &Transport,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Report {
+    let (files, event) = (Files::new(data_dir, wal_dir), "migration_phase");
+    if replica.reader().is_compatible() {
+        let text = "the cluster is compatible: members may run stock etcd, and go back to it";
+        tracing::info!(event, phase = "compatible", "{text}");
+        tokio::select! {
+            why = compare(replica, peers) => {
+                tracing::error!(event = "migration_diverged", why, "this member has diverged");
+                let marked = files.write(DIVERGED, format!("{why}\n").as_bytes());
+                return marked.err().unwrap_or_else(|| diverged(&why));
+            }
+            () = agreement::watch(replica, peers) => {}
+            () = quota::watch(replica, &files) => {}
+            () = await_finish(replica, peers) => {}
+        }
+        peers.set_differing_members(0);
+        tracing::info!(event, phase = "finished", "the migration from etcd is finished");
+    }
+    if replica.is_way_back_closed() {
+        let removing = run_blocking(move || {
+            files.remove_old()?;
+            [WAL_DIR, QUOTA].into_iter().try_for_each(|name| remove(&files.path(name)))
+        });
+        if let Ok(Err(Report { what, why, .. })) = removing.await {
+            tracing::warn!(why, "the old files of etcd stay: {what}");
+        }
+    }
+    std::future::pending().await
+}
+
+async fn await_finish(replica: &Replica, peers: &Transport) {
+    let mut next_reminder = Instant::now();
+    while replica.reader().is_compatible() {
+        if Instant::now() >= next_reminder && peers.all_run_kat() {
+            next_reminder = Instant::now() + REMIND_EVERY;
+            let cluster = replica.identity().cluster;
+            let hint = format!("kat-agent migrate finish --endpoints URL --confirm {cluster}");
+            let text = "all members run kat; writes are slower until the migration is finished";
+            tracing::info!(event = "migration_unfinished", hint, "{text}");
+        }
+        sleep(POLL_EVERY).await;
+    }
+}
+
+/// Compares until this member has diverged, and returns the difference.
+async fn compare(replica: &Replica, peers: &Transport) -> String {
+    let (mut next_scan, mut compacted) = (Instant::now(), 0);
+    loop {
+        sleep(POLL_EVERY).await;
+        if replica.reader().members().len() < 2 {
+            continue;
+        }
+        let newest = replica.reader().compaction_hashes().pop();
+        let own = match newest.filter(|hashed| hashed.revision > compacted) {
+            Some(hashed) => {
+                compacted = hashed.revision;
+                hashed
+            }
+            // A member that has just started compares what it has caught up with.
+            None if Instant::now() >= next_scan && replica.linearize().await.is_ok() => {
+                next_scan = Instant::now() + COMPARE_EVERY;
+                check_versions(replica, peers).await;
+                let reader = replica.reader().clone();
+                let Ok(Ok(hashed)) = run_blocking(move || reader.hash_kv(0)).await else {
+                    continue;
+                };
+                hashed
+            }
+            None => continue,
+        };
+        let mut hashes = ask(replica, peers, own).await;
+        if hashes.values().any(|hash| *hash != own.hash) && !has_keys(replica, own.revision).await {
+            hashes.clear();
+        }
+        if hashes.is_empty() && own.revision != compacted {
+            next_scan = Instant::now() + COMPARE_AGAIN_AFTER;
+        }
+        if let Err(why) = act(replica, peers, own, &hashes).await {
+            return why;
+        }
+    }
+}
+
+/// Tells whether any key is known to exist at a revision. Without one, a scan and a compaction
+/// give different hashes, in etcd too.
+async fn has_keys(replica: &Replica, revision: i64) -> bool {
+    let (reader, key, range_end) = (replica.reader().clone(), "\0".into(), "\0".into());
+    let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+    matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
+}
+
+/// Warns of stock members that check permissions differently. A takeover refuses those, but a new
+/// member cannot know that authentication is on, and it may be enabled later.
+async fn check_versions(replica: &Replica, peers: &Transport) {
+    for member in replica.reader().members() {
+        let id = MemberId(member.id);
+        if replica.reader().is_auth_on()
+            && peers.runs_stock(id)
+            && let Ok(versions) = peers.version(&member.peer_ur_ls).await
+            && let Err(why) = check_stock_version(&versions.server, true)
+        {
+            let (event, member) = ("migration_unsupported", id.to_string());
+            tracing::error!(event, member, why, "the stores may diverge: upgrade or swap etcd");
+        }
+    }
+}
+
+/// Returns the comparable hashes of the other members. One that differs was given twice.
+async fn ask(replica: &Replica, peers: &Transport, own: Hashed) -> BTreeMap<MemberId, u32> {
+    let identity = replica.identity();
+    let others = replica.reader().members().into_iter().filter(|it| it.id != identity.member.0);
+    let answers = join_all(others.map(async |member| {
+        let mut previous = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let answer = peers.hash_kv(identity.cluster, &member.peer_ur_ls, own.revision).await;
+            if let Some(it) = answer.ok().filter(|it| it.compact_revision == own.compact_revision)
+                && (it.hash == own.hash || previous.replace(it.hash) == Some(it.hash))
+            {
+                return Some((MemberId(member.id), it.hash));
+            }
+            sleep(ASK_AGAIN_AFTER).await;
+        }
+        None
+    }));
+    answers.await.into_iter().flatten().collect()
+}
+
+/// Logs the result of a comparison, or raises the alarm. An error means that this member stops.
+async fn act(
+    replica: &Replica,
+    peers: &Transport,
+    own: Hashed,
+    hashes: &BTreeMap<MemberId, u32>,
+) -> Result<(), String> {
+    let (revision, voters, id) =
+        (own.revision, replica.reader().voters(), replica.identity().member);
+    match judge(own.hash, hashes, &voters, |member| peers.runs_stock(member)) {
+        Verdict::Equal if hashes.is_empty() => {}
+        Verdict::Equal => {
+            peers.set_equal_revision(revision);
+            let (event, members) = ("migration_hash_equal", hashes.len());
+            tracing::info!(event, revision, members, "HashKV equals that of the other members");
+        }
+        Verdict::Diverged(hash) => {
+            let own = own.hash;
+            return Err(format!(
+                "HashKV at revision {revision} is {own}, and {hash} on stock etcd"
+            ));
+        }
+        Verdict::Differ(members) => {
+            for member in members {
+                let peer = member.to_string();
+                tracing::error!("peer-id" = peer, revision, "found different hash values");
+                // A learner may be a trial, which must not stop the cluster's writes.
+                if voters.contains(&id) {
+                    raise_corrupt(replica, member).await;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Equal,
+    /// A quorum of stock members has this other hash.
+    Diverged(u32),
+    /// These members differ from this one, and will not stop by themselves.
+    Differ(Vec<MemberId>),
+}
+
+fn judge(
+    own: u32,
+    hashes: &BTreeMap<MemberId, u32>,
+    voters: &[MemberId],
+    is_stock: impl Fn(MemberId) -> bool,
+) -> Verdict {
+    if hashes.values().all(|hash| *hash == own) {
+        return Verdict::Equal;
+    }
+    let stock = || hashes.iter().filter(|(id, _)| is_stock(**id) && voters.contains(id));
+    let is_of_quorum =
+        |hash: &u32| stock().filter(|(_, it)| *it == hash).count() > voters.len() / 2;
+    let reference = hashes.values().copied().find(is_of_quorum);
+    if let Some(hash) = reference.filter(|hash| *hash != own) {
+        return Verdict::Diverged(hash);
+    }
+    let differing = hashes.iter().filter(|(_, hash)| **hash != own).map(|(id, _)| *id);
+    Verdict::Differ(differing.filter(|id| reference.is_none() || is_stock(*id)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quorum_of_stock_members_stops_this_one() {
+        // Members 1 to 3 run stock etcd; this one is 9, and has the hash 0.
+        let check = |voters: &[u64], hashes: &[(u64, u32)], expected: Verdict| {
+            let voters: Vec<_> = voters.iter().copied().map(MemberId).collect();
+            let hashes = hashes.iter().map(|(id, hash)| (MemberId(*id), *hash)).collect();
+            assert_eq!(judge(0, &hashes, &voters, |id| id.0 <= 3), expected);
+        };
+        let differ = |ids: &[u64]| Verdict::Differ(ids.iter().copied().map(MemberId).collect());
+        check(&[1, 2, 9], &[(1, 0), (2, 0)], Verdict::Equal);
+        check(&[1, 2, 9], &[(1, 7), (2, 7)], Verdict::Diverged(7));
+        check(&[1, 2, 3], &[(1, 7), (2, 7), (3, 0)], Verdict::Diverged(7));
+        check(&[1, 2, 9], &[(1, 7), (2, 8)], differ(&[1, 2]));
+        check(&[1, 8, 9], &[(1, 7), (8, 7)], differ(&[1, 8]));
+        check(&[1, 8, 9], &[(1, 7), (2, 7), (8, 0)], differ(&[1, 2]));
+        // Member 8 runs kat, and stops by itself.
+        check(&[1, 2, 9], &[(1, 0), (2, 0), (8, 7)], differ(&[]));
+    }
+}

@@ -1,0 +1,136 @@
+//! [`Files`]: the paths that a migration uses in a data directory.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::statvfs;
+
+use crate::errors::{Kind, Report, disk};
+use crate::member::{DATABASE, IMPORT, LOG, MEMBER, WAL};
+use crate::units::size;
+use kat_core::engine::synced::{self, DEFAULT_MODE};
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+
+/// etcd's directories after the takeover, and the extension of WAL files that stay in theirs.
+pub(super) const OLD_SNAP: &str = "snap.imported";
+pub(super) const OLD_WAL: &str = "wal.imported";
+/// The new `snap` directory of the way back before the exchange, and kat's marker after it.
+pub(super) const NEW_SNAP: &str = "snap.back";
+/// The file that exists while the way back is incomplete. It holds the directory of the new WAL.
+pub(super) const GOING_BACK: &str = "back";
+/// The file that holds the `--wal-dir` of a compatible member, for the way back.
+pub(super) const WAL_DIR: &str = "wal-dir";
+/// The file that holds the quota of a compatible member in bytes, for the way back.
+pub(super) const QUOTA: &str = "quota";
+/// The file that says that the store differs from that of stock members.
+pub(super) const DIVERGED: &str = "diverged";
+
+/// The space that stays free after a conversion, for the first writes.
+pub(super) const MARGIN_BYTES: u64 = 32 << 20;
+
+/// The directories of a member.
+#[derive(Clone, Debug)]
+pub(super) struct Files {
+    pub(super) member_dir: PathBuf,
+    /// etcd's `--wal-dir`, or its default.
+    pub(super) wal_dir: PathBuf,
+}
+
+impl Files {
+    pub(super) fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Files {
+        let member_dir = data_dir.join(MEMBER);
+        let wal_dir = wal_dir.map_or_else(|| member_dir.join(WAL), Path::to_owned);
+        Files { member_dir, wal_dir }
+    }
+
+    /// Returns a path in the member's directory.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.member_dir.join(name)
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.path(name).exists()
+    }
+
+    /// Tells whether the directory is etcd's. Files of kat beside etcd's are then left from an
+    /// interrupted conversion; without the sign of one, nothing may be discarded.
+    pub(super) fn belongs_to_etcd(&self) -> bool {
+        self.has(DATABASE) && (!self.has(LOG) || self.has(IMPORT) || self.has(GOING_BACK))
+    }
+
+    /// Reads a file that holds a path.
+    pub(super) fn read_path(&self, name: &str) -> Option<PathBuf> {
+        let bytes = small_file::read(self.path(name), CONFIG_BYTES_MAX).ok()?;
+        (!bytes.is_empty()).then(|| OsString::from_vec(bytes).into())
+    }
+
+    /// Writes a small file durably.
+    pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), Report> {
+        let path = self.path(name);
+        let written = synced::write(&path, content, DEFAULT_MODE);
+        written.map_err(|why| disk("write", &path, &why))?;
+        sync(&self.member_dir)
+    }
+
+    /// Refuses a member whose store was found to differ.
+    pub(super) fn refuse_diverged(&self) -> Result<(), Report> {
+        if !self.has(DIVERGED) {
+            return Ok(());
+        }
+        let why = small_file::read_text(self.path(DIVERGED), CONFIG_BYTES_MAX);
+        Err(diverged(why.unwrap_or_default().trim()))
+    }
+
+    /// Removes the files that etcd had before the takeover.
+    pub(super) fn remove_old(&self) -> Result<(), Report> {
+        remove(&self.path(OLD_SNAP))?;
+        remove(&self.path(OLD_WAL))?;
+        for directory in [&self.wal_dir, &self.path(WAL)] {
+            let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+            let mut old = entries.filter(|it| it.file_name().to_string_lossy().ends_with(OLD_WAL));
+            old.try_for_each(|entry| remove(&entry.path()))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn diverged(why: &str) -> Report {
+    let what = "the store of this member has diverged from that of the stock members";
+    let fix = "keep this directory, and report the difference. Remove the member with `etcdctl \
+               member remove`, add it again, and start it with a new data directory";
+    Kind::DIVERGED.report(what, fix).because(why)
+}
+
+/// Removes a file or a directory, if it exists.
+pub(super) fn remove(path: &Path) -> Result<(), Report> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match removed {
+        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(disk("remove", path, &why)),
+        _ => Ok(()),
+    }
+}
+
+/// Makes the entries of a directory durable.
+pub(super) fn sync(directory: &Path) -> Result<(), Report> {
+    synced::sync_directory(directory).map_err(|why| disk("write", directory, &why))
+}
+
+/// Returns the free space of the file system of a path; some report no size, and have no limit.
+pub(super) fn free_bytes(path: &Path) -> u64 {
+    let found = statvfs(path).ok().filter(|found| found.f_blocks > 0);
+    found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Refuses a conversion that would fill the disk.
+pub(super) fn require_space(path: &Path, needed: u64) -> Result<(), Report> {
+    let free = free_bytes(path);
+    if free >= needed {
+        return Ok(());
+    }
+    let (path, needed, free) = (path.display(), size(needed), size(free));
+    let what = format!("{path} needs {needed} of free space, and has {free}");
+    Err(Kind::NO_SPACE.report(what, "nothing was changed: free space there, and try again"))
+}

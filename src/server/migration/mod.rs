@@ -1,0 +1,43 @@
+//! Migration from stock etcd: the takeover of a data directory, the way back, and the end.
+//!
+//! ```text
+//!            kat-agent etcd                  migrate finish
+//!   etcd's ──────────────────▶ compatible ──────────────────▶ finished
+//!   directory ◀──────────────
+//!             migrate back
+//! ```
+//!
+//! `member/snap` decides who owns a data directory. As a directory with a database it is etcd's.
+//! As a file it is kat's, and stock etcd refuses to start. Each direction writes the new files
+//! beside the old ones, and then exchanges `snap` in one rename. A crash before that leaves files
+//! that the next attempt discards; after it, the next start or command completes the clean-up.
+//!
+//! - `plan.rs` locks and verifies etcd's files, and `others.rs` asks the other members. Neither
+//!   changes anything; `check.rs` is the command that runs only these.
+//! - `releases.rs` refuses a member whose entries or users depend on the release of etcd.
+//! - `takeover.rs` and `back.rs` convert the directory; `files.rs` has the names of its files.
+//! - `comparison.rs` compares the keys while the cluster is compatible, and `agreement.rs` the
+//!   members, leases and users. `quota.rs` warns of a store that is too large for etcd's quota.
+//! - `finish.rs` is the client of the call that ends that phase.
+
+mod agreement;
+mod back;
+mod check;
+mod comparison;
+mod files;
+mod finish;
+mod others;
+mod plan;
+mod quota;
+mod releases;
+mod takeover;
+
+pub use back::{Returned, back};
+pub use check::{Checked, check};
+pub(super) use comparison::supervise;
+pub use finish::{Finished, Login, finish};
+pub use others::TlsFiles;
+pub(super) use others::is_compatible;
+pub(super) use plan::Plan;
+pub use quota::Excess;
+pub(super) use takeover::{remember_wal_dir, take_over};

@@ -1,0 +1,123 @@
+//! Asks the other members which program they run, before a member joins them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::plan::Plan;
+use crate::errors::{Kind, Report};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_wire::net::tls::{ClientTls, TlsOptions};
+use kat_wire::transport::{Program, Transport, check_stock_version, overwrites_role};
+
+/// How long a member has to answer. One that is being taken over itself does not.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+/// The files with which a command connects over TLS.
+#[derive(Clone, Debug, Default)]
+pub struct TlsFiles {
+    pub(crate) authority: Option<PathBuf>,
+    pub(crate) certificate: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    pub(super) fn load(&self) -> Result<ClientTls, Report> {
+        let options = TlsOptions {
+            cert_file: self.certificate.clone().unwrap_or_default(),
+            key_file: self.key.clone().unwrap_or_default(),
+            ca_file: self.authority.clone(),
+            ..TlsOptions::default()
+        };
+        ClientTls::new(&options).map_err(|why| {
+            Report::usage(format!("cannot load the TLS files: {why}"), "correct their flags")
+        })
+    }
+}
+
+/// Another member, and its program if it has answered.
+pub(super) type Other = (Member, Option<Program>);
+
+/// Asks the other members, and refuses a cluster that kat cannot be a member of.
+pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>, Report> {
+    let own = plan.takeover.identity().member.0;
+    let members = plan.takeover.members().into_iter().filter(|member| member.id != own);
+    let others = join_all(members.map(async |member| {
+        let answer = timeout(ANSWER_WITHIN, transport.version(&member.peer_ur_ls)).await;
+        (member, answer.ok().and_then(Result::ok).map(Program::from))
+    }))
+    .await;
+    for (member, program) in &others {
+        let name = format!("member {} ({})", MemberId(member.id), member.name);
+        let (why, fix) = match program {
+            Some(Program::Stock(version)) => {
+                let Err(why) = check_stock_version(version, plan.facts.is_auth_on) else {
+                    check_roles(plan, transport, member, version).await?;
+                    continue;
+                };
+                let fix = "upgrade etcd first; or stop all members, and then start kat on each";
+                (format!("{name}: {why}"), fix)
+            }
+            Some(Program::Finished) if !plan.is_restored => {
+                let fix = "this directory is outdated: start the member with the one that kat has \
+                           written; without it, remove the member and add it again";
+                (format!("{name} runs kat in a cluster that takes no members of etcd"), fix)
+            }
+            _ => continue,
+        };
+        let fix = format!("nothing was changed; {fix}");
+        return Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why));
+    }
+    Ok(others)
+}
+
+/// Refuses to join a stock member that lists a member with another role than raft gives it, unless
+/// kat can correct that. The two would decide differently on a promotion or a new learner.
+async fn check_roles(
+    plan: &Plan,
+    transport: &Transport,
+    stock: &Member,
+    version: &str,
+) -> Result<(), Report> {
+    let is_lasting = |member: &&Member| member.is_learner || !overwrites_role(version);
+    for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
+        let asking = timeout(ANSWER_WITHIN, transport.members_and_program(&stock.peer_ur_ls));
+        let Ok(Ok((list, _))) = asking.await else { continue };
+        let is_as_listed = |it: &Member| (it.id, it.is_learner) == (*id, *is_learner);
+        // A later entry may have changed its role.
+        if !list.members.iter().any(is_as_listed)
+            || plan.takeover.members().iter().any(is_as_listed)
+        {
+            continue;
+        }
+        let id = MemberId(*id);
+        let (why, fix) = match is_learner {
+            true => (
+                "a learner, but raft gives it a vote",
+                format!("run `etcdctl member promote {id}`"),
+            ),
+            false => (
+                "a voter, but raft gives it no vote",
+                format!("etcd cannot promote it: remove {id}, and add it again"),
+            ),
+        };
+        let fix = format!("nothing was changed; {fix}. Or stop all members, and start kat on each");
+        let report = Kind::TAKEOVER.report("kat cannot join the other members", fix);
+        return Err(report.because(format!("etcd lists member {id} as {why}")));
+    }
+    Ok(())
+}
+
+/// Checks the other members, and tells whether this one begins as compatible. A restore begins a
+/// cluster of kat, unless stock etcd runs on another directory of it.
+pub(crate) async fn is_compatible(plan: &Plan, transport: &Transport) -> Result<bool, Report> {
+    let others = ask(plan, transport).await?;
+    if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
+        plan.stock_release.set(release).ok();
+    }
+    let is_mixed = |(_, it): &Other| matches!(it, Some(Program::Stock(_) | Program::Compatible));
+    Ok(!plan.is_restored || others.iter().any(is_mixed))
+}

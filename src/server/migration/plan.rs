@@ -1,0 +1,306 @@
+//! [`Plan`]: the files of a stopped etcd, locked and verified. Making one changes nothing.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::io::Errno;
+
+use super::files::{Files, MARGIN_BYTES, free_bytes, require_space};
+use crate::errors::{Kind, Report, disk};
+use crate::member::{DATABASE, SNAP, WAL, wal_files};
+use crate::units::size;
+use kat_core::replica::stock::{Base, EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_base};
+use kat_core::store::Imported;
+use kat_core::store::stock::{self, Facts, Limits, Release, Review, Unreadable};
+use kat_proto::ids::{LogIndex, Term};
+use kat_proto::small_file;
+use kat_wire::net::version::Version;
+
+/// The oldest release whose directory can be taken over.
+const OLDEST: &str = "3.4";
+
+/// The advice for a member whose files are damaged.
+const REPLACE: &str = "nothing was changed. Start etcd on this directory. If it serves, keep the \
+                       member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
+                       etcd does not start and the other members have a quorum, remove this \
+                       member, and add it again with a new directory";
+
+/// The files of a stock member that can be taken over.
+pub(crate) struct Plan {
+    pub(super) files: Files,
+    /// The newest database. The takeover also holds the files of the WAL, with their locks.
+    pub(super) database: File,
+    pub(super) database_bytes: u64,
+    pub(super) facts: Facts,
+    pub(super) takeover: Takeover<File>,
+    /// Whether a restore has written the files, and etcd has not served from them.
+    pub(super) is_restored: bool,
+    /// The oldest release among the stock members that have answered.
+    pub(super) stock_release: OnceLock<Release>,
+    _locked_database: File,
+}
+
+impl Plan {
+    /// Reads a data directory; `None` if it does not belong to stock etcd. This blocks.
+    pub(crate) fn read(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        limits: Limits,
+    ) -> Result<Option<Plan>, Report> {
+        let files = Files::new(data_dir, wal_dir);
+        if !files.belongs_to_etcd() {
+            return Ok(None);
+        }
+        let locked = open(&files.path(DATABASE))?;
+        // The locks are etcd's, so it cannot start either.
+        lock(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockExclusive))?;
+        let log = read_log(&files)?;
+        let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
+        let (database, mut facts) = open_database(&files, newest.filter(|_| !is_restored))?;
+        if !is_restored {
+            facts.forget_outdated();
+        }
+        let mut needs_roster = facts.needs_roster();
+        if let Some((index, term)) = newest.filter(|_| is_restored) {
+            // The restore of 3.4 leaves the term and the members of the old cluster there.
+            needs_roster = facts.term != term;
+            if facts.index != index {
+                return Err(unfit(Unfit::Damaged("it does not belong to the database".to_owned())));
+            }
+            facts.term = term;
+        }
+        let base = find_base(&files, &log, needs_roster)?;
+        let takeover = Takeover::new(log, &mut facts, base, limits).map_err(unfit)?;
+        let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
+        let mut plan = Plan {
+            files,
+            database,
+            database_bytes,
+            facts,
+            takeover,
+            is_restored,
+            stock_release: OnceLock::new(),
+            _locked_database: locked,
+        };
+        if !is_restored {
+            plan.check_state()?;
+            let review = Review::new(&plan.database, plan.facts.cluster_version.as_ref());
+            let mut review = review.map_err(bad_database)?;
+            super::releases::check(plan.takeover.review(&mut review).map_err(unfit)?, &review)?;
+        }
+        Ok(Some(plan))
+    }
+
+    /// Refuses versions and states in which kat and etcd could apply entries differently.
+    fn check_state(&self) -> Result<(), Report> {
+        let storage = self.facts.storage.map(|(major, minor)| format!("{major}.{minor}"));
+        let is_known = |it| Version::parse(OLDEST) <= it && it <= Some(Version::OWN);
+        let mut versions = self.takeover.cluster_version().into_iter().chain(&storage);
+        // etcd sets 3.0.0 until it knows the versions of all members.
+        let unknown = versions.find(|it| *it != "3.0.0" && !is_known(Version::parse(it)));
+        let (what, fix) = if let Some(version) = unknown {
+            let fix = "kat takes over etcd 3.4 to 3.7: upgrade etcd, or install a newer kat";
+            (format!("the data of etcd {version} is not supported"), fix)
+        } else if !self.facts.alarms.is_empty() {
+            let fix = "start etcd, resolve what `etcdctl alarm list` shows, and disarm it";
+            ("the cluster has an active alarm".to_owned(), fix)
+        } else if self.facts.is_downgrading {
+            let fix = "start etcd, and complete the downgrade or run `etcdctl downgrade cancel`";
+            ("a downgrade of the cluster is in progress".to_owned(), fix)
+        } else {
+            return Ok(());
+        };
+        Err(Kind::TAKEOVER.report(what, format!("nothing was changed; {fix}")))
+    }
+
+    /// Reads the whole database as the takeover does, and returns the bytes of its rows too.
+    pub(super) fn measure(&self) -> Result<(Imported, u64), Report> {
+        stock::measure(&self.database, self.takeover.source()).map_err(bad_database)
+    }
+
+    /// Returns the free space that the takeover of rows with so many bytes needs.
+    pub(super) fn space(&self, row_bytes: u64) -> u64 {
+        // The log is written to a WAL first, and then to tables.
+        row_bytes + row_bytes / 10 + 2 * self.takeover.log_bytes() + MARGIN_BYTES
+    }
+
+    /// Refuses a takeover that does not fit.
+    pub(super) fn check_space(&self) -> Result<(), Report> {
+        let directory = &self.files.member_dir;
+        if free_bytes(directory) >= self.space(self.database_bytes) {
+            return Ok(());
+        }
+        // Much of the file may be free pages.
+        require_space(directory, self.space(self.measure()?.1))
+    }
+}
+
+fn open(path: &Path) -> Result<File, Report> {
+    File::open(path).map_err(|why| disk("read", path, &why))
+}
+
+fn lock(files: &Files, file: &File, take: fn(&File) -> Result<(), Errno>) -> Result<(), Report> {
+    match take(file) {
+        Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
+            let what = format!("etcd is running on {}", files.member_dir.display());
+            let bytes = files.path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
+            let (needed, seconds) = (size(bytes + bytes / 10 + MARGIN_BYTES), seconds(bytes, 0));
+            let why = format!(
+                "its files are locked. By the size of its database, a takeover needs up to \
+                 {needed} of disk and roughly {seconds} s"
+            );
+            Err(Kind::LOCKED.report(what, "nothing was changed: stop etcd first").because(why))
+        }
+        taken => taken.map_err(|why| disk("lock the files in", &files.member_dir, &why.into())),
+    }
+}
+
+/// Estimates the seconds from the start of a takeover to the first read, for two cores and an SSD.
+pub(super) fn seconds(row_bytes: u64, key_versions: u64) -> u64 {
+    const BYTES_PER_SECOND: u64 = 200 << 20;
+    const VERSIONS_PER_SECOND: u64 = 400_000;
+    1 + row_bytes / BYTES_PER_SECOND + key_versions / VERSIONS_PER_SECOND
+}
+
+fn read_log(files: &Files) -> Result<EtcdLog<File>, Report> {
+    let read = |directory: &Path| {
+        let paths = wal_files(directory).map_err(|why| disk("read", directory, &why))?;
+        if paths.is_empty() {
+            return Ok(None);
+        }
+        let log = read_files(files, &paths)?;
+        log.map(Some).map_err(|why| blame_old_files(files, &paths, why))
+    };
+    if let Some(log) = read(&files.wal_dir)? {
+        return Ok(log);
+    }
+    // A restore may have run without the flag. Any other log there is an old one.
+    read(&files.path(WAL))?.filter(EtcdLog::is_restored).ok_or_else(|| {
+        let what =
+            format!("{} holds data of stock etcd without its log", files.member_dir.display());
+        let fix = "nothing was changed: give the same --wal-dir as to etcd or to etcdutl snapshot \
+                   restore, and check that its volume is mounted";
+        let why = format!("{} has no .wal file", files.wal_dir.display());
+        Kind::STORE.report(what, fix).because(why)
+    })
+}
+
+/// Locks and reads the files of a WAL.
+fn read_files(files: &Files, paths: &[PathBuf]) -> Result<Result<EtcdLog<File>, Unfit>, Report> {
+    let mut opened = Vec::new();
+    for path in paths {
+        let file = open(path)?;
+        lock(files, &file, |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared))?;
+        opened.push((path.display().to_string(), file));
+    }
+    Ok(EtcdLog::read(opened))
+}
+
+/// Reports a WAL that cannot be read. If the files after the damage begin before a snapshot, the
+/// member needs no older ones.
+fn blame_old_files(files: &Files, paths: &[PathBuf], why: Unfit) -> Report {
+    let text = why.to_string();
+    let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
+    let is_enough = |first: &usize| {
+        let Some(begin) = paths.get(*first).and_then(|path| first_index(path)) else {
+            return false;
+        };
+        let rest = read_files(files, &paths[*first..]);
+        matches!(rest, Ok(Ok(log)) if log.snapshots().any(|(index, _)| index.0 >= begin))
+    };
+    // A gap between two files shows in the later one.
+    let mut candidates = damaged.into_iter().flat_map(|at| [at, at + 1]).filter(|at| *at > 0);
+    let Some(first) = candidates.find(is_enough) else { return unfit(why) };
+    let fix = format!(
+        "nothing was changed. A snapshot holds the entries of the WAL files before {}: move those \
+         files to another directory, and try again",
+        paths[first].display()
+    );
+    Report { fix, ..unfit(why) }
+}
+
+/// Returns the index in the name of a WAL file.
+fn first_index(path: &Path) -> Option<u64> {
+    u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
+}
+
+/// Opens the database. If etcd died while it installed a snapshot, that is the snapshot's.
+fn open_database(files: &Files, newest: Option<(LogIndex, Term)>) -> Result<(File, Facts), Report> {
+    let inspect = |path: &Path| {
+        let file = open(path)?;
+        let facts = stock::inspect(&file).map_err(|why| match why.kind() {
+            io::ErrorKind::InvalidData => bad_database(format!("{}: {why}", path.display())),
+            _ => disk("read", path, &why),
+        })?;
+        Ok::<_, Report>((file, facts))
+    };
+    let (file, facts) = inspect(&files.path(DATABASE))?;
+    let Some((index, _)) = newest.filter(|(index, _)| *index > facts.index) else {
+        return Ok((file, facts));
+    };
+    let path = files.path(SNAP).join(format!("{:016x}.snap.db", index.0));
+    if !path.exists() {
+        let why = format!("the WAL has a snapshot of entry {index}, the database {}", facts.index);
+        let what = format!("{} is missing", path.display());
+        return Err(Kind::TAKEOVER.report(what.clone(), REPLACE).because(format!("{what}: {why}")));
+    }
+    inspect(&path)
+}
+
+/// Reads the newest `.snap` file that is intact. Without one, the WAL must have every entry.
+fn find_base(files: &Files, log: &EtcdLog<File>, needs_roster: bool) -> Result<Base, Report> {
+    for (index, term) in log.snapshots() {
+        let path = files.path(SNAP).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
+        if path.metadata().is_ok_and(|metadata| metadata.len() > SNAP_BYTES_MAX) {
+            if needs_roster {
+                return Err(unfit(Unfit::V2Data));
+            }
+            continue;
+        }
+        let file = small_file::read(&path, SNAP_BYTES_MAX);
+        match file.map(|bytes| read_base(index, bytes.into(), needs_roster)) {
+            Ok(Ok(base)) => return Ok(base),
+            Ok(Err(Unreadable::V2Data)) => return Err(unfit(Unfit::V2Data)),
+            Err(why) if why.kind() != io::ErrorKind::NotFound => {
+                return Err(disk("read", &path, &why));
+            }
+            // As in etcd, an older one may do.
+            Ok(Err(Unreadable::Malformed(_))) | Err(_) => {}
+        }
+    }
+    Ok(Base::empty(needs_roster))
+}
+
+pub(super) fn unfit(why: Unfit) -> Report {
+    let fix = match why {
+        Unfit::Damaged(_) => REPLACE,
+        Unfit::V2Data => {
+            "nothing was changed. Move the keys of the v2 API to v3 and delete them, and let etcd \
+             write a snapshot (--snapshot-count)"
+        }
+        Unfit::Entry(..) => {
+            "nothing was changed. Start etcd, so that it applies the entry, stop it with SIGTERM, \
+             and try again"
+        }
+        Unfit::Strangers(_) => {
+            "nothing was changed. These are leftovers of an earlier cluster, and have no vote. \
+             Start etcd, run `etcdctl member remove ID` for each through this member, and try again"
+        }
+        Unfit::UnlistedVoter(_) => {
+            "nothing was changed. etcd cannot remove that voter: restore a snapshot of the \
+             cluster with `etcdutl snapshot restore`, and start kat on the result"
+        }
+        Unfit::OpenPromotion => {
+            "nothing was changed. Start etcd, write any key, stop it with SIGTERM, and try again"
+        }
+        Unfit::Io(_) => "nothing was changed: check the file system, and try again",
+    };
+    Kind::TAKEOVER.report("cannot take over the data directory of etcd", fix).because(why)
+}
+
+pub(super) fn bad_database(why: impl std::fmt::Display) -> Report {
+    Kind::TAKEOVER.report("etcd's database cannot be read", REPLACE).because(why)
+}

@@ -1,0 +1,104 @@
+//! Warns when the store of a compatible member would not fit into its quota as a database of etcd.
+//!
+//! kat counts the bytes of its rows, and etcd the pages of its file, which are up to a quarter
+//! more. One stock member above its quota raises NOSPACE, which stops the writes of all. It gets
+//! such a file from `migrate back`, and from a kat leader as a snapshot.
+
+use std::fmt;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::files::{Files, QUOTA};
+use crate::errors::Report;
+use crate::units::size;
+use kat_core::replica::Replica;
+use kat_core::store::Sizes;
+use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+use kat_wire::net::blocking::run_blocking;
+
+/// etcd's quota without `--quota-backend-bytes`.
+const QUOTA_DEFAULT: i64 = 2 << 30;
+/// How often the size of the store is looked at, and the pause after a warning.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+const WARN_EVERY: Duration = Duration::from_secs(3600);
+
+/// A database that leaves less than a tenth of the quota free.
+#[derive(Debug)]
+pub struct Excess {
+    database: u64,
+    quota: u64,
+}
+
+impl Excess {
+    /// Compares a size with a quota; a negative one is none.
+    fn of(database: u64, quota: i64) -> Option<Excess> {
+        let quota = u64::try_from(quota).ok()?;
+        (database > quota - quota / 10).then_some(Excess { database, quota })
+    }
+
+    /// Returns a quota that leaves room for writes, in whole MiB.
+    pub fn needed_quota(&self) -> u64 {
+        (self.database + self.database / 4).next_multiple_of(1 << 20)
+    }
+}
+
+impl fmt::Display for Excess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (database, quota, needed) =
+            (size(self.database), size(self.quota), self.needed_quota());
+        write!(
+            f,
+            "etcd's database takes about {database}, and the quota is {quota}. Start etcd with \
+             --quota-backend-bytes={needed} or more: at the quota, it stops the writes of the \
+             whole cluster."
+        )
+    }
+}
+
+/// Compares the size of a new database with the quota that the member last ran with.
+pub(super) fn check(files: &Files, database: u64) -> Option<Excess> {
+    Excess::of(database, recorded(files).unwrap_or(QUOTA_DEFAULT))
+}
+
+fn recorded(files: &Files) -> Option<i64> {
+    small_file::read_text(files.path(QUOTA), CONFIG_BYTES_MAX).ok()?.trim().parse().ok()
+}
+
+/// Records the quota for the way back, and warns while the store is near it. It never returns.
+pub(super) async fn watch(replica: &Replica, files: &Files) {
+    let (files, quota) = (files.clone(), replica.reader().sizes().quota);
+    let record = move || match recorded(&files).unwrap_or(QUOTA_DEFAULT) == quota {
+        true => Ok(()),
+        false => files.write(QUOTA, format!("{quota}\n").as_bytes()),
+    };
+    if let Ok(Err(Report { what, why, .. })) = run_blocking(record).await {
+        tracing::warn!(why, "`migrate back` will not know the quota: {what}");
+    }
+    loop {
+        let Sizes { in_use, quota, .. } = replica.reader().sizes();
+        let rows = in_use.unsigned_abs();
+        let Some(excess) = Excess::of(rows + rows / 4, quota) else {
+            sleep(CHECK_EVERY).await;
+            continue;
+        };
+        let (event, hint) = ("migration_quota", excess.to_string());
+        tracing::warn!(event, hint, "the store may be too large for a member with stock etcd");
+        sleep(WARN_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advised_quota_is_enough() {
+        assert!(Excess::of(90 << 20, 100 << 20).is_none());
+        assert!(Excess::of(u64::MAX / 2, -1).is_none());
+        for database in [91 << 20, 100 << 20, 5 << 30] {
+            let needed = Excess::of(database, 100 << 20).unwrap().needed_quota();
+            assert!(Excess::of(database, needed.try_into().unwrap()).is_none(), "{database}");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Converts the directory of a stock member into one of kat.
+//!
+//! The member is written into `member/import` and moved up. The empty `import` directory stays
+//! until the end, as the sign of an incomplete takeover. A start after a crash repeats a takeover
+//! that was not committed, since stock etcd may have run in between, and completes one that was.
+//!
+//! etcd's files stay until the migration is finished, with names that end in `.imported`. They
+//! are a backup, and no way back: they lack the votes and entries since.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::back;
+use super::files::{Files, OLD_SNAP, OLD_WAL, WAL_DIR, remove, sync};
+use super::plan::{Plan, bad_database, unfit};
+use crate::errors::{Report, disk};
+use crate::member::{
+    DATABASE, IMPORT, LOG, SNAP, WAL, engine_failure, engines, marker, randomize_boot, wal_files,
+    write_in_place,
+};
+use kat_core::replica::begin_restored;
+use kat_core::store::stock;
+
+/// How often the progress of an import is logged.
+const LOG_EVERY: Duration = Duration::from_secs(2);
+
+/// Makes a data directory ready for kat: takes it over if there is a plan, and completes or
+/// discards an interrupted conversion. The plan comes with the phase that the member begins in.
+/// This blocks. The caller holds the lock of the directory.
+pub(crate) fn take_over(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    plan: Option<(Plan, bool)>,
+) -> Result<(), Report> {
+    let files = Files::new(data_dir, wal_dir);
+    let Some((mut plan, is_compatible)) = plan else {
+        files.refuse_diverged()?;
+        back::resume(&files)?;
+        return complete(&files);
+    };
+    plan.check_space()?;
+    back::resume(&files)?;
+    let (began, directory) = (Instant::now(), files.member_dir.display().to_string());
+    let (identity, bytes) = (plan.takeover.identity(), plan.database_bytes);
+    tracing::info!(
+        event = "takeover_started",
+        directory,
+        bytes,
+        "cluster-id" = identity.cluster.to_string(),
+        "local-member-id" = identity.member.to_string(),
+        "taking over the data directory of etcd"
+    );
+    let revision = write(&mut plan, is_compatible)?;
+    files.remove_old()?;
+    if is_compatible {
+        remember_wal_dir(data_dir, wal_dir)?;
+    }
+    marker::replace_directory(&files.member_dir, OLD_SNAP)
+        .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
+    complete(&files)?;
+    let text = match plan.is_restored {
+        true => "took over a store that etcdutl has restored",
+        false => "took over the data directory of etcd",
+    };
+    let took = format!("{:.1?}", began.elapsed());
+    tracing::info!(event = "takeover_finished", directory, revision, took, "{text}");
+    Ok(())
+}
+
+/// Writes the new member beside etcd's files, and returns the revision of its store.
+fn write(plan: &mut Plan, is_compatible: bool) -> Result<i64, Report> {
+    let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.path(IMPORT));
+    if plan.files.has(LOG) {
+        // An import that was not committed: it becomes a staged one again.
+        let moved = fs::rename(member_dir.join(LOG), import.join(LOG));
+        moved.map_err(|why| disk("repeat the import in", &member_dir, &why))?;
+    }
+    write_in_place(&member_dir, &import, |directory| {
+        let engines = engines(directory)?;
+        let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
+        let (file, size) = (&plan.database, plan.database_bytes);
+        let database = Progress { file, size, bytes: 0, reads: 0, logged: Instant::now() };
+        let imported = stock::import(&*state, database, plan.takeover.source());
+        let imported = imported.map_err(bad_database)?;
+        if is_compatible {
+            stock::begin_compatible(&*state);
+            if let Some(release) = plan.stock_release.get() {
+                release.save(&*state);
+            }
+            plan.takeover.write_log(&*engines.log).map_err(unfit)?;
+        } else {
+            begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
+        }
+        randomize_boot(&engines);
+        Ok(imported.revision)
+    })
+}
+
+/// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
+pub(super) fn complete(files: &Files) -> Result<(), Report> {
+    if files.has(LOG) && !files.has(DATABASE) {
+        restore_link(files)?;
+    }
+    if !files.has(LOG) || !files.has(IMPORT) || files.has(DATABASE) {
+        return Ok(());
+    }
+    if files.path(SNAP).is_dir() {
+        marker::replace_directory(&files.member_dir, OLD_SNAP)
+            .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
+    }
+    // A directory that the operator has named, linked or mounted stays where it is.
+    if !files.path(WAL).is_symlink() {
+        fs::rename(files.path(WAL), files.path(OLD_WAL)).ok();
+    }
+    rename_wal_files(&files.wal_dir)?;
+    rename_wal_files(&files.path(WAL))?;
+    marker::ensure(&files.member_dir);
+    sync(&files.member_dir)?;
+    remove(&files.path(IMPORT))?;
+    sync(&files.member_dir)
+}
+
+/// Hides the files of a WAL from etcd.
+fn rename_wal_files(directory: &Path) -> Result<(), Report> {
+    let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
+    for file in wal_files(directory).map_err(cannot_rename)? {
+        fs::rename(&file, file.with_extension(OLD_WAL)).map_err(cannot_rename)?;
+        sync(directory)?;
+    }
+    Ok(())
+}
+
+/// Puts a linked `member/wal` back that the takeover of release 0.2.0 has renamed.
+fn restore_link(files: &Files) -> Result<(), Report> {
+    let (link, wal) = (files.path(OLD_WAL), files.path(WAL));
+    if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
+        return Ok(());
+    }
+    rename_wal_files(&link)?;
+    fs::rename(&link, &wal).map_err(|why| disk("rename", &link, &why))?;
+    sync(&files.member_dir)
+}
+
+/// Records the `--wal-dir` of a compatible member. With a WAL elsewhere, etcd would bootstrap a new
+/// member after the way back.
+pub(crate) fn remember_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
+    let files = Files::new(data_dir, wal_dir);
+    let wal_dir = wal_dir.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.to_owned()));
+    match wal_dir {
+        known if known == files.read_path(WAL_DIR) => Ok(()),
+        Some(wal_dir) => files.write(WAL_DIR, wal_dir.as_os_str().as_bytes()),
+        None => remove(&files.path(WAL_DIR)),
+    }
+}
+
+/// A database that logs how much of it was read.
+struct Progress<'a> {
+    file: &'a File,
+    size: u64,
+    bytes: u64,
+    reads: u64,
+    logged: Instant,
+}
+
+impl Read for Progress<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.read(buffer)?;
+        (self.bytes, self.reads) = (self.bytes + read as u64, self.reads + 1);
+        if self.reads.is_multiple_of(64) && self.logged.elapsed() >= LOG_EVERY {
+            self.logged = Instant::now();
+            let (event, bytes, size) = ("takeover_progress", self.bytes, self.size);
+            tracing::info!(event, bytes, size, "importing the database of etcd");
+        }
+        Ok(read)
+    }
+}
+
+impl Seek for Progress<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}

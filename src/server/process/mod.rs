@@ -1,0 +1,27 @@
+//! Process-wide concerns: signals, resource limits, panics and systemd.
+//!
+//! - `signals.rs`: SIGTERM and SIGINT stop the process; other signals do not.
+//! - `default_action.rs`: they also end a command without a handler that is process 1.
+//! - `notify.rs`: reports readiness to systemd.
+//! - `open_files.rs`: raises the open file limit.
+//! - `panic.rs`: logs a panic and exits the process.
+//! - `priority.rs`: lowers the priority of background threads.
+//! - `service.rs`: the node that systemd runs, and how a stopped node is started.
+
+mod default_action;
+pub mod notify;
+mod open_files;
+mod panic;
+mod priority;
+mod service;
+mod signals;
+
+pub use default_action::{exit_on_signals, take_over_signals};
+pub use notify::notify;
+pub use open_files::check_open_files;
+pub use open_files::raise_open_files;
+pub use panic::exit_on_panic;
+pub use panic::{crash_report, set_repair};
+pub use priority::yield_to_others;
+pub use service::{START, is_of_service, start_command};
+pub use signals::{AwaitedAnswer, SecondSignal, Stop};

@@ -1,0 +1,151 @@
+//! Signals that stop the process, and signals that it ignores.
+//!
+//! The first SIGTERM or SIGINT stops the process in order. SIGHUP reloads the
+//! configuration of a node (`node/reload.rs`), and SIGUSR1 logs its status
+//! (`node/status.rs`).
+//!
+//! Any step of an orderly stop can block, on a disk that hangs for example. So a thread that does
+//! nothing else ends the process some time after the first signal. That is as safe as a crash.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use signal_hook::low_level::{emulate_default_handler, exit};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use crate::errors::{Kind, Report};
+use crate::log;
+
+/// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
+const STOP_WITHIN: Duration = Duration::from_secs(9);
+/// How long it may take in all, if it waits for other nodes.
+const STOP_MAX: Duration = Duration::from_secs(120);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+static AWAITED_ANSWERS: AtomicUsize = AtomicUsize::new(0);
+
+/// A request to another node that a stop must not cut off. The time of an orderly stop begins
+/// again when this is dropped.
+pub struct AwaitedAnswer(());
+
+impl AwaitedAnswer {
+    pub fn begin() -> AwaitedAnswer {
+        AWAITED_ANSWERS.fetch_add(1, Ordering::SeqCst);
+        AwaitedAnswer(())
+    }
+}
+
+impl Drop for AwaitedAnswer {
+    fn drop(&mut self) {
+        AWAITED_ANSWERS.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// Whether the process was asked to stop, and by which signal.
+#[derive(Clone, Debug)]
+pub struct Stop {
+    /// Cancelled by the first signal.
+    pub token: CancellationToken,
+    signal: Arc<AtomicI32>,
+}
+
+/// What a second SIGTERM or SIGINT does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecondSignal {
+    /// The process exits at once, with 128 and the number of the signal.
+    Exits,
+    /// Nothing: the process is stopping already.
+    IsIgnored,
+}
+
+impl Stop {
+    /// Handles SIGTERM and SIGINT from now on.
+    ///
+    /// A node also ignores SIGHUP, because its terminal may be closed. The drop-in for
+    /// etcd ends by it, as etcd does.
+    pub fn listen(second: SecondSignal) -> Result<Stop, Report> {
+        let failed = |why: io::Error| {
+            Kind::IO.report("cannot install signal handlers", "start again").because(why)
+        };
+        let catch = |kind| signal(kind).map_err(failed);
+        let mut terminate = catch(SignalKind::terminate())?;
+        let mut interrupt = catch(SignalKind::interrupt())?;
+        super::take_over_signals();
+        let hangup = Some(SignalKind::hangup()).filter(|_| second == SecondSignal::Exits);
+        // Once a handler was installed, the default action never returns.
+        let ignored = [
+            SignalKind::user_defined1(),
+            SignalKind::user_defined2(),
+            SignalKind::alarm(),
+            SignalKind::io(),
+        ];
+        for kind in ignored.into_iter().chain(hangup) {
+            drop(catch(kind)?);
+        }
+        limit_stop(second).map_err(failed)?;
+        let stop = Stop { token: CancellationToken::new(), signal: Arc::default() };
+        let shared = stop.clone();
+        tokio::spawn(async move {
+            let first = either(&mut terminate, &mut interrupt).await;
+            let signal = if first == SIGTERM { "terminated" } else { "interrupt" };
+            tracing::info!(signal, "received signal; shutting down");
+            shared.signal.store(first, Ordering::SeqCst);
+            shared.token.cancel();
+            loop {
+                let again = either(&mut terminate, &mut interrupt).await;
+                if second == SecondSignal::Exits {
+                    tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
+                    log::flush();
+                    exit(128 + again);
+                }
+            }
+        });
+        Ok(stop)
+    }
+
+    /// Returns the first signal, if one was received.
+    pub fn signal(&self) -> Option<i32> {
+        Some(self.signal.load(Ordering::SeqCst)).filter(|signal| *signal != 0)
+    }
+}
+
+/// Starts the thread that ends the process if it still runs long after a signal. Only the first
+/// call has an effect.
+fn limit_stop(second: SecondSignal) -> io::Result<()> {
+    static IS_STARTED: AtomicBool = AtomicBool::new(false);
+    if IS_STARTED.swap(true, Ordering::SeqCst) {
+        return Ok(());
+    }
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let limit = move || {
+        let Some(signal) = signals.forever().next() else { return };
+        let (signalled, mut since) = (Instant::now(), Instant::now());
+        while since.elapsed() < STOP_WITHIN && signalled.elapsed() < STOP_MAX {
+            thread::sleep(CHECK_EVERY);
+            if AWAITED_ANSWERS.load(Ordering::SeqCst) > 0 {
+                since = Instant::now();
+            }
+        }
+        let hint = "check the disk and the kernel log; nothing that was acknowledged is lost";
+        tracing::error!(event = "shutdown_stuck", hint, "the shutdown is stuck: exiting now");
+        log::flush();
+        // The drop-in for etcd ends by the signal, which the first process of a container cannot.
+        if second == SecondSignal::IsIgnored && std::process::id() != 1 {
+            emulate_default_handler(signal).ok();
+        }
+        exit(1);
+    };
+    thread::Builder::new().name("kat-signals".to_owned()).spawn(limit).map(drop)
+}
+
+async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> i32 {
+    tokio::select! {
+        _ = terminate.recv() => SIGTERM,
+        _ = interrupt.recv() => SIGINT,
+    }
+}

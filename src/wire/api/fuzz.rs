@@ -1,0 +1,182 @@
+//! Entry points for fuzzing (`crate::fuzz`): decode and check the bytes of a call, as far
+//! as the request that the store would get.
+//!
+//! Authentication and the store itself are left out on purpose.
+
+use bytes::Bytes;
+use prost::Message;
+use prost_reflect::DynamicMessage;
+use tonic::Status;
+
+pub use crate::api::gateway::{Example, examples, take_json};
+use crate::api::grpc::request::{self, MessageReader};
+use crate::api::methods::METHODS;
+use crate::api::services::outline::Outline;
+use crate::api::services::txn_size;
+use crate::api::services::validate;
+use crate::api::status;
+use kat_core::store::{AccountChange as Change, Request};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::kat::log;
+
+/// The largest message.
+const BYTES_MAX: usize = 4096;
+/// The longest list of a txn.
+const OPS_MAX: usize = 16;
+
+/// What a call asks of the store.
+#[derive(Debug)]
+pub enum Wish {
+    /// A write, which goes through the log.
+    Write(Request),
+    /// A range.
+    Range(pb::RangeRequest),
+    /// A range as a stream.
+    Stream(pb::RangeRequest),
+    /// A txn that only reads.
+    Txn(pb::TxnRequest),
+    /// A watcher.
+    Watch(pb::WatchCreateRequest),
+    /// The hash of the keys at a revision.
+    Hash(i64),
+    /// A lease and its keys.
+    Lease(i64),
+    /// A user.
+    User(String),
+    /// A role.
+    Role(String),
+    /// Nothing.
+    Nothing,
+}
+
+type Taken = Result<Wish, Status>;
+type Take = fn(Bytes) -> Taken;
+
+/// The methods that ask something of the store, with the function that decodes and checks
+/// their messages.
+const CALLS: &[(&str, Take)] = &[
+    ("/etcdserverpb.KV/Put", |m| checked(m, validate::put, |put| Wish::Write(Request::Put(put)))),
+    ("/etcdserverpb.KV/Range", |m| checked(m, validate::range, Wish::Range)),
+    ("/etcdserverpb.KV/Txn", txn),
+    ("/etcdserverpb.KV/DeleteRange", |m| {
+        checked(m, validate::delete_range, |deletion| Wish::Write(Request::DeleteRange(deletion)))
+    }),
+    ("/etcdserverpb.KV/RangeStream", |m| checked(m, validate::range_stream, Wish::Stream)),
+    ("/etcdserverpb.KV/Compact", |m| decoded(m, |it| Wish::Write(Request::Compact(it)))),
+    ("/etcdserverpb.Lease/LeaseGrant", |m| decoded(m, |it| Wish::Write(Request::LeaseGrant(it)))),
+    ("/etcdserverpb.Lease/LeaseRevoke", |m| decoded(m, |it| Wish::Write(Request::LeaseRevoke(it)))),
+    ("/etcdserverpb.Lease/LeaseKeepAlive", |m| {
+        decoded(m, |it: pb::LeaseKeepAliveRequest| Wish::Lease(it.id))
+    }),
+    ("/etcdserverpb.Lease/LeaseTimeToLive", |m| {
+        decoded(m, |it: pb::LeaseTimeToLiveRequest| Wish::Lease(it.id))
+    }),
+    ("/etcdserverpb.Watch/Watch", |m| decoded(m, watch)),
+    ("/etcdserverpb.Maintenance/Alarm", |m| decoded(m, |it| Wish::Write(Request::Alarm(it)))),
+    ("/etcdserverpb.Maintenance/HashKV", |m| {
+        decoded(m, |it: pb::HashKvRequest| Wish::Hash(it.revision))
+    }),
+    ("/etcdserverpb.Cluster/MemberAdd", |m| {
+        let check = |it: &pb::MemberAddRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
+        checked(m, check, |_| Wish::Nothing)
+    }),
+    ("/etcdserverpb.Cluster/MemberUpdate", |m| {
+        let check = |it: &pb::MemberUpdateRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
+        checked(m, check, |_| Wish::Nothing)
+    }),
+    ("/etcdserverpb.Auth/Authenticate", |m| {
+        decoded(m, |it: pb::AuthenticateRequest| Wish::User(it.name))
+    }),
+    ("/etcdserverpb.Auth/AuthEnable", |m| account(m, Change::Enable)),
+    ("/etcdserverpb.Auth/AuthDisable", |m| account(m, Change::Disable)),
+    ("/etcdserverpb.Auth/UserAdd", |m| account(m, Change::UserAdd)),
+    ("/etcdserverpb.Auth/UserGet", |m| {
+        decoded(m, |it: pb::AuthUserGetRequest| Wish::User(it.name))
+    }),
+    ("/etcdserverpb.Auth/UserDelete", |m| account(m, Change::UserDelete)),
+    ("/etcdserverpb.Auth/UserChangePassword", |m| account(m, Change::UserChangePassword)),
+    ("/etcdserverpb.Auth/UserGrantRole", |m| account(m, Change::UserGrantRole)),
+    ("/etcdserverpb.Auth/UserRevokeRole", |m| account(m, Change::UserRevokeRole)),
+    ("/etcdserverpb.Auth/RoleAdd", |m| account(m, Change::RoleAdd)),
+    ("/etcdserverpb.Auth/RoleGet", |m| {
+        decoded(m, |it: pb::AuthRoleGetRequest| Wish::Role(it.role))
+    }),
+    ("/etcdserverpb.Auth/RoleDelete", |m| account(m, Change::RoleDelete)),
+    ("/etcdserverpb.Auth/RoleGrantPermission", |m| account(m, Change::RoleGrantPermission)),
+    ("/etcdserverpb.Auth/RoleRevokePermission", |m| account(m, Change::RoleRevokePermission)),
+];
+
+/// The number of a method, by its path.
+pub fn number(path: &str) -> Option<u8> {
+    let at = METHODS.iter().position(|method| method.path.path() == path)?;
+    u8::try_from(at).ok()
+}
+
+/// Reads the message of a call from the pieces of its body, then decodes and checks it. Any
+/// number is valid: they repeat after the last method.
+pub fn take(call: u8, body: &[&[u8]]) -> Result<Wish, Status> {
+    let mut reader = MessageReader::new(BYTES_MAX);
+    for piece in body {
+        reader.take(Bytes::copy_from_slice(piece))?;
+    }
+    take_message(call, reader.finish()?)
+}
+
+/// Decodes and checks the message of a call.
+pub fn take_message(call: u8, message: Bytes) -> Result<Wish, Status> {
+    let method = &METHODS[usize::from(call) % METHODS.len()];
+    match CALLS.iter().find(|(path, _)| method.path.path() == *path) {
+        Some((_, take)) => take(message),
+        None => DynamicMessage::decode(method.input.clone(), message)
+            .map(|_| Wish::Nothing)
+            .map_err(|error| status::undecodable(&error.to_string(), method.kind)),
+    }
+}
+
+fn decoded<M: Message + Default>(message: Bytes, wish: impl FnOnce(M) -> Wish) -> Taken {
+    request::decode(message).map(wish)
+}
+
+fn checked<M: Message + Default, E: Into<Status>>(
+    message: Bytes,
+    check: impl FnOnce(&M) -> Result<(), E>,
+    wish: impl FnOnce(M) -> Wish,
+) -> Taken {
+    let message = request::decode(message)?;
+    check(&message).map_err(Into::into)?;
+    Ok(wish(message))
+}
+
+fn account<M: Message + Default>(message: Bytes, change: fn(M) -> Change) -> Taken {
+    let write = |it| Wish::Write(Request::Accounts(log::Accounts { change: Some(change(it)) }));
+    decoded(message, write)
+}
+
+fn txn(message: Bytes) -> Taken {
+    txn_size::txn(&message, OPS_MAX)?;
+    let wish = |txn| {
+        if Outline::of(&txn).only_reads { Wish::Txn(txn) } else { Wish::Write(Request::Txn(txn)) }
+    };
+    checked(message, |txn| validate::txn(txn, OPS_MAX), wish)
+}
+
+fn watch(request: pb::WatchRequest) -> Wish {
+    match request.request_union {
+        Some(RequestUnion::CreateRequest(create)) => Wish::Watch(create),
+        Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => {
+            Wish::Nothing
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_row_names_a_method() {
+        let unknown: Vec<_> = CALLS.iter().filter(|(path, _)| number(path).is_none()).collect();
+        assert!(unknown.is_empty(), "{unknown:?}");
+    }
+}

@@ -1,0 +1,330 @@
+//! Writes etcd's log lines about calls: `request stats` for slow unary calls, or for all of
+//! them at level debug; and `apply request took too long` for slow reads.
+//!
+//! A call that is not logged only costs reading the clock. Values are never logged, only
+//! their sizes.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use prost::Message as _;
+use tracing::Level;
+
+use crate::api::member::Member;
+use crate::api::methods::Direct;
+use kat_core::store::RangeRows;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+
+/// The most bytes of a request that are logged.
+const CONTENT_BYTES_MAX: usize = 4096;
+
+/// When a call began, and where it came from.
+#[derive(Clone, Copy)]
+pub(crate) struct CallStart {
+    /// When it began.
+    pub(crate) began: Instant,
+    /// The client's address; none for calls inside this process.
+    pub(crate) remote: Option<SocketAddr>,
+}
+
+/// The sizes of a call, as etcd logs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sizes {
+    request_count: i64,
+    request_bytes: i64,
+    response_count: i64,
+    response_bytes: i64,
+}
+
+/// The sizes of calls for which etcd logs none.
+const UNKNOWN_SIZES: Sizes =
+    Sizes { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
+
+impl CallStart {
+    /// A call that begins now.
+    pub(crate) fn now(remote: Option<SocketAddr>) -> CallStart {
+        CallStart { began: Instant::now(), remote }
+    }
+
+    /// Logs a call that took so long, if it is slow or debug lines are on.
+    pub(crate) fn log(self, member: &Member, method: &str, took: Duration) {
+        if is_logged(member, took) {
+            self.write(member, method, took, UNKNOWN_SIZES, "");
+        }
+    }
+
+    fn write(self, member: &Member, method: &str, took: Duration, sizes: Sizes, content: &str) {
+        let start = Timestamp::now() - took;
+        let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+        let remote = self.remote.map_or("memory".to_owned(), |remote| remote.to_string());
+        let Sizes { request_count, request_bytes, response_count, response_bytes } = sizes;
+        macro_rules! line {
+            ($level:ident) => {
+                tracing::$level!(
+                    "start time" = start,
+                    "time spent" = format!("{took:?}"),
+                    remote,
+                    "response type" = method,
+                    "request count" = request_count,
+                    "request size" = request_bytes,
+                    "response count" = response_count,
+                    "response size" = response_bytes,
+                    "request content" = content,
+                    "request stats"
+                )
+            };
+        }
+        // As in etcd: if debug lines are on, slow calls are logged at that level too.
+        if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
+            line!(debug);
+        } else {
+            line!(warn);
+        }
+    }
+}
+
+fn is_logged(member: &Member, took: Duration) -> bool {
+    took > member.options.slow_after || tracing::enabled!(Level::DEBUG)
+}
+
+/// Logs a call that is served without tonic.
+pub(crate) struct RequestLog<'a> {
+    member: &'a Member,
+    start: CallStart,
+    message: Bytes,
+}
+
+impl<'a> RequestLog<'a> {
+    /// Keeps the message of the call.
+    pub(crate) fn new(member: &'a Member, start: CallStart, message: &Bytes) -> RequestLog<'a> {
+        RequestLog { member, start, message: message.clone() }
+    }
+
+    /// Logs a put.
+    pub(crate) fn put(&self, response: &pb::PutResponse) {
+        self.log(Direct::Put, || {
+            let request = pb::PutRequest::decode(self.message.clone()).unwrap_or_default();
+            (self.sizes(1, 0, response.encoded_len()), loggable_put(&request))
+        });
+    }
+
+    /// Logs a deletion.
+    pub(crate) fn delete_range(&self, response: &pb::DeleteRangeResponse) {
+        self.log(Direct::DeleteRange, || {
+            let request = pb::DeleteRangeRequest::decode(self.message.clone()).unwrap_or_default();
+            let sizes = self.sizes(0, response.deleted, response.encoded_len());
+            (sizes, loggable_span(&request.key, &request.range_end))
+        });
+    }
+
+    /// Logs a range.
+    pub(crate) fn range(&self, response: &pb::RangeResponse) {
+        self.log_range(response.count, || (response.kvs.len(), response.encoded_len()));
+    }
+
+    /// Logs a list that is read while it is sent; its size is known already.
+    pub(crate) fn rows(&self, frame: &pb::RangeResponse, rows: &RangeRows) {
+        self.log_range(frame.count, || (rows.keys_left(), frame.encoded_len() + rows.bytes()));
+    }
+
+    /// Logs a range that found `count` keys; `size` returns how many are in the response,
+    /// and its bytes.
+    fn log_range(&self, count: i64, size: impl Fn() -> (usize, usize)) {
+        let content = || {
+            let request = pb::RangeRequest::decode(self.message.clone()).unwrap_or_default();
+            loggable_range(&request)
+        };
+        self.log_slow("read-only range ", content, || {
+            let (found, bytes) = size();
+            format!("range_response_count:{found} size:{bytes}")
+        });
+        self.log(Direct::Range, || (self.sizes(0, count, size().1), content()));
+    }
+
+    /// A txn was answered.
+    pub(crate) fn txn(&self, response: &pb::TxnResponse) {
+        let request = || pb::TxnRequest::decode(self.message.clone()).unwrap_or_default();
+        let is_read = || {
+            let request = request();
+            request
+                .success
+                .iter()
+                .chain(&request.failure)
+                .all(|op| matches!(op.request, Some(Op::RequestRange(_))))
+        };
+        if self.took() > self.member.options.slow_apply && is_read() {
+            let count = response.responses.len();
+            self.log_slow(
+                "read-only txn ",
+                || loggable_txn(&request()),
+                || format!("responses:{count} size:{}", response.encoded_len()),
+            );
+        }
+        self.log(Direct::Txn, || {
+            let request = request();
+            let ops = if response.succeeded { &request.success } else { &request.failure };
+            let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
+            let sizes = Sizes {
+                request_bytes: number(bytes),
+                ..self.sizes(number(ops.len()), 0, response.encoded_len())
+            };
+            (sizes, loggable_txn(&request))
+        });
+    }
+
+    fn took(&self) -> Duration {
+        self.start.began.elapsed()
+    }
+
+    fn sizes(&self, request_count: i64, response_count: i64, response_bytes: usize) -> Sizes {
+        Sizes {
+            request_count,
+            request_bytes: number(self.message.len()),
+            response_count,
+            response_bytes: number(response_bytes),
+        }
+    }
+
+    fn log(&self, call: Direct, sizes_and_content: impl FnOnce() -> (Sizes, String)) {
+        let took = self.took();
+        if is_logged(self.member, took) {
+            let (sizes, content) = sizes_and_content();
+            let method = match call {
+                Direct::Put => "/etcdserverpb.KV/Put",
+                Direct::Range => "/etcdserverpb.KV/Range",
+                Direct::Txn => "/etcdserverpb.KV/Txn",
+                Direct::DeleteRange => "/etcdserverpb.KV/DeleteRange",
+            };
+            self.start.write(self.member, method, took, sizes, &content);
+        }
+    }
+
+    fn log_slow(&self, prefix: &str, request: impl Fn() -> String, response: impl Fn() -> String) {
+        let (took, expected) = (self.took(), self.member.options.slow_apply);
+        if took <= expected {
+            return;
+        }
+        tracing::warn!(
+            took = format!("{took:?}"),
+            "expected-duration" = format!("{expected:?}"),
+            prefix,
+            request = request(),
+            response = response(),
+            "apply request took too long"
+        );
+        self.member.replica.counters().slow_applies.inc();
+    }
+}
+
+fn number(size: usize) -> i64 {
+    i64::try_from(size).unwrap_or(i64::MAX)
+}
+
+fn loggable_put(put: &pb::PutRequest) -> String {
+    let mut text = format!("key:{:?} value_size:{} ", printable(&put.key), put.value.len());
+    if put.lease != 0 {
+        write!(text, "lease:{} ", put.lease).expect("memory takes any text");
+    }
+    text
+}
+
+fn loggable_span(key: &[u8], end: &[u8]) -> String {
+    let mut text = format!("key:{:?}", printable(key));
+    if !end.is_empty() {
+        write!(text, " range_end:{:?}", printable(end)).expect("memory takes any text");
+    }
+    text
+}
+
+fn loggable_range(range: &pb::RangeRequest) -> String {
+    let mut text = loggable_span(&range.key, &range.range_end);
+    for (name, number) in [("limit", range.limit), ("revision", range.revision)] {
+        if number != 0 {
+            write!(text, " {name}:{number}").expect("memory takes any text");
+        }
+    }
+    for (name, is_set) in [
+        ("serializable", range.serializable),
+        ("keys_only", range.keys_only),
+        ("count_only", range.count_only),
+    ] {
+        if is_set {
+            write!(text, " {name}:true").expect("memory takes any text");
+        }
+    }
+    text
+}
+
+fn loggable_txn(txn: &pb::TxnRequest) -> String {
+    let mut text = String::new();
+    for compare in &txn.compare {
+        let span = loggable_span(&compare.key, &compare.range_end);
+        write!(text, "compare:<{span}> ").expect("memory takes any text");
+    }
+    for (name, ops) in [("success", &txn.success), ("failure", &txn.failure)] {
+        for op in ops {
+            let op = match &op.request {
+                Some(Op::RequestRange(range)) => {
+                    format!("request_range:<{}>", loggable_range(range))
+                }
+                Some(Op::RequestPut(put)) => format!("request_put:<{}>", loggable_put(put)),
+                Some(Op::RequestDeleteRange(delete)) => {
+                    let span = loggable_span(&delete.key, &delete.range_end);
+                    format!("request_delete_range:<{span}>")
+                }
+                Some(Op::RequestTxn(inner)) => format!("request_txn:<{}>", inner.encoded_len()),
+                None => String::new(),
+            };
+            write!(text, "{name}:<{op}> ").expect("memory takes any text");
+            if text.len() > CONTENT_BYTES_MAX {
+                return text + "...";
+            }
+        }
+    }
+    text
+}
+
+/// The beginning of a key as text.
+fn printable(key: &[u8]) -> String {
+    let cut = &key[..key.len().min(CONTENT_BYTES_MAX)];
+    String::from_utf8_lossy(cut).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_logged_without_its_values() {
+        let put = pb::PutRequest {
+            key: "a".into(),
+            value: "secret".into(),
+            lease: 7,
+            ..Default::default()
+        };
+        assert_eq!(loggable_put(&put), "key:\"a\" value_size:6 lease:7 ");
+        let range = pb::RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            limit: 3,
+            keys_only: true,
+            ..Default::default()
+        };
+        assert_eq!(loggable_range(&range), "key:\"a\" range_end:\"b\" limit:3 keys_only:true");
+        let op = |op| pb::RequestOp { request: Some(op) };
+        let txn = pb::TxnRequest {
+            compare: vec![pb::Compare { key: "c".into(), ..Default::default() }],
+            success: vec![op(Op::RequestPut(put)), op(Op::RequestRange(range))],
+            failure: vec![op(Op::RequestPut(pb::PutRequest::default())); 1000],
+        };
+        let text = loggable_txn(&txn);
+        assert!(
+            text.starts_with("compare:<key:\"c\"> success:<request_put:<key:\"a\" value_size:6")
+        );
+        assert!(!text.contains("secret") && text.len() < 2 * CONTENT_BYTES_MAX, "{text}");
+    }
+}

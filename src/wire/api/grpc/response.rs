@@ -1,0 +1,307 @@
+//! The bodies of gRPC responses: a message, or a long range that is read or encoded while
+//! it is sent.
+//!
+//! The most frequent calls are served without tonic. Its general types take a third of the
+//! processor time of a small call: boxed bodies, buffers of 8 KiB, streams of one message.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use prost::Message;
+use tonic::{Code, Status};
+
+use crate::api::grpc::listing::Listing;
+use crate::api::memory::budget::{Budget, Content, LargeResponse, Next, Share};
+use crate::api::memory::chunks::{PIECE_BYTES, Pieces, begin};
+use crate::api::status;
+use kat_core::store::RangeRows;
+use kat_proto::etcdserverpb::RangeResponse;
+
+/// The body of a response.
+#[derive(Default)]
+pub(crate) enum Body {
+    /// One message, then success.
+    Message(Bytes),
+    /// A range that is encoded while it is sent, then success.
+    Range(Box<Pieces>),
+    /// A list that is read while it is sent, then success.
+    List(Box<Listing>),
+    /// A response with a share of the budget, then success.
+    Large(LargeResponse),
+    /// The trailers for success.
+    Success,
+    /// The body has ended.
+    #[default]
+    End,
+    /// A body made by tonic or the HTTP routes.
+    Other(tonic::body::Body),
+}
+
+impl HttpBody for Body {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = self.get_mut();
+        match this {
+            Body::Message(message) => {
+                let message = std::mem::take(message);
+                *this = Body::Success;
+                Poll::Ready(Some(Ok(Frame::data(message))))
+            }
+            Body::Range(pieces) => {
+                let piece = pieces.next_piece();
+                if pieces.is_done() {
+                    *this = Body::Success;
+                }
+                Poll::Ready(Some(Ok(Frame::data(piece))))
+            }
+            Body::Large(large) => match large.next() {
+                Next::Piece(piece) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+                Next::Last(piece) => {
+                    *this = Body::Success;
+                    Poll::Ready(Some(Ok(Frame::data(piece))))
+                }
+                Next::Reclaimed => {
+                    *this = Body::End;
+                    Poll::Ready(Some(status::trailers(&status::TOO_MANY_REQUESTS.into())))
+                }
+            },
+            Body::List(list) => match list.poll_piece(cx) {
+                Poll::Pending => Poll::Pending,
+                Poll::Ready(Some(Ok(piece))) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+                Poll::Ready(Some(Err(lost))) => {
+                    *this = Body::End;
+                    Poll::Ready(Some(status::trailers(&lost)))
+                }
+                Poll::Ready(None) => {
+                    *this = Body::Success;
+                    Pin::new(this).poll_frame(cx)
+                }
+            },
+            Body::Success => {
+                *this = Body::End;
+                let mut trailers = HeaderMap::with_capacity(1);
+                trailers.insert("grpc-status", HeaderValue::from_static("0"));
+                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+            }
+            Body::End => Poll::Ready(None),
+            Body::Other(body) => Pin::new(body).poll_frame(cx),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Body::Message(_) | Body::Range(_) | Body::List(_) | Body::Large(_) | Body::Success => {
+                false
+            }
+            Body::End => true,
+            Body::Other(body) => body.is_end_stream(),
+        }
+    }
+
+    /// No size for messages: otherwise hyper would add a `content-length`, which gRPC does
+    /// not need.
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Body::Other(body) => body.size_hint(),
+            Body::Message(_) | Body::Range(_) | Body::List(_) | Body::Large(_) | Body::Success => {
+                SizeHint::default()
+            }
+            Body::End => SizeHint::with_exact(0),
+        }
+    }
+}
+
+/// Makes the response with this message.
+pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
+    let bytes = message.encoded_len();
+    let mut buffer = match begin(bytes, bytes) {
+        Ok(buffer) => buffer,
+        Err(status) => return status.into_http(),
+    };
+    message.encode(&mut buffer).expect("the buffer has room for the encoded length");
+    with_body(Body::Message(buffer.freeze()))
+}
+
+/// Makes the response with this message. A large one takes a share of the budget, if there
+/// is a budget.
+pub(crate) async fn respond_counted(
+    message: &impl Message,
+    budget: Option<&Budget>,
+    share: Option<Share>,
+) -> http::Response<Body> {
+    let Some(budget) = budget else { return respond(message) };
+    let share = budget.reserve_unless_held(share, message.encoded_len()).await;
+    send_with_share(respond(message), share)
+}
+
+/// Makes the response with a range. A large range is encoded piece by piece, so that its
+/// values are not in memory twice, and other requests are not delayed by its encoding.
+pub(crate) async fn respond_range(
+    message: RangeResponse,
+    budget: Option<&Budget>,
+    share: Option<Share>,
+) -> http::Response<Body> {
+    let bytes = message.encoded_len();
+    if bytes <= PIECE_BYTES {
+        return respond_counted(&message, budget, share).await;
+    }
+    let pieces = match Pieces::new(message, bytes) {
+        Ok(pieces) => pieces,
+        Err(status) => return status.into_http(),
+    };
+    let response = with_body(Body::Range(Box::new(pieces)));
+    let Some(budget) = budget else { return response };
+    let share = budget.reserve_unless_held(share, bytes).await;
+    send_with_share(response, share)
+}
+
+/// Sends a response with its share of the budget, if it has one.
+pub(crate) fn send_with_share(
+    response: http::Response<Body>,
+    share: Option<Share>,
+) -> http::Response<Body> {
+    let Some(share) = share else { return response };
+    response.map(|body| {
+        let content = match body {
+            Body::Message(message) => Content::Whole(message),
+            Body::Range(pieces) => Content::Range(pieces),
+            other => return other,
+        };
+        Body::Large(share.send(content))
+    })
+}
+
+/// Collects the message of a body.
+pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
+    let mut message = Bytes::new();
+    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        match frame?.into_data() {
+            Ok(data) if message.is_empty() => message = data,
+            Ok(data) => message = [message, data].concat().into(),
+            Err(frame) => {
+                let trailers = frame.into_trailers().unwrap_or_default();
+                match Status::from_header_map(&trailers) {
+                    Some(status) if status.code() != Code::Ok => return Err(status),
+                    Some(_) | None => {}
+                }
+            }
+        }
+    }
+    Ok(message)
+}
+
+/// Makes the response with a list that is read while it is sent; `frame` is the response
+/// without its keys.
+pub(crate) fn respond_rows(frame: &RangeResponse, rows: Box<RangeRows>) -> http::Response<Body> {
+    let RangeResponse { header, more, count, .. } = *frame;
+    let head = RangeResponse { header, ..RangeResponse::default() };
+    let tail = RangeResponse { more, count, ..RangeResponse::default() };
+    let head_bytes = head.encoded_len();
+    let mut buffer = match begin(head_bytes + rows.bytes() + tail.encoded_len(), head_bytes) {
+        Ok(buffer) => buffer,
+        Err(status) => return status.into_http(),
+    };
+    head.encode(&mut buffer).expect("the buffer grows");
+    with_body(Body::List(Box::new(Listing::new(rows, buffer.into(), tail))))
+}
+
+fn with_body(body: Body) -> http::Response<Body> {
+    let mut response = http::Response::new(body);
+    let grpc = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert(CONTENT_TYPE, grpc);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::api::memory::chunks::PREFIX_BYTES;
+    use kat_proto::etcdserverpb::{PutRequest, ResponseHeader};
+    use kat_proto::mvccpb::KeyValue;
+
+    fn next(body: &mut Body) -> Option<Frame<Bytes>> {
+        let mut cx = Context::from_waker(std::task::Waker::noop());
+        match Pin::new(body).poll_frame(&mut cx) {
+            Poll::Ready(frame) => frame.map(Result::unwrap),
+            Poll::Pending => panic!("it is pending"),
+        }
+    }
+
+    #[test]
+    fn a_response_is_a_message_and_then_success() {
+        let put = PutRequest { key: "a".into(), value: "b".into(), ..Default::default() };
+        let mut body = respond(&put).into_body();
+        let message = next(&mut body).unwrap().into_data().unwrap();
+        assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
+        let trailers = next(&mut body).unwrap().into_trailers().unwrap();
+        assert_eq!(trailers["grpc-status"], "0");
+        assert!(next(&mut body).is_none());
+    }
+
+    #[tokio::test]
+    async fn the_pieces_of_a_range_are_the_encoded_message() {
+        let budget = &Budget::new(1 << 20);
+        let kv = |n: usize| KeyValue { value: vec![7; n * 1000].into(), ..Default::default() };
+        let header = Some(ResponseHeader { revision: 9, ..Default::default() });
+        for (keys, more, budget) in [
+            (0, false, None),
+            (5, true, None),
+            (13, true, Some(budget)),
+            (40, false, None),
+            (40, true, Some(budget)),
+        ] {
+            let kvs = (0..keys).map(kv).collect();
+            let whole = RangeResponse { header, kvs, more, count: 77 };
+            let mut body = respond_range(whole.clone(), budget, None).await.into_body();
+            let mut bytes = BytesMut::new();
+            let mut frames = 0;
+            let trailers = loop {
+                match next(&mut body).unwrap().into_data() {
+                    Ok(data) => bytes.extend_from_slice(&data),
+                    Err(frame) => break frame.into_trailers().unwrap(),
+                }
+                frames += 1;
+            };
+            assert_eq!(trailers["grpc-status"], "0");
+            assert_eq!(frames > 1, keys == 40, "{keys}");
+            assert_eq!(bytes[1..5], u32::try_from(bytes.len() - 5).unwrap().to_be_bytes());
+            assert_eq!(RangeResponse::decode(&bytes[5..]).unwrap(), whole, "{keys}");
+        }
+    }
+    #[tokio::test]
+    async fn a_response_that_is_reclaimed_ends_with_an_error() {
+        let budget = Budget::new(1 << 20);
+        let value = vec![7; 700 << 10].into();
+        let put = PutRequest { value, ..Default::default() };
+        let mut body = respond_counted(&put, Some(&budget), None).await.into_body();
+        assert!(next(&mut body).unwrap().is_data());
+        // A minute is longer than any client may take.
+        budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
+        let trailers = next(&mut body).unwrap().into_trailers().unwrap();
+        let status = Status::from_header_map(&trailers).unwrap();
+        assert_eq!(status.message(), "etcdserver: too many requests");
+        assert!(next(&mut body).is_none());
+    }
+
+    #[tokio::test]
+    async fn the_message_of_a_body_is_collected() {
+        let put = PutRequest { key: "a".into(), ..Default::default() };
+        let message = collect(respond(&put).into_body()).await.unwrap();
+        assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
+        let budget = Budget::new(1 << 20);
+        let lost = budget.reserve(1).await.send(Content::Whole(message));
+        budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
+        let refused = collect(Body::Large(lost)).await.unwrap_err();
+        assert_eq!(refused.message(), "etcdserver: too many requests");
+    }
+}

@@ -1,0 +1,375 @@
+//! Serves one connection of a client: sets its protocols and limits, and hands its requests
+//! to the gRPC dispatcher or to the HTTP routes.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::header::{CONTENT_TYPE, HeaderValue};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::{self, Builder};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::api::client::{ClientInfo, Source};
+use crate::api::gateway::Gateway;
+use crate::api::grpc::counted_body::{CountedBody, count};
+use crate::api::grpc::dispatch::Dispatcher;
+use crate::api::grpc::metadata::drop_unread;
+use crate::api::grpc::meter::Meter;
+use crate::api::grpc::services::Services;
+use crate::api::http::router::Routes;
+use crate::api::listen::authority::AuthorityRewriter;
+use crate::api::listen::filter::Filtered;
+use crate::api::listen::frames::FrameMerger;
+use crate::api::listen::half_close::Responses;
+use crate::api::listen::limit::ConnectionSlot;
+use crate::api::listen::listener::Protocols;
+use crate::api::memory::unsent::Unsent;
+use crate::api::options::Options;
+
+/// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long an HTTP/1.1 client may take until the end of the headers of its next request.
+/// Clients reuse connections after a pause: patroni sends a request every ten seconds.
+const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Streams that a connection may have open, whatever the flag allows: a response that its
+/// client does not read takes up to 3 KiB, even without a body.
+const STREAMS_MAX: u32 = 1 << 16;
+
+/// How long open requests may take to finish when the server stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The length of the HTTP/2 preface.
+const PREFACE_BYTES: u64 = 24;
+
+/// Unread bytes of one stream; larger messages are read piece by piece.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Unread bytes of all streams of a connection; then the client waits.
+const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+
+/// The headers of one request over HTTP/2.
+const HEADERS_BYTES_MAX: u32 = 64 << 10;
+
+/// The size of the headers of one request over HTTP/1.1; Go's limit.
+const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
+
+/// The number of headers of one request over HTTP/1.1; memory for all is reserved.
+const HEADERS_MAX: usize = 1000;
+
+/// Streams that a client has opened and reset before the server looked at them. A client
+/// with more is disconnected. Ordinary clients cancel many at once.
+const RESETS_MAX: usize = 4096;
+
+/// The buffer of an in-memory connection in each direction; then the sender waits.
+const MEMORY_BYTES: usize = 256 << 10;
+
+/// The settings of connections that may speak HTTP/1.1 and HTTP/2.
+pub(crate) fn protocol(options: &Options) -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(NEXT_REQUEST_TIMEOUT)
+        .title_case_headers(true)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(options.streams_max.min(STREAMS_MAX))
+        .max_header_list_size(HEADERS_BYTES_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        // No limit: hyper counts over the whole life of a connection, which may be a year,
+        // and also counts requests that end after their response was sent.
+        .max_local_error_reset_streams(None)
+        .keep_alive_interval(Some(options.ping_every).filter(|every| !every.is_zero()))
+        .keep_alive_timeout(options.ping_timeout)
+        .auto_date_header(false);
+    builder
+}
+
+/// The settings of connections that may speak only HTTP/1.1.
+fn http1_protocol() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(NEXT_REQUEST_TIMEOUT)
+        .title_case_headers(true)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX);
+    builder
+}
+
+/// The state that all connections of clients share.
+pub(crate) struct Shared {
+    /// The gRPC services.
+    pub(crate) services: Arc<Services>,
+    /// The routes, with the JSON gateway.
+    routes: Routes,
+    protocol: Builder<TokioExecutor>,
+}
+
+impl Shared {
+    /// Makes the routes and settings for the services of a member.
+    pub(crate) fn new(services: Arc<Services>) -> Shared {
+        let routes = Routes::new(Arc::clone(&services.member));
+        let protocol = protocol(&services.member.options);
+        Shared { services, routes, protocol }
+    }
+}
+
+/// A connection of a client.
+struct Connection {
+    shared: Arc<Shared>,
+    client: ClientInfo,
+    protocols: Protocols,
+    dispatcher: Dispatcher,
+    gateway: Gateway,
+    unsent: Arc<Unsent>,
+}
+
+impl Connection {
+    fn new(
+        shared: Arc<Shared>,
+        client: ClientInfo,
+        protocols: Protocols,
+        stop: CancellationToken,
+    ) -> Connection {
+        let services = &shared.services;
+        let unsent = Unsent::new(Arc::clone(&services.unsent));
+        let dispatcher = Dispatcher::new(
+            Arc::clone(services),
+            client.clone(),
+            Arc::clone(&unsent),
+            stop.clone(),
+        );
+        let connect = {
+            let (shared, stop) = (Arc::clone(&shared), stop.clone());
+            move || channel(Arc::clone(&shared), Source::Gateway, stop.clone())
+        };
+        let gateway = Gateway::new(Arc::clone(services), Box::new(connect), stop);
+        Connection { shared, client, protocols, dispatcher, gateway, unsent }
+    }
+
+    /// Responds to a request, once the client has read enough of the earlier responses.
+    async fn respond(&self, mut request: http::Request<Incoming>) -> http::Response<CountedBody> {
+        let is_call = self.is_call(&request);
+        if is_call {
+            drop_unread(request.headers_mut());
+        }
+        self.unsent.has_room().await;
+        // Boxed, so that a request that waits above takes less memory.
+        let response = Box::pin(async {
+            if is_call {
+                return self.dispatcher.respond(request).await;
+            }
+            // In a box of its own, or every call would take as much memory as an HTTP request.
+            let page = self.shared.routes.respond(request, &self.gateway, &self.client);
+            Box::pin(page).await
+        });
+        let mut response = count(&self.unsent, response.await);
+        if is_call {
+            let sent = &self.shared.services.member.metrics.sent_bytes;
+            response.body_mut().set_meter(Meter::new(sent));
+        }
+        response
+    }
+
+    /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
+    fn is_call(&self, request: &http::Request<Incoming>) -> bool {
+        if request.version() != http::Version::HTTP_2 {
+            return false;
+        }
+        match self.protocols {
+            _ if !self.client.is_secured => true,
+            Protocols::Grpc => true,
+            Protocols::Http => false,
+            Protocols::All => {
+                let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+                let grpc = b"application/grpc";
+                kind.is_some_and(|kind| kind.windows(grpc.len()).any(|part| part == grpc))
+            }
+        }
+    }
+}
+
+/// Serves a connection until it closes, or until one second after `stop`.
+pub(crate) async fn serve<I>(
+    shared: Arc<Shared>,
+    io: I,
+    slot: Option<ConnectionSlot>,
+    client: ClientInfo,
+    protocols: Protocols,
+    stop: CancellationToken,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let is_secured = client.is_secured;
+    let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
+    let connection = Arc::new(connection);
+    let received_bytes = Arc::new(AtomicU64::new(0));
+    let io =
+        Metered { io, received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
+    let responses = Responses::default();
+    let io = responses.connection(io);
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
+        async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
+    });
+    let io =
+        TokioIo::new(Filtered::<_, FrameMerger>::new(Filtered::<_, AuthorityRewriter>::new(io)));
+    match protocols {
+        Protocols::Grpc => {
+            let protocol = shared.protocol.clone().http2_only();
+            let connection = protocol.serve_connection(io, service);
+            run(connection, auto::Connection::graceful_shutdown, &received_bytes, &stop).await;
+        }
+        // Over TLS, clients may send JSON over HTTP/2 too.
+        Protocols::Http if !is_secured => {
+            let connection = http1_protocol().serve_connection(io, service).with_upgrades();
+            let close = http1::UpgradeableConnection::graceful_shutdown;
+            run(connection, close, &received_bytes, &stop).await;
+        }
+        Protocols::All | Protocols::Http => {
+            let connection = shared.protocol.serve_connection_with_upgrades(io, service);
+            let close = auto::UpgradeableConnection::graceful_shutdown;
+            run(connection, close, &received_bytes, &stop).await;
+        }
+    }
+}
+
+/// Runs a connection until it closes, until its client has sent nothing for
+/// `HANDSHAKE_TIMEOUT`, or until one second after `stop`.
+pub(crate) async fn run<C, E: fmt::Display>(
+    connection: C,
+    shut_down: impl FnOnce(Pin<&mut C>),
+    received_bytes: &AtomicU64,
+    stop: &CancellationToken,
+) where
+    C: Future<Output = Result<(), E>>,
+{
+    let mut connection = std::pin::pin!(connection);
+    let silent = async {
+        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        if received_bytes.load(Ordering::Relaxed) >= PREFACE_BYTES {
+            std::future::pending::<()>().await;
+        }
+    };
+    let ended = tokio::select! {
+        ended = &mut connection => ended,
+        () = silent => return,
+        () = stop.cancelled() => {
+            shut_down(connection.as_mut());
+            match tokio::time::timeout(DRAIN_TIMEOUT, connection).await {
+                Ok(ended) => ended,
+                Err(_elapsed) => return,
+            }
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a connection failed");
+    }
+}
+
+/// An in-memory channel to the gRPC services, for a client inside this process. It must be
+/// created and used inside a tokio runtime. Its connections end when it is dropped, or with
+/// `stop`.
+pub(crate) fn channel(shared: Arc<Shared>, source: Source, stop: CancellationToken) -> Channel {
+    channel_to(move || Some(Arc::clone(&shared)), source, stop)
+}
+
+/// The same for a member that `find` returns at each connection, unless it has stopped.
+pub(crate) fn channel_to(
+    find: impl Fn() -> Option<Arc<Shared>> + Send + 'static,
+    source: Source,
+    stop: CancellationToken,
+) -> Channel {
+    let connector = tower::service_fn(move |_uri: http::Uri| {
+        let Some(shared) = find() else {
+            let stopped =
+                io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
+            return std::future::ready(Err(stopped));
+        };
+        let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
+        let client = ClientInfo { source, ..ClientInfo::default() };
+        tokio::spawn(serve(shared, ours, None, client, Protocols::All, stop.clone()));
+        std::future::ready(Ok(TokioIo::new(theirs)))
+    });
+    Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)
+}
+
+/// Counts the bytes that a connection receives, and notes whether it has sent any.
+struct Metered<I> {
+    io: I,
+    /// Bytes received on this connection.
+    received_bytes: Arc<AtomicU64>,
+    /// Whether anything was sent yet.
+    has_sent: bool,
+    /// Held until the connection closes, even if it becomes a WebSocket.
+    _slot: Option<ConnectionSlot>,
+}
+
+impl<I: AsyncRead + Unpin> AsyncRead for Metered<I> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
+        let bytes = (buffer.filled().len() - before) as u64;
+        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+        polled
+    }
+}
+
+impl<I: AsyncWrite + Unpin> AsyncWrite for Metered<I> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.has_sent = true;
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.has_sent = true;
+        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
+    }
+
+    /// Returns false when h2 asks for the first time, before anything was sent. h2 copies
+    /// small messages behind each other into one write; larger ones end the write. The
+    /// limit is 256 bytes if writes are vectored, and 1 KiB if not. Many responses lie
+    /// between the two, and each would cost a write of its own.
+    fn is_write_vectored(&self) -> bool {
+        self.has_sent && self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,290 @@
+//! [`FrameMerger`]: merges small HTTP/2 DATA frames as they are received, because h2 closes
+//! connections on which about 10,000 of them are unread.
+//!
+//! h2 has this limit because each small frame takes more memory than its payload. Yet
+//! clients with many leases send one such frame for each lease at once, and read the
+//! responses later; etcd only limits them by flow control. So consecutive frames of one
+//! stream are merged into one. Flow control then limits the memory, and h2's limit affects
+//! only clients that spread tiny frames over many streams.
+//!
+//! h2 also reads for as long as there are bytes. A client that cancels thousands of calls
+//! at once would then reach the limit of streams that are reset before they are served. So
+//! this yields to other tasks in between.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::task::coop;
+
+use crate::api::listen::authority::{HEAD_BYTES, PREFACE};
+use crate::api::listen::filter::Filter;
+
+/// The frame type DATA, and its flags.
+const DATA: u8 = 0;
+const END_STREAM: u8 = 0x1;
+const PADDED: u8 = 0x8;
+
+/// Frames up to this size are merged. HTTP/2 always allows frames of 16 KiB.
+const SMALL_BYTES_MAX: usize = 1024;
+const MERGED_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes per unit of the task's budget. tokio gives a task 128 units, so other tasks run
+/// after about 64 KiB.
+const UNIT_BYTES: usize = 512;
+
+/// Merges small frames as they are read.
+#[derive(Default)]
+pub(crate) struct FrameMerger {
+    frames: Frames,
+    /// Bytes that were read and not yet charged to the task.
+    uncharged: usize,
+}
+
+/// Finds the frames in the bytes of a connection.
+#[derive(Default)]
+struct Frames {
+    /// Bytes of the preface that were received.
+    preface_bytes: usize,
+    /// The connection does not speak HTTP/2.
+    is_other: bool,
+    /// The header of a frame that is received in parts.
+    head: [u8; HEAD_BYTES],
+    head_bytes: usize,
+    /// Bytes left of the payload of a frame.
+    left: usize,
+}
+
+/// The last frame, if further ones may be merged into it.
+struct OpenFrame {
+    /// The position of its header.
+    at: usize,
+    length: usize,
+    stream: [u8; 4],
+}
+
+fn length(head: &[u8; HEAD_BYTES]) -> usize {
+    usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2])
+}
+
+impl Frames {
+    /// Merges the frames within received bytes; returns how many bytes are left, which is
+    /// zero only if none were received.
+    fn merge(&mut self, bytes: &mut [u8]) -> usize {
+        let mut from = self.skip_preface(bytes);
+        if self.is_other {
+            return bytes.len();
+        }
+        let mut to = from;
+        let mut open: Option<OpenFrame> = None;
+        while from < bytes.len() {
+            if self.left > 0 {
+                let count = self.left.min(bytes.len() - from);
+                shift(bytes, (&mut from, &mut to), count);
+                self.left -= count;
+                continue;
+            }
+            let whole = bytes[from..].first_chunk::<HEAD_BYTES>().filter(|_| self.head_bytes == 0);
+            let Some(head) = whole.copied() else {
+                self.head[self.head_bytes] = bytes[from];
+                self.head_bytes = (self.head_bytes + 1) % HEAD_BYTES;
+                if self.head_bytes == 0 {
+                    self.left = length(&self.head);
+                }
+                shift(bytes, (&mut from, &mut to), 1);
+                open = None;
+                continue;
+            };
+            self.left = length(&head);
+            let is_whole = self.left <= bytes.len() - from - HEAD_BYTES;
+            let is_small = is_whole && (1..=SMALL_BYTES_MAX).contains(&self.left);
+            let [_, _, _, kind, flags, stream @ ..] = head;
+            if kind != DATA || flags & PADDED != 0 || !is_small {
+                shift(bytes, (&mut from, &mut to), HEAD_BYTES);
+                open = None;
+                continue;
+            }
+            let takes = |open: &OpenFrame| {
+                open.stream == stream && open.length + self.left <= MERGED_BYTES_MAX
+            };
+            let mut merged = match open.take().filter(takes) {
+                Some(open) => {
+                    from += HEAD_BYTES;
+                    bytes[open.at + 4] |= flags;
+                    open
+                }
+                None => {
+                    let at = to;
+                    shift(bytes, (&mut from, &mut to), HEAD_BYTES);
+                    OpenFrame { at, length: 0, stream }
+                }
+            };
+            merged.length += self.left;
+            let [.., high, middle, low] = merged.length.to_be_bytes();
+            bytes[merged.at..merged.at + 3].copy_from_slice(&[high, middle, low]);
+            open = Some(merged).filter(|_| flags & END_STREAM == 0);
+        }
+        to
+    }
+
+    /// Skips the preface; returns how much of it is in these bytes.
+    fn skip_preface(&mut self, bytes: &[u8]) -> usize {
+        let expected = &PREFACE[self.preface_bytes..];
+        let count = expected.len().min(bytes.len());
+        self.is_other |= bytes[..count] != expected[..count];
+        if !self.is_other {
+            self.preface_bytes += count;
+        }
+        count
+    }
+}
+
+/// Moves bytes behind those that were moved before.
+fn shift(bytes: &mut [u8], (from, to): (&mut usize, &mut usize), count: usize) {
+    if from != to {
+        bytes.copy_within(*from..*from + count, *to);
+    }
+    *from += count;
+    *to += count;
+}
+
+impl Filter for FrameMerger {
+    fn poll_read<I: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut I,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.uncharged >= UNIT_BYTES {
+            ready!(coop::poll_proceed(cx)).made_progress();
+            self.uncharged -= UNIT_BYTES;
+        }
+        let begin = buffer.filled().len();
+        ready!(Pin::new(io).poll_read(cx, buffer))?;
+        let bytes = &mut buffer.filled_mut()[begin..];
+        self.uncharged += bytes.len();
+        let left = self.frames.merge(bytes);
+        buffer.set_filled(begin + left);
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADERS: u8 = 1;
+    const PING: u8 = 6;
+
+    /// Type, flags, stream and payload.
+    type Frame = (u8, u8, u8, Vec<u8>);
+    /// A stream, its data, and whether it has ended.
+    type StreamData = (u8, Vec<u8>, bool);
+
+    fn encode(frames: &[Frame]) -> Vec<u8> {
+        let mut bytes = PREFACE.to_vec();
+        for (kind, flags, stream, payload) in frames {
+            let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+            bytes.extend_from_slice(&length[1..]);
+            bytes.extend_from_slice(&[*kind, *flags, 0, 0, 0, *stream]);
+            bytes.extend_from_slice(payload);
+        }
+        bytes
+    }
+
+    fn decode(mut bytes: &[u8]) -> Vec<Frame> {
+        bytes = bytes.strip_prefix(PREFACE).unwrap();
+        let mut frames = Vec::new();
+        while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() {
+            let (payload, rest) = rest.split_at(length(head));
+            frames.push((head[3], head[4], head[8], payload.to_vec()));
+            bytes = rest;
+        }
+        assert!(bytes.is_empty());
+        frames
+    }
+
+    /// Merges bytes that are received in chunks of this size.
+    fn merged(bytes: &[u8], chunk_bytes: usize) -> Vec<u8> {
+        let mut frames = Frames::default();
+        let mut out = Vec::new();
+        for chunk in bytes.chunks(chunk_bytes) {
+            let mut chunk = chunk.to_vec();
+            let left = frames.merge(&mut chunk);
+            assert!(left > 0, "zero bytes would mean the end of the connection");
+            out.extend_from_slice(&chunk[..left]);
+        }
+        out
+    }
+
+    /// The data of each stream, whether it has ended, and all other frames in order.
+    fn meaning(frames: &[Frame]) -> (Vec<StreamData>, Vec<Frame>) {
+        let mut streams: Vec<StreamData> = Vec::new();
+        for (_, flags, stream, payload) in frames.iter().filter(|frame| frame.0 == DATA) {
+            let is_end = flags & END_STREAM != 0;
+            match streams.iter_mut().find(|known| known.0 == *stream) {
+                Some(known) => {
+                    assert!(!known.2, "nothing follows the end");
+                    known.1.extend_from_slice(payload);
+                    known.2 = is_end;
+                }
+                None => streams.push((*stream, payload.clone(), is_end)),
+            }
+        }
+        (streams, frames.iter().filter(|frame| frame.0 != DATA).cloned().collect())
+    }
+
+    #[test]
+    fn a_burst_of_one_stream_becomes_a_few_frames() {
+        let burst: Vec<Frame> = (0..=255).map(|number| (DATA, 0, 1, vec![number; 17])).collect();
+        let bytes = encode(&burst);
+        let frames = decode(&merged(&bytes, bytes.len()));
+        assert_eq!(frames.len(), 1);
+        assert_eq!(meaning(&frames), meaning(&burst));
+        assert!(decode(&merged(&bytes, 1000)).len() <= 2 * bytes.len().div_ceil(1000));
+        let many: Vec<Frame> = (0..10).flat_map(|_| burst.clone()).collect();
+        let many = encode(&many);
+        let longest = decode(&merged(&many, many.len())).iter().map(|frame| frame.3.len()).max();
+        assert!(longest.unwrap() <= MERGED_BYTES_MAX);
+    }
+
+    #[test]
+    fn merging_keeps_the_data_of_each_stream() {
+        let frames = [
+            (4, 0, 0, vec![0; 6]),
+            (HEADERS, 4, 1, vec![7; 30]),
+            (DATA, 0, 1, b"one".to_vec()),
+            (DATA, 0, 1, b"two".to_vec()),
+            (PING, 0, 0, vec![1; 8]),
+            (DATA, 0, 1, b"three".to_vec()),
+            (HEADERS, 4, 3, vec![8; 3]),
+            (DATA, 0, 3, b"other".to_vec()),
+            (DATA, 0, 1, b"four".to_vec()),
+            (DATA, 0, 1, vec![]),
+            (DATA, 0, 1, vec![9; SMALL_BYTES_MAX + 1]),
+            (DATA, 0, 1, b"five".to_vec()),
+            (DATA, END_STREAM, 1, b"six".to_vec()),
+            (DATA, 0, 3, b"more".to_vec()),
+            (DATA, END_STREAM, 3, vec![]),
+        ];
+        let bytes = encode(&frames);
+        for chunk_bytes in (1..200).chain([bytes.len()]) {
+            let out = decode(&merged(&bytes, chunk_bytes));
+            assert_eq!(meaning(&out), meaning(&frames), "{chunk_bytes}");
+        }
+        assert_eq!(decode(&merged(&bytes, bytes.len())).len(), frames.len() - 2);
+        let padded = encode(&[(DATA, 0, 1, vec![1]), (DATA, PADDED, 1, vec![1, 5, 0])]);
+        assert_eq!(merged(&padded, padded.len()), padded);
+    }
+
+    #[test]
+    fn other_protocols_are_not_changed() {
+        let other =
+            [b"PRI * HTTP/1.1\r\n\r\n".to_vec(), encode(&[(DATA, 0, 1, vec![1])]).repeat(3)];
+        let other = other.concat();
+        for chunk_bytes in [1, 7, other.len()] {
+            assert_eq!(merged(&other, chunk_bytes), other);
+        }
+    }
+}

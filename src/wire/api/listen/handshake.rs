@@ -1,0 +1,106 @@
+//! Prepares an accepted connection: does the TLS handshake, if the listener is configured
+//! for TLS, and finds out which user the client's certificate names.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::api::client::ClientInfo;
+use crate::api::listen::connection::{self, Shared};
+use crate::api::listen::limit::ConnectionSlot;
+use crate::api::listen::listener::{Accepted, ListenerConfig};
+use crate::net::io::AnyIo;
+use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
+
+/// How long a handshake may take. Other clients do not wait for it.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves a connection until it closes, or until one second after `stop`.
+pub(crate) async fn serve(
+    shared: Arc<Shared>,
+    accepted: Accepted,
+    slot: ConnectionSlot,
+    config: ListenerConfig,
+    stop: CancellationToken,
+) {
+    let slot = Some(slot);
+    let client = plain(&accepted);
+    let protocols = config.protocols;
+    match (accepted, &config.tls) {
+        (Accepted::Tcp(stream), None) => {
+            connection::serve(shared, stream, slot, client, protocols, stop).await;
+        }
+        (accepted, None) => {
+            connection::serve(shared, accepted.into_any(), slot, client, protocols, stop).await;
+        }
+        (accepted, Some(_)) => {
+            // Boxed, so that connections without TLS do not take its memory.
+            let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config))).await;
+            if let Some(Some((io, client))) = shown {
+                connection::serve(shared, io, slot, client, protocols, stop).await;
+            }
+        }
+    }
+}
+
+/// Does the TLS handshake if the listener is configured for TLS; `None` if the client is
+/// rejected.
+pub(crate) async fn identify(
+    accepted: Accepted,
+    config: &ListenerConfig,
+) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
+    let plain = plain(&accepted);
+    let Some(tls) = &config.tls else { return Some((accepted.into_any(), plain)) };
+    let remote = accepted.name();
+    let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
+        match (is_secured(&accepted).await?, config.accepts_plain) {
+            (true, _) => secure(accepted, tls, &remote).await,
+            (false, true) => Some((accepted.into_any(), plain)),
+            (false, false) => {
+                tls.log_plaintext(&remote);
+                None
+            }
+        }
+    });
+    let Ok(shown) = shown.await else {
+        tls.log_timeout(&remote);
+        return None;
+    };
+    shown
+}
+
+/// A client before any handshake: only its address is known.
+fn plain(accepted: &Accepted) -> ClientInfo {
+    ClientInfo { remote: accepted.address(), ..ClientInfo::default() }
+}
+
+async fn is_secured(accepted: &Accepted) -> Option<bool> {
+    match accepted.first_byte().await {
+        Ok(first) => first.map(is_handshake),
+        Err(error) => {
+            tracing::debug!(%error, "a connection closed before its first byte");
+            None
+        }
+    }
+}
+
+async fn secure(
+    accepted: Accepted,
+    tls: &Tls,
+    remote: &str,
+) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
+    let client = plain(&accepted);
+    let host = accepted.host();
+    let handshake = tls.accept(accepted.into_any(), remote, host).await?;
+    let client = ClientInfo { is_secured: true, common_name: handshake.common_name, ..client };
+    let stream = handshake.stream;
+    match tls.admit(&stream, remote) {
+        Verdict::Unchecked => Some((Box::new(stream), client)),
+        Verdict::Accepted(registration) => Some((Box::new(registration.guard(stream)), client)),
+        Verdict::Revoked(OnRevoked::Close) => None,
+        Verdict::Revoked(OnRevoked::Explain) => {
+            Some((Box::new(stream), ClientInfo { is_revoked: true, ..client }))
+        }
+    }
+}

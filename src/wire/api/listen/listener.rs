@@ -1,0 +1,326 @@
+//! [`Listener`]: accepts connections on a TCP port or a Unix socket.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::api::listen::limit::{ConnectionLimit, ConnectionSlot};
+use crate::net::io::AnyIo;
+use crate::net::tls::Tls;
+
+/// Connections that may wait to be accepted, if the kernel allows as many. The kernel drops
+/// further ones, and their clients retry after a second or more. When a member restarts,
+/// all its clients connect at once.
+const WAITING_MAX: i32 = 4096;
+
+/// How long to wait after an error of `accept`, doubled with each further error. Usually
+/// the process or the machine has no file descriptors left, so connections must close
+/// first.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// How often the kernel probes a silent connection, and how many probes may stay without a
+/// response before it closes the connection. These are Go's defaults; etcd probes half as
+/// often. There is no limit for unacknowledged bytes beyond the kernel's own, because it
+/// would also disconnect clients that are alive and read nothing.
+const PROBE_EVERY: Duration = Duration::from_secs(15);
+const PROBES_MAX: u32 = 9;
+
+/// Accepts connections.
+#[derive(Debug)]
+pub struct Listener {
+    socket: Socket,
+    pub(crate) config: ListenerConfig,
+}
+
+/// How the connections of a listener are served.
+#[derive(Clone, Debug)]
+pub struct ListenerConfig {
+    /// Whether connections without TLS are served.
+    pub accepts_plain: bool,
+    /// The TLS configuration; without it, TLS is not served.
+    pub tls: Option<Tls>,
+    /// Which protocols are served.
+    pub protocols: Protocols,
+}
+
+/// The protocols that a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocols {
+    /// gRPC and HTTP.
+    All,
+    /// Only gRPC.
+    Grpc,
+    /// Only HTTP.
+    Http,
+}
+
+#[derive(Debug)]
+enum Socket {
+    Tcp(TcpListener),
+    Unix(UnixListener, OwnFile),
+}
+
+/// The file of a Unix socket, removed together with its listener.
+#[derive(Debug)]
+struct OwnFile(PathBuf);
+
+impl Drop for OwnFile {
+    fn drop(&mut self) {
+        // An operator may have removed it already.
+        fs::remove_file(&self.0).ok();
+    }
+}
+
+/// An accepted connection.
+#[derive(Debug)]
+pub(crate) enum Accepted {
+    /// Over TCP.
+    Tcp(TcpStream),
+    /// Over a Unix socket.
+    Unix(UnixStream),
+}
+
+impl Default for ListenerConfig {
+    fn default() -> ListenerConfig {
+        ListenerConfig { accepts_plain: true, tls: None, protocols: Protocols::All }
+    }
+}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Listener {
+        // It listens already; this only makes the kernel's queue longer.
+        rustix::net::listen(&listener, WAITING_MAX).ok();
+        Listener { socket: Socket::Tcp(listener), config: ListenerConfig::default() }
+    }
+}
+
+impl Listener {
+    /// A listener on a Unix socket. It replaces any file with this path.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn unix(path: &Path) -> io::Result<Listener> {
+        match fs::remove_file(path) {
+            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
+            Ok(()) | Err(_) => {}
+        }
+        let socket = Socket::Unix(UnixListener::bind(path)?, OwnFile(path.to_owned()));
+        Ok(Listener { socket, config: ListenerConfig::default() })
+    }
+
+    /// The same listener, with another configuration.
+    #[must_use]
+    pub fn with(self, config: ListenerConfig) -> Listener {
+        Listener { config, ..self }
+    }
+
+    /// How its connections are served.
+    pub fn config(&self) -> &ListenerConfig {
+        &self.config
+    }
+
+    /// Its address and port, or the path of its socket.
+    pub fn place(&self) -> String {
+        match &self.socket {
+            Socket::Tcp(listener) => {
+                listener.local_addr().map_or_else(|why| why.to_string(), |found| found.to_string())
+            }
+            Socket::Unix(_, OwnFile(path)) => path.display().to_string(),
+        }
+    }
+
+    /// Whether only processes of this machine can connect.
+    pub fn is_local(&self) -> bool {
+        match &self.socket {
+            Socket::Tcp(listener) => {
+                listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
+            }
+            Socket::Unix(..) => true,
+        }
+    }
+
+    /// Accepts the next connection.
+    pub(crate) async fn accept(&self) -> io::Result<Accepted> {
+        match &self.socket {
+            Socket::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // Otherwise small responses wait for the acknowledgement of earlier ones.
+                stream.set_nodelay(true)?;
+                probe(&stream)?;
+                Ok(Accepted::Tcp(stream))
+            }
+            Socket::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0)),
+        }
+    }
+
+    /// Accepts connections until `stop`, then waits until those that are open have ended.
+    /// `open` limits how many there are.
+    pub(crate) async fn accept_all(
+        self,
+        stop: CancellationToken,
+        open: &ConnectionLimit,
+        spawn: impl Fn(&TaskTracker, Accepted, ConnectionSlot, CancellationToken) -> io::Result<()>,
+    ) {
+        let connections = TaskTracker::new();
+        let mut pause = ACCEPT_PAUSE;
+        loop {
+            let next = async { (open.acquire().await, self.accept().await) };
+            let Some((slot, accepted)) = stop.run_until_cancelled(next).await else { break };
+            match accepted.and_then(|accepted| spawn(&connections, accepted, slot, stop.clone())) {
+                Ok(()) => pause = ACCEPT_PAUSE,
+                Err(error) if is_of_one_connection(&error) => {
+                    tracing::debug!(%error, "a connection failed before it was served");
+                }
+                Err(error) => {
+                    if pause == ACCEPT_PAUSE {
+                        tracing::warn!(%error, "cannot accept connections");
+                    }
+                    stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+                    pause = ACCEPT_PAUSE_MAX.min(2 * pause);
+                }
+            }
+        }
+        drop(self);
+        connections.close();
+        connections.wait().await;
+    }
+}
+
+/// Lets the kernel close a connection whose other end is unreachable.
+///
+/// # Errors
+/// The connection has failed.
+pub fn probe(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
+    Ok(sockopt::set_tcp_keepcnt(stream, PROBES_MAX)?)
+}
+
+/// Whether an error of `accept` concerns only one connection.
+fn is_of_one_connection(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionReset, InvalidInput, NotConnected};
+    [ConnectionAborted, ConnectionReset, InvalidInput, NotConnected].contains(&error.kind())
+}
+
+impl Accepted {
+    /// Moves a connection to another runtime: the returned function must be called there,
+    /// because a stream is woken by the runtime in which it was created.
+    pub(crate) fn detach(self) -> io::Result<impl FnOnce() -> io::Result<Accepted> + Send> {
+        enum Detached {
+            Tcp(std::net::TcpStream),
+            Unix(std::os::unix::net::UnixStream),
+        }
+        let detached = match self {
+            Accepted::Tcp(stream) => Detached::Tcp(stream.into_std()?),
+            Accepted::Unix(stream) => Detached::Unix(stream.into_std()?),
+        };
+        Ok(move || match detached {
+            Detached::Tcp(stream) => TcpStream::from_std(stream).map(Accepted::Tcp),
+            Detached::Unix(stream) => UnixStream::from_std(stream).map(Accepted::Unix),
+        })
+    }
+
+    /// Lets the kernel end the connection when the other end does not acknowledge what was
+    /// sent, or reads nothing, for so long.
+    pub(crate) fn expect_acknowledgements(&self, patience: Duration) -> io::Result<()> {
+        let milliseconds = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
+        match self {
+            Accepted::Tcp(stream) => Ok(sockopt::set_tcp_user_timeout(stream, milliseconds)?),
+            Accepted::Unix(_) => Ok(()),
+        }
+    }
+
+    /// Returns the client's address, if it has one. A client of IPv4 has an address of IPv4, also
+    /// on a listener for both IP versions.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        match self {
+            Accepted::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {
+                address.set_ip(address.ip().to_canonical());
+                address
+            }),
+            Accepted::Unix(_) => None,
+        }
+    }
+
+    /// The client's IP address, if it has one.
+    pub(crate) fn host(&self) -> Option<IpAddr> {
+        self.address().map(|address| address.ip())
+    }
+
+    /// The client's address as text; `@` for a Unix socket.
+    pub(crate) fn name(&self) -> String {
+        self.address().map_or_else(|| "@".to_owned(), |address| address.to_string())
+    }
+
+    /// Peeks at the first byte; `None` means that the connection is closed.
+    pub(crate) async fn first_byte(&self) -> io::Result<Option<u8>> {
+        let mut byte = [0];
+        let count = match self {
+            Accepted::Tcp(stream) => stream.peek(&mut byte).await?,
+            Accepted::Unix(stream) => {
+                let peek = || {
+                    let flags = rustix::net::RecvFlags::PEEK;
+                    Ok(rustix::net::recv(stream, &mut byte, flags)?.0)
+                };
+                stream.async_io(tokio::io::Interest::READABLE, peek).await?
+            }
+        };
+        Ok((count > 0).then_some(byte[0]))
+    }
+
+    /// Boxes the connection. Plain TCP, the most frequent kind, does without.
+    pub(crate) fn into_any(self) -> Box<dyn AnyIo> {
+        match self {
+            Accepted::Tcp(stream) => Box::new(stream),
+            Accepted::Unix(stream) => Box::new(stream),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_unix_socket_replaces_a_stale_file_and_is_removed_with_its_listener() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("localhost:2379");
+        fs::write(&path, "stale").unwrap();
+        let listener = Listener::unix(&path).unwrap();
+        assert_eq!(listener.place(), path.display().to_string());
+        let client = UnixStream::connect(&path);
+        let (client, accepted) = tokio::join!(client, listener.accept());
+        client.unwrap().write_all(&[0x16, 1]).await.unwrap();
+        let accepted = accepted.unwrap();
+        assert_eq!(accepted.first_byte().await.unwrap(), Some(0x16));
+        assert_eq!(accepted.first_byte().await.unwrap(), Some(0x16));
+        assert_eq!((accepted.name().as_str(), accepted.host()), ("@", None));
+        drop(listener);
+        assert!(!path.exists());
+        assert!(Listener::unix(folder.path()).is_err());
+    }
+
+    #[tokio::test]
+    async fn an_unreachable_client_is_disconnected_within_minutes() {
+        let listener = Listener::from(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let client = TcpStream::connect(listener.place());
+        let (_client, accepted) = tokio::join!(client, listener.accept());
+        let Ok(Accepted::Tcp(stream)) = accepted else { panic!("not a TCP connection") };
+        assert!(sockopt::socket_keepalive(&stream).unwrap());
+        let idle = sockopt::tcp_keepidle(&stream).unwrap();
+        let interval = sockopt::tcp_keepintvl(&stream).unwrap();
+        let silence = idle + interval * sockopt::tcp_keepcnt(&stream).unwrap();
+        assert!(silence <= Duration::from_secs(150), "{silence:?}");
+    }
+}

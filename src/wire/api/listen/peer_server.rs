@@ -1,0 +1,208 @@
+//! Serves the routes for other members, and the streams of messages among them.
+//!
+//! Connections run on the thread of the transport, after their handshake: clients without a
+//! certificate can ask for any number of handshakes, and raft must not wait for them. When all
+//! connections are taken, an unused one makes room (`usage.rs`).
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use hyper_util::server::conn::auto;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tower::ServiceExt as _;
+
+use crate::api::client::ClientInfo;
+use crate::api::http::guard::Secured;
+use crate::api::listen::connection::{self, protocol};
+use crate::api::listen::half_close::Responses;
+use crate::api::listen::handshake::identify;
+use crate::api::listen::limit::ConnectionLimit;
+use crate::api::listen::listener::{Accepted, Listener};
+use crate::api::listen::usage::{Counted, OpenRequest, Unused, Usage};
+use crate::api::options::Options;
+use crate::net::io::AnyIo;
+use crate::net::tls::Revoked;
+
+/// How long a connection may have no request. Members reuse theirs within three seconds.
+const UNUSED_MAX: Duration = Duration::from_secs(10);
+
+/// How long a member may leave what was sent without an acknowledgement, or read nothing;
+/// etcd's number.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+
+/// HTTP/2 streams of a connection. Members speak HTTP/1.1.
+const STREAMS_MAX: u32 = 16;
+
+/// Serves a listener until one second after `stop`.
+pub(crate) async fn serve_peers(
+    listener: Listener,
+    routes: axum::Router,
+    runtime: &Handle,
+    stop: CancellationToken,
+) {
+    serve_some(listener, routes, runtime, &ConnectionLimit::of_members(), stop).await;
+}
+
+/// The same, with a limit for open connections.
+async fn serve_some(
+    listener: Listener,
+    routes: axum::Router,
+    runtime: &Handle,
+    limit: &ConnectionLimit,
+    stop: CancellationToken,
+) {
+    let (config, unused) = (listener.config.clone(), Arc::<Unused>::default());
+    let spawn = |connections: &TaskTracker, accepted: Accepted, slot, stop: CancellationToken| {
+        unused.make_room(limit);
+        accepted.expect_acknowledgements(UNACKNOWLEDGED_MAX)?;
+        let attach = accepted.detach()?;
+        let accepted = {
+            // `runtime` wakes the connection from now on, during the handshake too.
+            let _entered = runtime.enter();
+            attach()?
+        };
+        let (routes, config, usage) = (routes.clone(), config.clone(), Usage::new(&unused));
+        let (runtime, served) = (runtime.clone(), connections.clone());
+        connections.spawn(async move {
+            let identified = tokio::select! {
+                identified = identify(accepted, &config) => identified,
+                () = usage.ended(UNUSED_MAX) => None,
+                () = stop.cancelled() => None,
+            };
+            let Some(identified) = identified else { return };
+            let serving = async move {
+                serve_connection(routes, identified, usage, stop).await;
+                drop(slot);
+            };
+            served.spawn_on(serving, &runtime);
+        });
+        Ok(())
+    };
+    listener.accept_all(stop, limit, spawn).await;
+}
+
+async fn serve_connection(
+    routes: axum::Router,
+    (io, client): (Box<dyn AnyIo>, ClientInfo),
+    usage: Arc<Usage>,
+    stop: CancellationToken,
+) {
+    let (counted, responses) = (Arc::clone(&usage), Responses::default());
+    let io = responses.connection(io);
+    let service = service_fn(move |mut request: http::Request<Incoming>| {
+        let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
+        if client.is_secured {
+            request.extensions_mut().insert(Secured);
+        }
+        if client.is_revoked {
+            request.extensions_mut().insert(Revoked);
+        }
+        let response = routes.clone().oneshot(request);
+        async move {
+            let Ok(response) = response.await;
+            Ok::<_, Infallible>(due.with(response.map(|page| Counted::new(page, open))))
+        }
+    });
+    let protocol = protocol(&Options { streams_max: STREAMS_MAX, ..Options::default() });
+    let connection = protocol.serve_connection(TokioIo::new(io), service);
+    let close = auto::Connection::graceful_shutdown;
+    // `usage` ends connections that are silent.
+    let received = AtomicU64::new(u64::MAX);
+    tokio::select! {
+        () = connection::run(connection, close, &received, &stop) => {}
+        () = usage.ended(UNUSED_MAX) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body as Page;
+    use axum::routing::get;
+    use futures::StreamExt as _;
+    use futures::future::join_all;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::api::listen::listener::ListenerConfig;
+    use crate::net::tls::{Authority, Tls};
+
+    /// How long an answer may take on a busy machine.
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    /// Opens a request, and reads the head of its response.
+    async fn ask(address: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        assert!(head.starts_with(b"HTTP/1.1 200"));
+        stream
+    }
+
+    #[tokio::test]
+    async fn silent_connections_make_room_and_open_requests_stay() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // Responses that say nothing until they are told to.
+        let (tell, told) = tokio::sync::watch::channel(());
+        let page = async move || {
+            let told = tokio_stream::wrappers::WatchStream::from_changes(told);
+            Page::from_stream(told.map(|()| Ok::<_, Infallible>("a")))
+        };
+        let routes = axum::Router::new().route("/", get(page));
+        let stop = CancellationToken::new();
+        let until = stop.clone();
+        let serving = tokio::spawn(async move {
+            let limit = ConnectionLimit::new(8);
+            let listener = Listener::from(listener);
+            serve_some(listener, routes, &Handle::current(), &limit, until).await;
+        });
+        let work = async {
+            let mut member = ask(&address).await;
+            let silent = join_all((0..100).map(|_| TcpStream::connect(&address))).await;
+            drop(ask(&address).await);
+            tell.send(()).unwrap();
+            assert_eq!(member.read_u8().await.unwrap(), b'1', "the length of the next piece");
+            drop(silent);
+        };
+        tokio::time::timeout(PATIENCE, work).await.unwrap();
+        stop.cancel();
+        tokio::time::timeout(PATIENCE, serving).await.unwrap().unwrap();
+    }
+
+    #[test]
+    fn an_unfinished_handshake_is_no_task_of_the_runtime_that_carries_raft() {
+        let new_runtime = || tokio::runtime::Builder::new_multi_thread().enable_all().build();
+        let (accepting, raft) = (new_runtime().unwrap(), new_runtime().unwrap());
+        let work = async {
+            let tls = Some(Tls::new(Authority::new().member("a", "127.0.0.1")).unwrap());
+            let config = ListenerConfig { tls, ..ListenerConfig::default() };
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let listener = Listener::from(listener).with(config);
+            let routes = axum::Router::new().route("/", get(async || "a"));
+            let stop = CancellationToken::new();
+            let (until, handle) = (stop.clone(), raft.handle().clone());
+            let serving =
+                tokio::spawn(async move { serve_peers(listener, routes, &handle, until).await });
+            let silent = join_all((0..5).map(|_| TcpStream::connect(&address))).await;
+            // They were accepted before this one.
+            let served = ask(&address).await;
+            assert_eq!(raft.metrics().num_alive_tasks(), 1);
+            drop((silent, served));
+            stop.cancel();
+            serving.await.unwrap();
+        };
+        accepting.block_on(async { tokio::time::timeout(PATIENCE, work).await.unwrap() });
+    }
+}

@@ -1,0 +1,96 @@
+//! [`Workers`]: the threads that serve connections.
+//!
+//! A connection and all its requests stay on one thread. So passing a request to its task,
+//! and the response back, wakes no other thread, and all responses that are ready are sent
+//! in one write. With work stealing, the tasks of a connection would run on all threads,
+//! and each response would be a write of its own: that was measured to take a third more
+//! processor time per call.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::api::listen::listener::Accepted;
+
+/// More threads than this were no faster; the store has its own.
+const WORKERS_MAX: usize = 8;
+
+/// How long reads on these threads may take to end at the stop.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long the stop waits for the threads. One that is blocked is left behind.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The threads. Dropping this ends them, and all tasks on them.
+pub(crate) struct Workers {
+    workers: Vec<Handle>,
+    /// Disconnected when all threads have ended.
+    ended: Mutex<mpsc::Receiver<()>>,
+    next: AtomicUsize,
+    stop: CancellationToken,
+}
+
+impl Workers {
+    /// Starts a thread for each core, up to `WORKERS_MAX`.
+    pub(crate) fn start() -> io::Result<Workers> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let stop = CancellationToken::new();
+        let (mut workers, (running, ended)) = (Vec::new(), mpsc::channel());
+        for number in 0..cores.min(WORKERS_MAX) {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let handle = runtime.handle().clone();
+            let (stop, running) = (stop.clone(), running.clone());
+            std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
+                runtime.block_on(stop.cancelled());
+                // A read whose client has disconnected ends soon, and may be aborted.
+                runtime.shutdown_timeout(END_TIMEOUT);
+                drop(running);
+            })?;
+            workers.push(handle);
+        }
+        Ok(Workers { workers, ended: Mutex::new(ended), next: AtomicUsize::new(0), stop })
+    }
+
+    /// Runs a task on each thread, until the threads end.
+    pub(crate) fn spawn_on_each<F>(&self, task: impl Fn() -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.workers.iter().for_each(|worker| drop(worker.spawn(task())));
+    }
+
+    /// Serves a connection on the next thread, in turns.
+    pub(crate) fn spawn<F>(
+        &self,
+        connections: &TaskTracker,
+        accepted: Accepted,
+        serve: impl FnOnce(Accepted) -> F + Send + 'static,
+    ) -> io::Result<()>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let attach = accepted.detach()?;
+        let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.workers.len();
+        let connection = async move {
+            match attach() {
+                Ok(accepted) => serve(accepted).await,
+                Err(error) => tracing::debug!(%error, "a connection failed before it was served"),
+            }
+        };
+        connections.spawn_on(connection, &self.workers[turn]);
+        Ok(())
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        self.ended.get_mut().recv_timeout(JOIN_TIMEOUT).ok();
+    }
+}

@@ -1,0 +1,394 @@
+//! [`Member`]: what all services share: the replica, response headers, and the checks of
+//! who the caller is and what it may do.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::api::client::Credentials;
+use crate::api::memory::budget::{Budget, Share};
+use crate::api::metrics::registry::Metrics;
+use crate::api::options::{Options, TokenKind};
+use crate::api::status;
+use crate::api::tokens::jwt::{self, TokenContent};
+use crate::net::blocking::run_blocking;
+use crate::transport::Transport;
+use kat_core::replica::{self, Failure, Holder, Replica, Unavailable, WatchOptions};
+use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::ids::{MemberId, Term};
+use tonic::Status;
+
+/// How much larger than the largest proposal a message may be.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The state that all services share.
+pub(crate) struct Member {
+    /// The replica of this member.
+    pub(crate) replica: Replica,
+    /// The connections to other members.
+    pub(crate) peers: Transport,
+    /// The options that the operator set.
+    pub(crate) options: Options,
+    /// The metrics of the API.
+    pub(crate) metrics: Metrics,
+    /// The memory for large responses.
+    pub(crate) budget: Budget,
+}
+
+impl Member {
+    /// Reads the store.
+    pub(crate) fn reader(&self) -> &Reader {
+        self.replica.reader()
+    }
+
+    /// The largest message that a client may send. Watch responses are split into fragments
+    /// of this size.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.options.request_bytes_max + MESSAGE_OVERHEAD_BYTES
+    }
+
+    /// Whether this member is a learner, which serves few calls.
+    pub(crate) fn is_learner(&self) -> bool {
+        self.reader().is_learner(self.replica.identity().member)
+    }
+
+    /// A response header with this revision.
+    pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
+        let identity = self.replica.identity();
+        pb::ResponseHeader {
+            cluster_id: identity.cluster.0,
+            member_id: identity.member.0,
+            revision,
+            raft_term: self.replica.status().term.0,
+        }
+    }
+
+    /// A response header with the current revision.
+    pub(crate) fn header_now(&self) -> Option<pb::ResponseHeader> {
+        Some(self.header(self.reader().revision()))
+    }
+
+    /// Adds the ids of cluster and member, and the raft term, to a header that has only a
+    /// revision.
+    pub(crate) fn fill_header(&self, header: &mut Option<pb::ResponseHeader>) {
+        let revision = header.as_ref().map_or(0, |header| header.revision);
+        *header = Some(self.header(revision));
+    }
+
+    /// The user who makes a call. While authentication is off, clients have no user. The
+    /// agent always has one, because authentication may be on when its command is applied.
+    pub(crate) async fn caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        if *credentials == Credentials::Agent {
+            return Ok(Caller::agent());
+        }
+        if !self.reader().is_auth_on() {
+            return Ok(Caller::default());
+        }
+        let Some(token) = credentials.token() else {
+            let Some(name) = credentials.common_name() else { return Ok(Caller::default()) };
+            let auth_revision = self.reader().auth_revision();
+            let user = name.to_owned();
+            return Ok(Caller { user, auth_revision, ..Caller::default() });
+        };
+        let known = match &self.options.tokens {
+            TokenKind::Simple(ttl) => {
+                let login = self.replica.user_of(token, *ttl).await;
+                login.map(|(user, auth_revision)| TokenContent {
+                    user,
+                    auth_revision,
+                    password: None,
+                })
+            }
+            TokenKind::Signed(jwt) => match jwt.recall(token) {
+                None => {
+                    let (jwt, token) = (Arc::clone(jwt), token.to_owned());
+                    run_blocking(move || jwt.verify(&token)).await?
+                }
+                known => known,
+            },
+            TokenKind::None => None,
+        };
+        let known = known.ok_or(status::INVALID_AUTH_TOKEN)?;
+        let TokenContent { user, auth_revision, password } = known;
+        let caller = Caller { user, auth_revision, ..Caller::default() };
+        if let Some(password) = password
+            && self.has_replaced(&password, &caller)
+        {
+            // The token may also be newer than what this member has applied.
+            self.replica.linearize().await?;
+            if self.has_replaced(&password, &caller) {
+                return Err(status::INVALID_AUTH_TOKEN.into());
+            }
+        }
+        Ok(caller)
+    }
+
+    /// Whether an administrator's password is another one than when a signed token was issued.
+    /// Tokens of other users become invalid with any change of the accounts.
+    fn has_replaced(&self, password: &str, caller: &Caller) -> bool {
+        let reader = self.reader();
+        reader.may_administer(caller).is_ok()
+            && reader.password_mark(&caller.user).is_none_or(|hash| jwt::mark(&hash) != password)
+    }
+
+    /// The user of a watch stream. Its permissions are checked again whenever they may have
+    /// been reduced.
+    pub(crate) async fn holder(&self, credentials: &Credentials) -> Result<Holder, Status> {
+        let caller = self.caller(credentials).await?;
+        if credentials.token().is_none() {
+            // The user of its certificate counts as soon as authentication is on.
+            let user = credentials.common_name().unwrap_or_default().to_owned();
+            return Ok(Holder { caller: Caller { user, ..caller }, password: None });
+        }
+        let password = self.reader().password_mark(&caller.user);
+        // The token is still valid, so `password` is the one that it was issued for.
+        let caller = self.caller(credentials).await?;
+        Ok(Holder { caller, password })
+    }
+
+    /// The options of a watch stream.
+    pub(crate) fn watch_options(&self) -> WatchOptions {
+        WatchOptions {
+            progress_every: self.options.progress_every,
+            fragment_bytes: self.message_bytes_max(),
+            reason: |rejection| status::grpc_go_text(&rejection.into()),
+        }
+    }
+
+    /// Refuses callers without a token or certificate while authentication is on.
+    pub(crate) async fn identified(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        let caller = self.caller(credentials).await?;
+        // A signed token or a certificate may have an empty user name, which is valid.
+        let is_shown =
+            caller.is_agent || credentials.token().is_some() || credentials.common_name().is_some();
+        if caller.user.is_empty() && !is_shown && self.reader().is_auth_on() {
+            return Err(status::USER_EMPTY.into());
+        }
+        Ok(caller)
+    }
+
+    /// Refuses callers without the role `root`.
+    pub(crate) async fn may_administer(&self, credentials: &Credentials) -> Result<(), Status> {
+        let caller = self.caller(credentials).await?;
+        Ok(self.reader().may_administer(&caller)?)
+    }
+
+    /// Refuses callers that `check` refuses; returns the caller.
+    pub(crate) async fn admit(
+        &self,
+        credentials: &Credentials,
+        check: impl Fn(&Reader, &Caller) -> Result<(), Rejection>,
+    ) -> Result<Caller, Status> {
+        if !self.reader().is_auth_on() {
+            return Ok(Caller::default());
+        }
+        let caller = self.caller(credentials).await?;
+        check(self.reader(), &caller)?;
+        Ok(caller)
+    }
+
+    /// Refuses the response if permissions have changed since they were checked.
+    pub(crate) fn check_admission_is_current(&self, caller: &Caller) -> Result<(), Status> {
+        if caller.auth_revision != 0 && caller.auth_revision != self.reader().auth_revision() {
+            return Err(status::AUTH_OLD_REVISION.into());
+        }
+        Ok(())
+    }
+
+    /// Proposes a request for a caller, and waits until it is applied.
+    pub(crate) async fn propose_as(
+        &self,
+        credentials: &Credentials,
+        request: Request,
+    ) -> Result<Reply, Status> {
+        let caller = self.proposer(credentials, &request).await?;
+        self.propose_for(&caller, request).await
+    }
+
+    async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
+        let begin = Begin::of(self);
+        let outcome = self.replica.propose(caller, request).await;
+        outcome.map_err(|failure| self.explain(failure, &begin))
+    }
+
+    /// Like `propose_as`, for a response that has a share of the budget. The share is held
+    /// until the request is applied, even if the client has gone: the response takes memory
+    /// until then.
+    pub(crate) async fn propose_with(
+        &self,
+        credentials: &Credentials,
+        request: Request,
+        share: Option<Share>,
+    ) -> Result<(Reply, Option<Share>), Status> {
+        if share.is_none() {
+            return Ok((self.propose_as(credentials, request).await?, None));
+        }
+        let caller = self.proposer(credentials, &request).await?;
+        let (begin, replica) = (Begin::of(self), self.replica.clone());
+        let work = async move { (replica.propose(&caller, request).await, share) };
+        let done = tokio::spawn(work).await;
+        let (reply, share) = done.map_err(|error| Status::internal(error.to_string()))?;
+        Ok((reply.map_err(|failure| self.explain(failure, &begin))?, share))
+    }
+
+    /// The error of a proposal that began then. If it has timed out, the error says whether
+    /// the raft leader may be the reason, or the connection to it.
+    pub(crate) fn explain(&self, failure: Failure, begin: &Begin) -> Status {
+        if failure != Failure::Unavailable(Unavailable::TimedOut) {
+            return failure.into();
+        }
+        let replica::Status { leader, term, .. } = self.replica.status();
+        let own = self.replica.identity().member;
+        let was_connected = |id: &MemberId| {
+            *id == own || self.peers.active_since(*id).is_some_and(|since| since < begin.time)
+        };
+        let is_cut_off = |leader: MemberId| {
+            let voters = self.reader().voters();
+            let connected = voters.iter().filter(|id| was_connected(id)).count();
+            if leader == own { connected <= voters.len() / 2 } else { !was_connected(&leader) }
+        };
+        let refusal = match leader {
+            Some(_) if (leader, term) != (begin.leader, begin.term) => status::LEADER_FAILED,
+            Some(leader) if is_cut_off(leader) => status::CONNECTION_LOST,
+            _ => status::TIMED_OUT,
+        };
+        refusal.into()
+    }
+
+    /// Returns the caller, unless its request is certain to be refused. All members check
+    /// the permissions again when they apply the request. Refusing it here saves a write to
+    /// the log, which clients without any permissions could otherwise keep busy.
+    pub(crate) async fn proposer(
+        &self,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<Caller, Status> {
+        let caller = self.caller(credentials).await?;
+        let is_reserved = |prefix| !caller.is_agent && writes_below(prefix, request);
+        if self.options.agent_keys.is_some_and(is_reserved) {
+            return Err(status::AGENT_KEYS.into());
+        }
+        let reader = self.reader();
+        if reader.needs_exact_admission() {
+            self.replica.linearize().await?;
+            reader.admits(&caller, request)?;
+            return Ok(caller);
+        }
+        let is_refused = || reader.is_auth_on() && reader.admits(&caller, request).is_err();
+        // This member may not have the newest permissions yet. If it cannot get them, the
+        // request is decided when it is applied.
+        if is_refused() && self.replica.linearize().await.is_ok() && reader.is_auth_on() {
+            reader.admits(&caller, request)?;
+        }
+        Ok(caller)
+    }
+
+    /// Proposes a request of the server itself.
+    pub(crate) async fn propose(&self, request: Request) -> Result<Reply, Status> {
+        self.propose_for(&Caller::default(), request).await
+    }
+
+    /// Refuses a request that would exceed the quota, and raises the alarm `NOSPACE`. All
+    /// members then refuse writes until an operator disarms it. So the alarm is raised only
+    /// for a valid request of a caller who may make it.
+    pub(crate) async fn check_space(
+        &self,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<(), Status> {
+        if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
+            return Ok(());
+        }
+        self.proposer(credentials, request).await?;
+        let member = self.replica.identity().member.0;
+        let alarm = pb::AlarmType::Nospace as i32;
+        let raised = pb::AlarmMember { member_id: member, alarm };
+        if !self.reader().alarms().contains(&raised) {
+            let action = AlarmAction::Activate as i32;
+            let request = pb::AlarmRequest { action, member_id: member, alarm };
+            // The client gets the same error even if the alarm cannot be raised.
+            if let Err(why) = self.propose(Request::Alarm(request)).await {
+                let failure = why.message();
+                tracing::warn!(failure, "the quota is exceeded, but raising the alarm failed");
+            }
+        }
+        Err(status::NO_SPACE.into())
+    }
+}
+
+/// Whether a request may write a key that begins so. Deletions do not count.
+fn writes_below(prefix: &str, request: &Request) -> bool {
+    match request {
+        Request::Put(put) => put.key.starts_with(prefix.as_bytes()),
+        Request::Txn(txn) => txn_writes_below(prefix, txn),
+        _ => false,
+    }
+}
+
+fn txn_writes_below(prefix: &str, txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestPut(put)) => put.key.starts_with(prefix.as_bytes()),
+        Some(Op::RequestTxn(nested)) => txn_writes_below(prefix, nested),
+        _ => false,
+    })
+}
+
+/// When a proposal began, and who led the cluster then.
+pub(crate) struct Begin {
+    time: Instant,
+    leader: Option<MemberId>,
+    term: Term,
+}
+
+impl Begin {
+    /// Now.
+    pub(crate) fn of(member: &Member) -> Begin {
+        let replica::Status { leader, term, .. } = member.replica.status();
+        Begin { time: Instant::now(), leader, term }
+    }
+}
+
+/// Panics: the store's reply does not match the request, which is a bug.
+pub(crate) fn unexpected_reply(reply: &Reply) -> ! {
+    panic!("the store's reply does not match the request: {reply:?}");
+}
+
+/// Unwraps the reply of the given kind; any other is a bug.
+macro_rules! expect_reply {
+    ($reply:expr, $kind:ident) => {
+        match $reply {
+            kat_core::store::Reply::$kind(reply) => reply,
+            other => crate::api::member::unexpected_reply(&other),
+        }
+    };
+}
+pub(crate) use expect_reply;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn txn(success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
+        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op) });
+        let (success, failure) = (ops(success).collect(), ops(failure).collect());
+        pb::TxnRequest { success, failure, ..Default::default() }
+    }
+
+    #[test]
+    fn a_write_below_a_prefix_is_found_in_every_branch() {
+        let put = |key: &'static str| pb::PutRequest { key: key.into(), ..Default::default() };
+        let set = |key| Op::RequestPut(put(key));
+        let delete = pb::DeleteRangeRequest { key: "/a/".into(), ..Default::default() };
+        let found = |request| writes_below("/a/", &request);
+        assert!(found(Request::Put(put("/a/b"))));
+        assert!(!found(Request::Put(put("/a"))) && !found(Request::Put(put("/b/a/"))));
+        assert!(found(Request::Txn(txn(vec![set("b")], vec![set("/a/b")]))));
+        let nested = Op::RequestTxn(txn(vec![], vec![set("/a/b")]));
+        assert!(found(Request::Txn(txn(vec![nested], vec![]))));
+        let harmless = vec![set("b"), Op::RequestDeleteRange(delete.clone())];
+        assert!(!found(Request::Txn(txn(harmless, vec![]))));
+        assert!(!found(Request::DeleteRange(delete)));
+    }
+}

@@ -1,0 +1,176 @@
+//! The methods of all gRPC services, from the descriptors of `proto/`.
+//!
+//! A method that is added there is counted and served without a change here. What the
+//! descriptors do not say stands where it is used: the paths of the JSON gateway in
+//! `gateway/routes.rs`, the methods whose duration is measured in `metrics/calls.rs`.
+
+use std::sync::LazyLock;
+
+use http::uri::PathAndQuery;
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+
+use kat_proto::DESCRIPTORS;
+
+/// All methods, in the order of `proto/`.
+pub(crate) static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build wrote the descriptors");
+    let methods = |service: prost_reflect::ServiceDescriptor| service.methods().collect::<Vec<_>>();
+    pool.services().flat_map(methods).filter_map(|method| Method::new(&method)).collect()
+});
+
+/// A gRPC method.
+#[derive(Debug)]
+pub(crate) struct Method {
+    /// The service that it belongs to.
+    pub(crate) service: Service,
+    /// Its path, such as `/etcdserverpb.KV/Put`.
+    pub(crate) path: PathAndQuery,
+    /// How many messages it receives and sends.
+    pub(crate) kind: Kind,
+    /// How it is served without tonic, if it is.
+    pub(crate) direct: Option<Direct>,
+    /// The type of its requests.
+    pub(crate) input: MessageDescriptor,
+    /// The type of its responses.
+    pub(crate) output: MessageDescriptor,
+}
+
+/// How many messages a call receives and sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// One request, one response.
+    Unary,
+    /// One request, any number of responses.
+    ServerStream,
+    /// Any number of requests and responses.
+    BidiStream,
+}
+
+/// The gRPC services.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    /// Keys.
+    Kv,
+    /// Watchers.
+    Watch,
+    /// Leases.
+    Lease,
+    /// Members.
+    Cluster,
+    /// Status, snapshots and other tasks of an operator.
+    Maintenance,
+    /// Users, roles and logins.
+    Auth,
+    /// The standard health service.
+    Health,
+    /// Locks.
+    Lock,
+    /// Elections.
+    Election,
+    /// The end of a migration from etcd; kat's own.
+    Migration,
+}
+
+/// The calls that are served without tonic, because they are by far the most frequent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direct {
+    /// A put.
+    Put,
+    /// A range.
+    Range,
+    /// A txn.
+    Txn,
+    /// A deletion.
+    DeleteRange,
+}
+
+impl Method {
+    /// A method, unless its service is not one of this API.
+    fn new(method: &MethodDescriptor) -> Option<Method> {
+        let service = method.parent_service();
+        let path = format!("/{}/{}", service.full_name(), method.name());
+        Some(Method {
+            service: Service::named(service.full_name())?,
+            kind: match (method.is_client_streaming(), method.is_server_streaming()) {
+                (false, false) => Kind::Unary,
+                (false, true) => Kind::ServerStream,
+                (true, _) => Kind::BidiStream,
+            },
+            direct: Direct::at(&path),
+            path: path.parse().expect("the names of methods are valid in paths"),
+            input: method.input(),
+            output: method.output(),
+        })
+    }
+
+    /// The full name of the service, and the name of the method.
+    pub(crate) fn names(&self) -> (&str, &str) {
+        split(self.path.path()).expect("the path has both names")
+    }
+}
+
+/// The method of a path.
+pub(crate) fn find(path: &str) -> Option<&'static Method> {
+    METHODS.iter().find(|method| method.path.path() == path)
+}
+
+/// Splits the path of a method into the full name of the service and that of the method.
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    path.strip_prefix('/')?.rsplit_once('/')
+}
+
+impl Service {
+    fn named(full_name: &str) -> Option<Service> {
+        Some(match full_name {
+            "etcdserverpb.KV" => Service::Kv,
+            "etcdserverpb.Watch" => Service::Watch,
+            "etcdserverpb.Lease" => Service::Lease,
+            "etcdserverpb.Cluster" => Service::Cluster,
+            "etcdserverpb.Maintenance" => Service::Maintenance,
+            "etcdserverpb.Auth" => Service::Auth,
+            "grpc.health.v1.Health" => Service::Health,
+            "v3lockpb.Lock" => Service::Lock,
+            "v3electionpb.Election" => Service::Election,
+            "kat.migration.Migration" => Service::Migration,
+            _ => return None,
+        })
+    }
+}
+
+impl Direct {
+    fn at(path: &str) -> Option<Direct> {
+        Some(match path {
+            "/etcdserverpb.KV/Put" => Direct::Put,
+            "/etcdserverpb.KV/Range" => Direct::Range,
+            "/etcdserverpb.KV/Txn" => Direct::Txn,
+            "/etcdserverpb.KV/DeleteRange" => Direct::DeleteRange,
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_method_has_the_messages_and_streams_of_its_descriptor() {
+        let watch = find("/etcdserverpb.Watch/Watch").unwrap();
+        assert_eq!((watch.service, watch.kind), (Service::Watch, Kind::BidiStream));
+        assert_eq!(watch.names(), ("etcdserverpb.Watch", "Watch"));
+        assert_eq!(watch.input.full_name(), "etcdserverpb.WatchRequest");
+        let snapshot = find("/etcdserverpb.Maintenance/Snapshot").unwrap();
+        assert_eq!((snapshot.kind, snapshot.direct), (Kind::ServerStream, None));
+        let put = find("/etcdserverpb.KV/Put").unwrap();
+        assert_eq!((put.kind, put.direct), (Kind::Unary, Some(Direct::Put)));
+        assert!(find("/etcdserverpb.KV/Pu").is_none());
+    }
+
+    #[test]
+    fn every_service_has_methods() {
+        use Service::{Auth, Cluster, Election, Health, Kv, Lease, Lock, Maintenance, Watch};
+        for service in [Kv, Watch, Lease, Cluster, Maintenance, Auth, Health, Lock, Election] {
+            assert!(METHODS.iter().any(|method| method.service == service), "{service:?}");
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! [`Calls`]: all gRPC methods by their path, with their metrics.
+//!
+//! The counters of a method are looked up once, at the start, under the names that etcd's
+//! dashboards use. During a call they only have to be increased.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::{
+    DEFAULT_BUCKETS, Histogram, HistogramVec, IntCounter, IntCounterVec, Registry,
+    exponential_buckets,
+};
+
+use crate::api::methods::{self, Direct, Kind, METHODS, Method, Service};
+use kat_core::replica::families::{counters, histograms};
+
+/// The names of gRPC's codes in metrics, by number.
+const CODES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// A gRPC method with its metrics.
+#[derive(Debug)]
+pub(crate) struct Call {
+    /// Its name, kind and messages.
+    pub(crate) method: &'static Method,
+    /// Calls that have begun.
+    pub(crate) started: IntCounter,
+    /// Messages received.
+    pub(crate) received: IntCounter,
+    /// Messages sent.
+    pub(crate) sent: IntCounter,
+    handled: Vec<IntCounter>,
+    /// Durations, for failures and successes.
+    seconds: Vec<[Histogram; 2]>,
+    /// How long calls were open, with extensive metrics only.
+    open_seconds: Option<Histogram>,
+}
+
+impl Call {
+    /// Counts a call that ended with this code.
+    pub(crate) fn ended(&self, code: tonic::Code) {
+        let at = usize::try_from(code as i32).unwrap_or(0);
+        self.handled[at].inc();
+    }
+
+    /// Whether its duration is measured.
+    pub(crate) fn is_timed(&self) -> bool {
+        !self.seconds.is_empty()
+    }
+
+    /// Whether the time for which calls are open is measured.
+    pub(crate) fn is_measured(&self) -> bool {
+        self.open_seconds.is_some()
+    }
+
+    /// Adds the time for which a call was open.
+    pub(crate) fn was_open(&self, duration: Duration) {
+        if let Some(seconds) = &self.open_seconds {
+            seconds.observe(duration.as_secs_f64());
+        }
+    }
+
+    /// Adds the duration of a call. As in etcd, a write is a success once it was applied,
+    /// even if its result is an error. Calls that are refused before that are not measured.
+    pub(crate) fn took(&self, duration: Duration, code: tonic::Code) {
+        use tonic::Code::{
+            Cancelled, DeadlineExceeded, Internal, InvalidArgument, Ok, Unauthenticated,
+            Unavailable, Unknown,
+        };
+        let is_success = match code {
+            Ok => true,
+            InvalidArgument | Unauthenticated => return,
+            Unavailable | DeadlineExceeded | Cancelled | Internal | Unknown => false,
+            _ => self.method.direct != Some(Direct::Range),
+        };
+        for seconds in &self.seconds {
+            seconds[usize::from(is_success)].observe(duration.as_secs_f64());
+        }
+    }
+}
+
+/// All methods.
+pub(crate) struct Calls(Vec<Arc<Call>>);
+
+/// The result of looking up a path.
+pub(crate) enum Found<'a> {
+    /// A method.
+    Call(&'a Arc<Call>),
+    /// The service exists, the method does not.
+    Service,
+    /// The service does not exist.
+    Nothing,
+}
+
+impl Calls {
+    /// Registers the metrics of all methods.
+    pub(crate) fn new(registry: &Registry, is_extensive: bool) -> Calls {
+        let counts = Counts::new(registry, is_extensive);
+        Calls(METHODS.iter().map(|method| Arc::new(counts.call(method))).collect())
+    }
+
+    /// Looks up the method of a path.
+    pub(crate) fn find(&self, path: &str) -> Found<'_> {
+        if let Some(call) = self.0.iter().find(|call| call.method.path.path() == path) {
+            return Found::Call(call);
+        }
+        let service = methods::split(path).map(|(service, _)| service);
+        let is_known = self.0.iter().any(|call| Some(call.method.names().0) == service);
+        if is_known { Found::Service } else { Found::Nothing }
+    }
+
+    /// The method of a path that is certainly one of them.
+    pub(crate) fn get(&self, path: &str) -> Arc<Call> {
+        match self.find(path) {
+            Found::Call(call) => Arc::clone(call),
+            Found::Service | Found::Nothing => panic!("{path} is not a method"),
+        }
+    }
+}
+
+/// Whether etcd measures how long the calls of a method take.
+fn is_timed(method: &Method) -> bool {
+    match method.service {
+        Service::Kv => method.kind == Kind::Unary,
+        Service::Auth => true,
+        _ => ["LeaseGrant", "LeaseRevoke", "Alarm"].contains(&method.names().1),
+    }
+}
+
+/// The families of all metrics.
+struct Counts {
+    started: IntCounterVec,
+    received: IntCounterVec,
+    sent: IntCounterVec,
+    handled: IntCounterVec,
+    seconds: HistogramVec,
+    range_seconds: HistogramVec,
+    open_seconds: Option<HistogramVec>,
+}
+
+impl Counts {
+    fn new(registry: &Registry, is_extensive: bool) -> Counts {
+        const LABELS: &[&str] = &["grpc_type", "grpc_service", "grpc_method"];
+        const WITH_CODE: &[&str] = &["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
+        let buckets =
+            |first, steps| exponential_buckets(first, 2.0, steps).expect("the bounds rise");
+        Counts {
+            started: counters(
+                registry,
+                "grpc_server_started_total",
+                "gRPC calls that were started.",
+                LABELS,
+            ),
+            received: counters(
+                registry,
+                "grpc_server_msg_received_total",
+                "Messages received in gRPC calls.",
+                LABELS,
+            ),
+            sent: counters(
+                registry,
+                "grpc_server_msg_sent_total",
+                "Messages sent in gRPC calls.",
+                LABELS,
+            ),
+            handled: counters(
+                registry,
+                "grpc_server_handled_total",
+                "gRPC calls that ended, by status code.",
+                WITH_CODE,
+            ),
+            seconds: histograms(
+                registry,
+                "etcd_server_request_duration_seconds",
+                "Duration of requests.",
+                buckets(0.001, 14),
+                &["type", "success"],
+            ),
+            range_seconds: histograms(
+                registry,
+                "etcd_server_range_duration_seconds",
+                "Duration of ranges.",
+                buckets(0.0001, 20),
+                &["success"],
+            ),
+            open_seconds: is_extensive.then(|| {
+                let (name, help) = ("grpc_server_handling_seconds", "Duration of gRPC calls.");
+                histograms(registry, name, help, DEFAULT_BUCKETS.to_vec(), LABELS)
+            }),
+        }
+    }
+
+    fn call(&self, method: &'static Method) -> Call {
+        let grpc_type = match method.kind {
+            Kind::Unary => "unary",
+            Kind::ServerStream => "server_stream",
+            Kind::BidiStream => "bidi_stream",
+        };
+        let (service, name) = method.names();
+        let labels = [grpc_type, service, name];
+        let handled = CODES
+            .iter()
+            .map(|code| self.handled.with_label_values(&[grpc_type, service, name, code]));
+        let mut seconds = Vec::new();
+        if is_timed(method) {
+            // etcd names a request by its message.
+            let request = method.input.name().trim_end_matches("Request");
+            let by = |success: &str| self.seconds.with_label_values(&[request, success]);
+            seconds.push(["false", "true"].map(by));
+        }
+        if method.direct == Some(Direct::Range) {
+            let by = |success: &str| self.range_seconds.with_label_values(&[success]);
+            seconds.push(["false", "true"].map(by));
+        }
+        Call {
+            method,
+            started: self.started.with_label_values(&labels),
+            received: self.received.with_label_values(&labels),
+            sent: self.sent.with_label_values(&labels),
+            handled: handled.collect(),
+            seconds,
+            open_seconds: self.open_seconds.as_ref().map(|all| all.with_label_values(&labels)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::TextEncoder;
+
+    use super::*;
+
+    #[test]
+    fn every_call_is_counted_from_zero_with_every_code() {
+        let registry = Registry::new();
+        let calls = Calls::new(&registry, false);
+        calls.get("/etcdserverpb.Watch/Watch").ended(tonic::Code::Unavailable);
+        let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        let series = |name: &str| text.lines().filter(|line| line.starts_with(name)).count();
+        assert_eq!(series("grpc_server_started_total{"), METHODS.len());
+        assert_eq!(series("grpc_server_handled_total{"), METHODS.len() * CODES.len());
+        let watch = |code: &str| {
+            let method = "grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\"";
+            let labels = format!("grpc_code=\"{code}\",{method},grpc_type=\"bidi_stream\"");
+            format!("grpc_server_handled_total{{{labels}}}")
+        };
+        assert!(text.contains(&(watch("Unavailable") + " 1")), "{text}");
+        assert!(text.contains(&(watch("OK") + " 0")), "{text}");
+    }
+
+    #[test]
+    fn a_write_that_was_applied_is_a_success() {
+        use tonic::Code;
+        let registry = Registry::new();
+        let calls = Calls::new(&registry, false);
+        let codes = [Code::Ok, Code::NotFound, Code::InvalidArgument, Code::Unavailable];
+        for path in ["/etcdserverpb.Lease/LeaseRevoke", "/etcdserverpb.KV/Range"] {
+            for code in codes {
+                calls.get(path).took(Duration::from_millis(1), code);
+            }
+        }
+        let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        let count = |success: bool, kind: &str| {
+            let name = "etcd_server_request_duration_seconds_count";
+            let series = format!("{name}{{success=\"{success}\",type=\"{kind}\"}} ");
+            let line = text.lines().find_map(|line| line.strip_prefix(&series));
+            line.unwrap().parse::<u64>().unwrap()
+        };
+        assert_eq!((count(true, "LeaseRevoke"), count(false, "LeaseRevoke")), (2, 1));
+        assert_eq!((count(true, "Range"), count(false, "Range")), (1, 2));
+    }
+
+    #[test]
+    fn unknown_services_and_methods_are_different_errors() {
+        let calls = Calls::new(&Registry::new(), false);
+        let Found::Call(call) = calls.find("/etcdserverpb.KV/RangeStream") else {
+            panic!("not found");
+        };
+        assert_eq!(call.method.kind, Kind::ServerStream);
+        assert!(matches!(calls.find("/etcdserverpb.KV/Rang"), Found::Service));
+        assert!(matches!(calls.find("/etcdserverpb.KV/"), Found::Service));
+        let wrong = ["/etcdserverpb.K/Range", "/etcdserverpb.KV/Range/x", "", "/", "//", "/KV"];
+        for path in wrong {
+            assert!(matches!(calls.find(path), Found::Nothing), "{path}");
+        }
+    }
+}

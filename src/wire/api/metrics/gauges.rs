@@ -1,0 +1,463 @@
+//! Reads the metrics that are not counted by the API, when a client asks for them: the
+//! counters of the replica, and the state of the member and the machine.
+
+use prometheus::core::Collector;
+use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
+
+use crate::api::options::Feature;
+use crate::net::version::ETCD_VERSION;
+use kat_core::replica::{Counters, Replica};
+use kat_proto::etcdserverpb::AlarmType;
+
+/// All these metrics.
+pub(crate) fn take(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily> {
+    let mut families = counted_by_the_replica(replica);
+    families.extend(standing(replica));
+    families.extend(contents(replica));
+    families.extend(identity(replica));
+    families.extend(feature_states(features));
+    families.extend(machine());
+    families
+}
+
+/// A counter of the replica, with its metric's name and help.
+type Named<'a> = (&'static str, &'static str, &'a dyn Collector);
+
+/// The replica's counters, under etcd's names.
+fn counted_by_the_replica(replica: &Replica) -> Vec<MetricFamily> {
+    let counters = replica.counters();
+    let named =
+        [of_raft(counters), of_requests(counters), of_leases(counters), of_compactions(counters)]
+            .concat();
+    let mut families: Vec<_> = named
+        .iter()
+        .flat_map(|(name, help, collector)| {
+            collector.collect().into_iter().map(|mut family| {
+                family.set_name((*name).to_owned());
+                family.set_help((*help).to_owned());
+                family
+            })
+        })
+        .filter(|family| !family.get_metric().is_empty())
+        .collect();
+    let put = counters.put_bytes.get();
+    let (name, help) = (
+        "etcd_debugging_mvcc_total_put_size_in_bytes",
+        "Size of all keys and values that were put, in bytes.",
+    );
+    families.push(gauge(name, help, put));
+    let written = counters.log_bytes.get();
+    families.push(gauge(
+        "etcd_disk_wal_write_bytes_total",
+        "Bytes written to the raft log.",
+        written,
+    ));
+    families
+}
+
+fn of_raft(counters: &Counters) -> Vec<Named<'_>> {
+    vec![
+        (
+            "etcd_server_proposals_failed_total",
+            "Proposals that were not applied.",
+            &counters.proposals_failed,
+        ),
+        (
+            "etcd_server_leader_changes_seen_total",
+            "Raft leader changes seen by this member.",
+            &counters.leader_changes,
+        ),
+        (
+            "etcd_server_heartbeat_send_failures_total",
+            "Heartbeats that were sent too late: the member is overloaded.",
+            &counters.late_heartbeats,
+        ),
+        (
+            "etcd_server_snapshot_apply_in_progress_total",
+            "Snapshots of another member that are being imported.",
+            &counters.imports,
+        ),
+        (
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Duration of a sync of the raft log.",
+            &counters.log_syncs,
+        ),
+        (
+            "etcd_disk_backend_commit_duration_seconds",
+            "Duration of applying a log entry to the store.",
+            &counters.applies,
+        ),
+    ]
+}
+
+fn of_requests(counters: &Counters) -> Vec<Named<'_>> {
+    vec![
+        ("etcd_mvcc_put_total", "Number of puts.", &counters.puts),
+        ("etcd_mvcc_delete_total", "Number of deletions.", &counters.deletes),
+        ("etcd_mvcc_txn_total", "Number of txns.", &counters.txns),
+        ("etcd_mvcc_range_total", "Number of ranges.", &counters.ranges),
+        (
+            "etcd_server_apply_duration_seconds",
+            "Duration of applying the log entry of an operation.",
+            &counters.operations,
+        ),
+        (
+            "etcd_server_slow_apply_total",
+            "Operations that were slow to apply.",
+            &counters.slow_applies,
+        ),
+        (
+            "etcd_server_slow_read_indexes_total",
+            "Read index requests that timed out.",
+            &counters.slow_reads,
+        ),
+        (
+            "etcd_server_read_indexes_failed_total",
+            "Linearizable reads that failed.",
+            &counters.reads_failed,
+        ),
+    ]
+}
+
+fn of_leases(counters: &Counters) -> Vec<Named<'_>> {
+    vec![
+        ("etcd_debugging_lease_ttl_total", "Time to live of granted leases.", &counters.lease_ttls),
+        (
+            "etcd_debugging_lease_granted_total",
+            "Number of leases that were granted.",
+            &counters.leases_granted,
+        ),
+        (
+            "etcd_debugging_lease_revoked_total",
+            "Number of leases that were revoked.",
+            &counters.leases_revoked,
+        ),
+        (
+            "etcd_debugging_lease_renewed_total",
+            "Number of lease renewals.",
+            &counters.leases_renewed,
+        ),
+        (
+            "etcd_debugging_server_lease_expired_total",
+            "Number of leases that expired.",
+            &counters.leases_expired,
+        ),
+    ]
+}
+
+fn of_compactions(counters: &Counters) -> Vec<Named<'_>> {
+    vec![
+        (
+            "etcd_debugging_mvcc_db_compaction_keys_total",
+            "Rows that compactions removed.",
+            &counters.purged_rows,
+        ),
+        (
+            "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+            "Duration of one step of a compaction.",
+            &counters.purge_slices,
+        ),
+        (
+            "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+            "Duration of a compaction.",
+            &counters.purges,
+        ),
+        (
+            "etcd_debugging_mvcc_db_compaction_last",
+            "End of the last compaction, in seconds since 1970.",
+            &counters.last_purge,
+        ),
+    ]
+}
+
+/// The raft state of this member.
+fn standing(replica: &Replica) -> Vec<MetricFamily> {
+    let standing = replica.status();
+    let me = replica.identity().member.0;
+    let members = replica.reader().members();
+    let is_learner = members.iter().any(|member| member.id == me && member.is_learner);
+    let pending = u64::try_from(replica.pending()).unwrap_or(u64::MAX);
+    vec![
+        gauge(
+            "etcd_server_has_leader",
+            "Whether a raft leader is known.",
+            standing.leader.is_some(),
+        ),
+        gauge(
+            "etcd_server_is_leader",
+            "Whether this member is the raft leader.",
+            standing.is_leader,
+        ),
+        gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner),
+        gauge(
+            "etcd_server_proposals_committed_total",
+            "Index of the last committed log entry.",
+            standing.commit.0,
+        ),
+        gauge(
+            "etcd_server_proposals_applied_total",
+            "Index of the last applied log entry.",
+            standing.applied.0,
+        ),
+        gauge("etcd_server_proposals_pending", "Proposals that are not applied yet.", pending),
+    ]
+}
+
+/// The state of the store.
+fn contents(replica: &Replica) -> Vec<MetricFamily> {
+    let reader = replica.reader();
+    let sizes = reader.sizes();
+    let (watchers, streams) = replica.watchers();
+    let (behind, waiting) = replica.watchers_lag();
+    let alarms = reader.alarms().into_iter().map(|alarm| {
+        let kind = AlarmType::try_from(alarm.alarm);
+        let labels = [
+            ("server_id", format!("{:x}", alarm.member_id)),
+            ("alarm_type", kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into())),
+        ];
+        metric(&labels, 1_u64)
+    });
+    let alarms: Vec<_> = alarms.collect();
+    let told = replica.events_sent();
+    let mut families = vec![
+        counter("etcd_debugging_mvcc_events_total", "Events that were sent to watchers.", told),
+        gauge("etcd_server_quota_backend_bytes", "Quota of the store, in bytes.", sizes.quota),
+        gauge(
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Size of the store on disk, in bytes.",
+            sizes.total,
+        ),
+        gauge(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Size of the store without free space, in bytes.",
+            sizes.in_use,
+        ),
+        gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", reader.keys_total()),
+        gauge(
+            "etcd_debugging_mvcc_current_revision",
+            "Current revision of the store.",
+            reader.revision(),
+        ),
+        gauge(
+            "etcd_debugging_mvcc_compact_revision",
+            "The revision of the last compaction.",
+            reader.compact_revision(),
+        ),
+        gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", watchers),
+        gauge(
+            "etcd_debugging_mvcc_slow_watcher_total",
+            "Watchers that are behind and read old events.",
+            behind,
+        ),
+        gauge(
+            "etcd_debugging_mvcc_pending_events_total",
+            "Revisions that are not sent to their watchers yet.",
+            waiting,
+        ),
+        gauge("etcd_debugging_mvcc_watch_stream_total", "Number of watch streams.", streams),
+        gauge(
+            "etcd_debugging_auth_revision",
+            "Current revision of users and roles.",
+            reader.auth_revision(),
+        ),
+    ];
+    if !alarms.is_empty() {
+        let (name, help) = ("etcd_debugging_server_alarms", "Active alarms.");
+        families.push(family(name, help, MetricType::GAUGE, alarms));
+    }
+    families
+}
+
+/// The ids and versions of this member and its cluster.
+fn identity(replica: &Replica) -> Vec<MetricFamily> {
+    let id = format!("{:x}", replica.identity().member.0);
+    let named = |name, help, label, value: String| {
+        family(name, help, MetricType::GAUGE, vec![metric(&[(label, value)], 1_u64)])
+    };
+    let mut families = vec![
+        named("etcd_server_id", "Id of this member.", "server_id", id.clone()),
+        named(
+            "etcd_server_go_version",
+            "Go version; kat does not use Go.",
+            "server_go_version",
+            "none".to_owned(),
+        ),
+        named(
+            "etcd_server_version",
+            "Version of etcd whose API is served.",
+            "server_version",
+            ETCD_VERSION.to_owned(),
+        ),
+    ];
+    let known = replica.reader().members().into_iter().map(|peer| {
+        let peer = format!("{:x}", peer.id);
+        metric(&[("Local", id.clone()), ("Remote", peer)], 1_u64)
+    });
+    let (name, help) = ("etcd_network_known_peers", "Members of the cluster, by id.");
+    families.push(family(name, help, MetricType::GAUGE, known.collect()));
+    if let Some(version) = replica.reader().cluster_version() {
+        let short = version.rsplit_once('.').map_or(&version[..], |(short, _)| short);
+        families.push(named(
+            "etcd_cluster_version",
+            "Version of the cluster.",
+            "cluster_version",
+            short.to_owned(),
+        ));
+    }
+    families
+}
+
+/// Which features are on.
+fn feature_states(features: &[Feature]) -> Option<MetricFamily> {
+    let states = features.iter().map(|feature| {
+        let labels = [("name", feature.name.to_owned()), ("stage", feature.stage.to_owned())];
+        metric(&labels, feature.is_on)
+    });
+    let states: Vec<_> = states.collect();
+    let (name, help) = ("etcd_server_feature_enabled", "Whether a feature is enabled.");
+    (!states.is_empty()).then(|| family(name, help, MetricType::GAUGE, states))
+}
+
+/// The limits and the traffic that the kernel reports.
+fn machine() -> Vec<MetricFamily> {
+    let mut families = Vec::new();
+    let limit = |resource| rustix::process::getrlimit(resource).current;
+    if let Some(limit) = limit(rustix::process::Resource::Nofile) {
+        families.push(gauge("os_fd_limit", "Limit of open files.", limit));
+    }
+    let memory = limit(rustix::process::Resource::As).unwrap_or(u64::MAX);
+    let (name, help) = ("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.");
+    families.push(gauge(name, help, memory));
+    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+        let open = u64::try_from(open.count()).unwrap_or(u64::MAX);
+        families.push(gauge("os_fd_used", "Number of open files.", open));
+    }
+    let traffic = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
+    for (name, help, octets) in [
+        ("process_network_receive_bytes_total", "Bytes received by the machine.", "InOctets"),
+        ("process_network_transmit_bytes_total", "Bytes sent by the machine.", "OutOctets"),
+    ] {
+        if let Some(bytes) = octets_of(&traffic, octets) {
+            families.push(counter(name, help, bytes));
+        }
+    }
+    families
+}
+
+/// The connections of clients. Their limit is reached before that of open files.
+pub(super) fn connections([free, max]: [usize; 2]) -> [MetricFamily; 2] {
+    [
+        gauge("kat_client_connections_free", "Further clients that may connect.", free as u64),
+        gauge("kat_client_connections_max", "Limit of connections of clients.", max as u64),
+    ]
+}
+
+/// Finds a number in the kernel's table of traffic, which has a line of names and a line of
+/// numbers.
+fn octets_of(table: &str, name: &str) -> Option<u64> {
+    let mut lines = table.lines().filter(|line| line.starts_with("IpExt:"));
+    let (names, numbers) = (lines.next()?, lines.next()?);
+    let at = names.split_whitespace().position(|other| other == name)?;
+    numbers.split_whitespace().nth(at)?.parse().ok()
+}
+
+/// A number that can be the value of a metric.
+trait Number {
+    fn float(self) -> f64;
+}
+
+impl Number for bool {
+    fn float(self) -> f64 {
+        f64::from(u8::from(self))
+    }
+}
+
+impl Number for u64 {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
+    fn float(self) -> f64 {
+        self as f64
+    }
+}
+
+impl Number for i64 {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
+    fn float(self) -> f64 {
+        self as f64
+    }
+}
+
+fn gauge(name: &str, help: &str, value: impl Number) -> MetricFamily {
+    family(name, help, MetricType::GAUGE, vec![metric(&[], value)])
+}
+
+fn counter(name: &str, help: &str, value: impl Number) -> MetricFamily {
+    let mut counter = prometheus::proto::Counter::default();
+    counter.set_value(value.float());
+    let mut metric = Metric::default();
+    metric.set_counter(counter);
+    family(name, help, MetricType::COUNTER, vec![metric])
+}
+
+fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
+    let mut pairs: Vec<_> = labels
+        .iter()
+        .map(|(name, value)| {
+            let mut pair = LabelPair::default();
+            pair.set_name((*name).to_owned());
+            pair.set_value(value.clone());
+            pair
+        })
+        .collect();
+    pairs.sort_by(|a, b| a.name().cmp(b.name()));
+    let mut gauge = prometheus::proto::Gauge::default();
+    gauge.set_value(value.float());
+    let mut metric = Metric::from_label(pairs);
+    metric.set_gauge(gauge);
+    metric
+}
+
+fn family(name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) -> MetricFamily {
+    let mut family = MetricFamily::default();
+    family.set_name(name.to_owned());
+    family.set_help(help.to_owned());
+    family.set_field_type(kind);
+    family.set_metric(metrics);
+    family
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::TextEncoder;
+
+    use super::*;
+
+    #[test]
+    fn a_gauge_is_written_with_name_type_and_value() {
+        let labels = [("server_id", "8e9e05c52164694d".to_owned())];
+        let families = [
+            gauge("etcd_server_has_leader", "Known.", true),
+            family(
+                "etcd_server_id",
+                "This member.",
+                MetricType::GAUGE,
+                vec![metric(&labels, 1_u64)],
+            ),
+        ];
+        let text = TextEncoder::new().encode_to_string(&families).unwrap();
+        let wanted = "# HELP etcd_server_has_leader Known.\n\
+            # TYPE etcd_server_has_leader gauge\n\
+            etcd_server_has_leader 1\n\
+            # HELP etcd_server_id This member.\n\
+            # TYPE etcd_server_id gauge\n\
+            etcd_server_id{server_id=\"8e9e05c52164694d\"} 1\n";
+        assert_eq!(text, wanted);
+    }
+
+    #[test]
+    fn traffic_is_found_by_name() {
+        let table = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 7 8 9\n";
+        assert_eq!(octets_of(table, "InOctets"), Some(8));
+        assert_eq!(octets_of(table, "OutOctets"), Some(9));
+        assert_eq!((octets_of(table, "B"), octets_of("", "InOctets")), (None, None));
+    }
+}

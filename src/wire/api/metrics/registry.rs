@@ -1,0 +1,281 @@
+//! [`Metrics`]: the counters of the API, under the names that etcd's dashboards use, and
+//! the text of all metrics.
+//!
+//! Everything else is read only when a client asks for the metrics (`gauges.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+use prometheus::proto::MetricFamily;
+use prometheus::{
+    Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry, TextEncoder,
+    exponential_buckets,
+};
+
+use crate::api::methods::Kind;
+use crate::api::metrics::calls::Calls;
+use crate::api::metrics::{gauges, unmeasured};
+use crate::api::options::Options;
+use kat_core::replica::Replica;
+use kat_core::replica::families::{counters, gauges as gauge_family, histograms};
+
+/// Versions of client libraries that are counted separately. Further ones count as "other",
+/// so that clients cannot fill the memory with names.
+const VERSIONS_MAX: usize = 64;
+
+/// Longer versions count as "other" too.
+const VERSION_BYTES_MAX: usize = 64;
+
+/// The metrics of the API.
+pub(crate) struct Metrics {
+    registry: Registry,
+    /// All gRPC methods.
+    pub(crate) calls: Calls,
+    clients: IntCounterVec,
+    versions: Mutex<BTreeSet<String>>,
+    /// Bytes of the gRPC messages that were received.
+    pub(crate) received_bytes: IntCounter,
+    /// Bytes of the gRPC messages that were sent.
+    pub(crate) sent_bytes: IntCounter,
+    /// How often `/health` reported success.
+    pub(crate) health_successes: IntCounter,
+    /// How often `/health` reported a failure.
+    pub(crate) health_failures: IntCounter,
+    /// Results of the checks of `/livez` and `/readyz`.
+    pub(crate) checks: IntCounterVec,
+    /// The last result of each check.
+    pub(crate) check_states: IntGaugeVec,
+    /// Durations of `Hash`.
+    pub(crate) hashes: Histogram,
+    /// Durations of `HashKV`.
+    pub(crate) revision_hashes: Histogram,
+    /// Defragmentations.
+    pub(crate) defragments: Defragments,
+    /// Durations of snapshots.
+    pub(crate) snapshots: Histogram,
+    /// Learners that were promoted.
+    pub(crate) promotions: IntCounter,
+    /// Learners that could not be promoted, by reason.
+    pub(crate) failed_promotions: IntCounterVec,
+    /// Requests for the metrics.
+    pub(crate) scrapes: Scrapes,
+    /// Those of the program that runs the member, by name.
+    exported: Mutex<BTreeMap<&'static str, IntGauge>>,
+    /// Returns how many connections of clients are free, and their limit.
+    connections: OnceLock<Box<CountConnections>>,
+}
+
+type CountConnections = dyn Fn() -> [usize; 2] + Send + Sync;
+
+/// Counts requests for the metrics, under the names of Prometheus' Go library.
+pub(crate) struct Scrapes {
+    /// Requests that are being served.
+    pub(crate) running: IntGauge,
+    /// Requests that were served.
+    pub(crate) answered: IntCounter,
+}
+
+impl Scrapes {
+    fn new(on: &Registry) -> Scrapes {
+        let (name, help) =
+            ("promhttp_metric_handler_requests_total", "Requests for the metrics, by HTTP status.");
+        let by_code = counters(on, name, help, &["code"]);
+        // Errors cannot happen here, but dashboards ask for these series.
+        for code in ["500", "503"] {
+            by_code.with_label_values(&[code]);
+        }
+        let (name, help) = (
+            "promhttp_metric_handler_requests_in_flight",
+            "Requests for the metrics that are being served.",
+        );
+        let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
+        Scrapes { running, answered: by_code.with_label_values(&["200"]) }
+    }
+}
+
+impl Metrics {
+    /// Registers all metrics.
+    pub(crate) fn new(options: &Options) -> Metrics {
+        let registry = Registry::new();
+        let calls = Calls::new(&registry, options.is_extensive);
+        let on = &registry;
+        let process = prometheus::process_collector::ProcessCollector::for_self();
+        registry.register(Box::new(process)).expect("no other has these names");
+        let count = |name, help| counters(on, name, help, &[]).with_label_values::<&str>(&[]);
+        let times = |name, help, first, steps| {
+            let buckets = exponential_buckets(first, 2.0, steps).expect("the bounds rise");
+            histograms(on, name, help, buckets, &[]).with_label_values::<&str>(&[])
+        };
+        Metrics {
+            calls,
+            clients: counters(
+                on,
+                "etcd_server_client_requests_total",
+                "Calls by the version of the client library.",
+                &["type", "client_api_version"],
+            ),
+            versions: Mutex::default(),
+            received_bytes: count(
+                "etcd_network_client_grpc_received_bytes_total",
+                "Bytes of gRPC messages received from clients.",
+            ),
+            sent_bytes: count(
+                "etcd_network_client_grpc_sent_bytes_total",
+                "Bytes of gRPC messages sent to clients.",
+            ),
+            health_successes: count("etcd_server_health_success", "Successful checks of /health."),
+            health_failures: count("etcd_server_health_failures", "Failed checks of /health."),
+            checks: counters(
+                on,
+                "etcd_server_healthchecks_total",
+                "Results of the checks of /livez and /readyz.",
+                &["type", "name", "status"],
+            ),
+            check_states: gauge_family(
+                on,
+                "etcd_server_healthcheck",
+                "Last result of a check of /livez or /readyz; 1 is success.",
+                &["type", "name"],
+            ),
+            hashes: times("etcd_mvcc_hash_duration_seconds", "Duration of a hash.", 0.01, 15),
+            revision_hashes: times(
+                "etcd_mvcc_hash_rev_duration_seconds",
+                "Duration of a hash at a revision.",
+                0.01,
+                15,
+            ),
+            defragments: Defragments::new(on),
+            snapshots: times(
+                "etcd_disk_backend_snapshot_duration_seconds",
+                "Duration of a snapshot.",
+                0.01,
+                17,
+            ),
+            promotions: count("etcd_server_learner_promote_successes", "Promoted learners."),
+            failed_promotions: counters(
+                on,
+                "etcd_server_learner_promote_failures",
+                "Learners that could not be promoted, by reason.",
+                &["Reason"],
+            ),
+            scrapes: Scrapes::new(on),
+            exported: Mutex::default(),
+            connections: OnceLock::new(),
+            registry,
+        }
+    }
+
+    /// The counter for calls of clients with this version.
+    pub(crate) fn client(&self, kind: Kind, version: &str) -> IntCounter {
+        let kind = if kind == Kind::Unary { "unary" } else { "stream" };
+        let mut versions = self.versions.lock();
+        let is_counted = versions.contains(version)
+            || (version.len() <= VERSION_BYTES_MAX && versions.len() < VERSIONS_MAX);
+        if !is_counted {
+            return self.clients.with_label_values(&[kind, "other"]);
+        }
+        if !versions.contains(version) {
+            versions.insert(version.to_owned());
+        }
+        self.clients.with_label_values(&[kind, version])
+    }
+
+    /// Sets a gauge of the program that runs the member.
+    pub(crate) fn export(&self, name: &'static str, help: &str, value: i64) {
+        let register =
+            || gauge_family(&self.registry, name, help, &[]).with_label_values::<&str>(&[]);
+        self.exported.lock().entry(name).or_insert_with(register).set(value);
+    }
+
+    /// Sets the function that returns how many connections of clients are free, and their limit.
+    pub(crate) fn watch_connections(&self, count: impl Fn() -> [usize; 2] + Send + Sync + 'static) {
+        self.connections.get_or_init(|| Box::new(count));
+    }
+
+    /// All metrics in Prometheus' text format 0.0.4. `families` are those of other parts.
+    pub(crate) fn text(
+        &self,
+        replica: &Replica,
+        options: &Options,
+        mut families: Vec<MetricFamily>,
+    ) -> String {
+        families.extend(self.registry.gather());
+        families
+            .extend(self.connections.get().into_iter().flat_map(|it| gauges::connections(it())));
+        families.extend(gauges::take(replica, &options.features));
+        families.extend(unmeasured::take());
+        families.sort_by(|a, b| a.name().cmp(b.name()));
+        TextEncoder::new().encode_to_string(&families).expect("every family has a metric")
+    }
+}
+
+/// Counts defragmentations.
+pub(crate) struct Defragments {
+    seconds: Histogram,
+    running: IntGauge,
+}
+
+/// Counts a running defragmentation, until it is dropped.
+pub(crate) struct Defragment<'a> {
+    counts: &'a Defragments,
+    timer: Option<prometheus::HistogramTimer>,
+}
+
+impl Defragments {
+    fn new(on: &Registry) -> Defragments {
+        let buckets = exponential_buckets(0.1, 2.0, 13).expect("the bounds rise");
+        let (name, help) = ("etcd_disk_defrag_inflight", "Whether a defragmentation is running.");
+        let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
+        let (name, help) =
+            ("etcd_disk_backend_defrag_duration_seconds", "Duration of a defragmentation.");
+        let seconds = histograms(on, name, help, buckets, &[]).with_label_values::<&str>(&[]);
+        Defragments { seconds, running }
+    }
+
+    /// Begins a defragmentation.
+    pub(crate) fn begin(&self) -> Defragment<'_> {
+        self.running.inc();
+        Defragment { counts: self, timer: Some(self.seconds.start_timer()) }
+    }
+}
+
+impl Drop for Defragment<'_> {
+    fn drop(&mut self) {
+        self.counts.running.dec();
+        if let Some(timer) = self.timer.take() {
+            timer.observe_duration();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limited_number_of_client_versions_is_counted() {
+        let metrics = Metrics::new(&Options::default());
+        metrics.client(Kind::Unary, "3.7.5").inc();
+        metrics.client(Kind::BidiStream, "3.7.5").inc();
+        for version in 0..2 * VERSIONS_MAX {
+            metrics.client(Kind::Unary, &version.to_string()).inc();
+        }
+        metrics.client(Kind::Unary, &"9".repeat(VERSION_BYTES_MAX + 1)).inc();
+        metrics.client(Kind::Unary, "3.7.5").inc();
+        let count = |kind, version| metrics.clients.with_label_values(&[kind, version]).get();
+        assert_eq!(count("unary", "3.7.5"), 2);
+        assert_eq!(count("stream", "3.7.5"), 1);
+        assert_eq!(count("unary", "other"), VERSIONS_MAX as u64 + 2);
+    }
+
+    #[test]
+    fn a_defragmentation_is_counted_when_it_ends() {
+        let metrics = Metrics::new(&Options::default());
+        let running = metrics.defragments.begin();
+        assert_eq!(metrics.defragments.running.get(), 1);
+        drop(running);
+        assert_eq!(metrics.defragments.running.get(), 0);
+        assert_eq!(metrics.defragments.seconds.get_sample_count(), 1);
+    }
+}

@@ -1,0 +1,68 @@
+//! etcd's client API: the gRPC services, the JSON gateway and the HTTP routes.
+//!
+//! ```text
+//!  server ── net ──┬── grpc ──── services ── member ── replica
+//!                  ├── http ──── gateway ──▶ grpc
+//!                  └── crate::transport: the routes of the peer port
+//! ```
+//!
+//! `net/` accepts connections, and `crate::net::tls` verifies client certificates. gRPC calls go
+//! through the dispatcher (`grpc/dispatch.rs`) to their service (`services/`), all other requests
+//! to the HTTP routes (`http/`). The JSON gateway (`gateway/`) is a client of the gRPC services.
+//! `member.rs` holds the state that all services share. `proxy.rs` forwards the calls of clients
+//! to a remote cluster.
+//!
+//! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
+//! `tokens/` signs and verifies tokens, `client.rs` identifies the caller, `options.rs` has the
+//! operator's settings, and `access.rs` the hosts and origins that browsers may use. `memory/`
+//! limits the memory of responses: large ones wait for a share of a budget, and small ones are
+//! counted until the client has read them.
+//!
+//! - Modules import in one direction, in the order that `tests/tidy/modules.rs` checks.
+//! - A malformed request costs only its parsing.
+//! - Errors have etcd's exact texts. `kat_core::refusals` is their table, and `status.rs` maps
+//!   failures to gRPC statuses.
+//! - The store, not the API, decides what a request does to the data.
+
+mod access;
+mod client;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod gateway;
+mod grpc;
+mod http;
+mod listen;
+mod member;
+mod memory;
+mod methods;
+mod metrics;
+mod options;
+mod proxy;
+mod server;
+mod services;
+mod status;
+mod tokens;
+
+pub use self::access::{Access, Names};
+pub use self::listen::http_server::{serve_calls, serve_pages};
+pub use self::listen::listener::{Listener, ListenerConfig, Protocols, probe};
+#[cfg(test)]
+pub(crate) use self::listen::peer_server::serve_peers;
+pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
+pub use self::proxy::{Advertised, Registry, serve_proxy_as};
+pub use self::proxy::{Upstream, serve_proxy};
+pub use self::server::Api;
+pub use self::tokens::jwt::Jwt;
+pub use self::tokens::keys::BadKeys;
+pub use crate::net::agent_client::AgentClient;
+pub use crate::net::channel::connect_to;
+pub use crate::net::dial::dial;
+pub use crate::net::tls::{
+    BadTls, CertificateFacts, ClientTls, Tls, TlsOptions, TlsVersion, common_name,
+};
+pub use crate::net::tls::{OnRevoked, Revocations};
+pub use crate::net::version::ETCD_VERSION;
+pub use crate::net::version::Version;
+pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};
+// The name in release fe73450.
+pub use crate::net::agent_client::AgentClient as PageClient;

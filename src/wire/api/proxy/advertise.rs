@@ -1,0 +1,150 @@
+//! [`Advertised`]: the member list that a gRPC proxy gives its clients, which names proxies.
+//!
+//! Clients that follow the member list, such as Go's with `AutoSyncInterval`, may be unable to
+//! reach the members. Proxies that share a prefix register under it and list each other. The keys
+//! have the form of etcd's proxy and of its gRPC resolver, so both kinds of proxy can be mixed.
+
+use std::future::ready;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+
+use crate::net::forwarder::{Forwarder, in_time};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+
+/// How often a proxy renews its lease and reads the list. No lease is shorter than two seconds.
+const REFRESH_EVERY: Duration = Duration::from_millis(700);
+/// How long a proxy that stops tries to remove its key, which otherwise expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The address of a proxy, and those of the proxies that have registered beside it.
+pub struct Advertised {
+    url: String,
+    /// The name of this machine.
+    name: String,
+    registry: Option<Registry>,
+    registered: Mutex<Vec<pb::Member>>,
+}
+
+/// The keys under which proxies register.
+pub struct Registry {
+    pub prefix: String,
+    pub ttl_seconds: i64,
+}
+
+impl Advertised {
+    pub fn new(url: &str, registry: Option<Registry>) -> Advertised {
+        let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Advertised { url: url.to_owned(), name, registry, registered: Mutex::default() }
+    }
+
+    /// Responds to a call of `MemberList`.
+    pub(super) async fn list(&self, request: Request) -> Response {
+        let mut members = self.registered.lock().clone();
+        if members.is_empty() {
+            members.push(member(&self.name, &self.url));
+        }
+        let list = pb::MemberListResponse { header: Some(pb::ResponseHeader::default()), members };
+        let service = tower::service_fn(move |_: tonic::Request<pb::MemberListRequest>| {
+            ready(Ok::<_, Status>(tonic::Response::new(list.clone())))
+        });
+        let codec = ProstCodec::<pb::MemberListResponse, pb::MemberListRequest>::default();
+        Grpc::new(codec).unary(service, request).await.map(Body::new)
+    }
+
+    /// Keeps this proxy registered until `stop`, if there is a registry.
+    pub(super) async fn register(&self, forwarder: &Forwarder, stop: &CancellationToken) {
+        let Some(registry) = &self.registry else { return };
+        let mut lease = None;
+        let staying = async {
+            let mut logged = None;
+            loop {
+                let why = self.stay(registry, forwarder, &mut lease).await.err();
+                let why = why.map(|why| why.message().to_owned());
+                if why != logged {
+                    tracing::warn!(why, "cannot register the proxy");
+                    logged = why;
+                }
+                sleep(REFRESH_EVERY).await;
+            }
+        };
+        stop.run_until_cancelled(Box::pin(staying)).await;
+        let Some(id) = lease else { return };
+        let leaving = async {
+            let mut leases = LeaseClient::new(forwarder.channel().await?);
+            leases.lease_revoke(pb::LeaseRevokeRequest { id }).await
+        };
+        timeout(LEAVE_TIMEOUT, Box::pin(leaving)).await.ok();
+    }
+
+    /// Renews the registration through one member, until a call fails.
+    async fn stay(
+        &self,
+        registry: &Registry,
+        forwarder: &Forwarder,
+        lease: &mut Option<i64>,
+    ) -> Result<(), Status> {
+        let channel = forwarder.channel().await?;
+        let (mut keys, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
+        let Registry { prefix, ttl_seconds } = registry;
+        let (own, mut is_listed) = (format!("{prefix}/{}", self.url), false);
+        loop {
+            let id = in_time(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
+            if lease.replace(id) != Some(id) || !is_listed {
+                let (key, value) = (own.clone().into(), encode(&self.name, &self.url).into());
+                let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
+                in_time(keys.put(put)).await?;
+                tracing::info!(addr = self.url, "registered session with lease");
+            }
+            // `0` follows `/`.
+            let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+            let range = pb::RangeRequest { key, range_end, ..Default::default() };
+            let found = in_time(keys.range(range)).await?.into_inner().kvs;
+            is_listed = found.iter().any(|found| found.key == own.as_bytes());
+            *self.registered.lock() = found.iter().filter_map(|it| decode(&it.value)).collect();
+            sleep(REFRESH_EVERY).await;
+        }
+    }
+}
+
+/// Renews a lease, or grants another one if it has ended.
+async fn renew_or_grant(
+    leases: &mut LeaseClient<tonic::transport::Channel>,
+    lease: Option<i64>,
+    ttl: i64,
+) -> Result<i64, Status> {
+    if let Some(id) = lease {
+        let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        let renewed = leases.lease_keep_alive(request).await?.into_inner().message().await?;
+        if renewed.is_some_and(|renewed| renewed.ttl > 0) {
+            return Ok(id);
+        }
+    }
+    Ok(leases.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?.into_inner().id)
+}
+
+fn member(name: &str, url: &str) -> pb::Member {
+    pb::Member { name: name.to_owned(), client_ur_ls: vec![url.to_owned()], ..Default::default() }
+}
+
+/// The value of a proxy's key. Its metadata is a string that holds JSON.
+fn encode(name: &str, url: &str) -> String {
+    json!({ "Op": 0, "Addr": url, "Metadata": json!({ "name": name }).to_string() }).to_string()
+}
+
+fn decode(value: &[u8]) -> Option<pb::Member> {
+    let value: Value = serde_json::from_slice(value).ok()?;
+    let metadata: Value = serde_json::from_str(value["Metadata"].as_str()?).ok()?;
+    Some(member(metadata["name"].as_str()?, value["Addr"].as_str()?))
+}

@@ -1,0 +1,102 @@
+//! [`serve_proxy`]: serves clients with the members of a cluster elsewhere: `etcd grpc-proxy`.
+//!
+//! Calls and their responses pass through as they are, with their metadata. So the members
+//! check users and permissions, and nothing is kept here between two calls. Only the member list
+//! may be the proxy's own (`advertise.rs`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::{Router, routing};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::advertise::Advertised;
+use crate::api::listen::http_server::serve_calls;
+use crate::api::listen::listener::Listener;
+use crate::net::forwarder::Forwarder;
+use crate::net::respond::{PLAIN, not_found, refuse, respond};
+use crate::net::tls::ClientTls;
+
+const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+
+/// Where a proxy finds the members.
+#[derive(Clone, Debug)]
+pub struct Upstream {
+    /// The client URLs of members; at least one.
+    pub endpoints: Vec<String>,
+    /// For members with `https` URLs.
+    pub tls: Option<ClientTls>,
+    /// How often the cluster is asked for its members. `None`: the endpoints stay.
+    pub update_every: Option<Duration>,
+}
+
+/// Serves clients on a listener until `stop`.
+pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: CancellationToken) {
+    serve_proxy_as(listener, upstream, None, stop).await;
+}
+
+/// The same; with `advertised`, the member list names proxies instead of members.
+pub async fn serve_proxy_as(
+    listener: Listener,
+    upstream: Upstream,
+    advertised: Option<Advertised>,
+    stop: CancellationToken,
+) {
+    let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
+    let advertised = advertised.map(Arc::new);
+    let mut routes = Router::new()
+        .route("/health", routing::get(health))
+        .route("/proxy/health", routing::get(health))
+        .fallback(forward);
+    if let Some(advertised) = advertised.clone() {
+        let list = move |request: Request| async move { advertised.list(request).await };
+        routes = routes.route(MEMBER_LIST, routing::post(list));
+    }
+    let serving = serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
+    let updating = async {
+        if let Some(every) = upstream.update_every {
+            stop.run_until_cancelled(update(&forwarder, every)).await;
+        }
+    };
+    let registering = async {
+        if let Some(advertised) = &advertised {
+            advertised.register(&forwarder, &stop).await;
+        }
+    };
+    tokio::join!(serving, updating, registering);
+}
+
+async fn update(forwarder: &Forwarder, every: Duration) {
+    loop {
+        tokio::time::sleep(every).await;
+        match forwarder.update().await {
+            Ok(Some(endpoints)) => tracing::info!(?endpoints, "the member list changed"),
+            Ok(None) => {}
+            Err(why) => tracing::warn!(why = why.message(), "cannot fetch the member list"),
+        }
+    }
+}
+
+async fn forward(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    if !content_type.is_some_and(|found| found.as_bytes().starts_with(b"application/grpc")) {
+        return not_found();
+    }
+    forwarder.call(request).await.unwrap_or_else(Status::into_http)
+}
+
+async fn health(State(forwarder): State<Arc<Forwarder>>) -> Response {
+    match forwarder.check().await {
+        Ok(()) => respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#),
+        Err(why) => {
+            let reason = format!("GET ERROR:{}", why.message());
+            let body = format!(r#"{{"health":"false","reason":{reason:?}}}"#);
+            refuse(StatusCode::SERVICE_UNAVAILABLE, &body)
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! [`Api`]: the API of one member, on any number of listeners, and its graceful stop.
+
+use std::sync::Arc;
+
+use axum::Router;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::transport::Channel;
+
+use crate::api::client::Source;
+use crate::api::grpc::services::Services;
+use crate::api::http::router;
+use crate::api::listen::connection::{self, Shared};
+use crate::api::listen::handshake;
+use crate::api::listen::http_server::serve_pages;
+use crate::api::listen::limit::ConnectionLimit;
+use crate::api::listen::listener::Listener;
+use crate::api::listen::peer_server::serve_peers;
+use crate::api::listen::workers::Workers;
+use crate::api::options::Options;
+use crate::transport::Transport;
+use kat_core::replica::{Part, Replica};
+
+/// The API of one member; cheap to clone.
+#[derive(Clone)]
+pub struct Api {
+    shared: Arc<Shared>,
+    /// How many connections clients may have open.
+    connections: Arc<ConnectionLimit>,
+}
+
+impl Api {
+    /// The API of a replica that is connected to other members through `peers`. Client URLs
+    /// and name are read from the store.
+    pub fn new(replica: Replica, peers: Transport, options: Options) -> Api {
+        let services = Arc::new(Services::new(replica, peers, options));
+        let connections = Arc::new(ConnectionLimit::of_clients());
+        let limit = Arc::clone(&connections);
+        services.member.metrics.watch_connections(move || limit.free_and_max());
+        Api { shared: Arc::new(Shared::new(services)), connections }
+    }
+
+    /// Serves clients on a listener until `stop`. After that, unary calls that are open
+    /// have a second to finish, and streams end.
+    pub async fn serve(&self, listener: Listener, stop: CancellationToken) {
+        let workers = match Workers::start() {
+            Ok(workers) => workers,
+            Err(error) => panic!("cannot start the threads of the API: {error}"),
+        };
+        workers.spawn_on_each(|| self.shared.services.member.replica.pulse(Part::Clients));
+        let (shared, config) = (&self.shared, listener.config.clone());
+        let spawn = |connections: &TaskTracker, accepted, slot, stop| {
+            let (shared, config) = (Arc::clone(shared), config.clone());
+            workers.spawn(connections, accepted, |accepted| {
+                handshake::serve(shared, accepted, slot, config, stop)
+            })
+        };
+        listener.accept_all(stop, &self.connections, spawn).await;
+    }
+
+    /// Serves only `/metrics`, `/health`, `/livez` and `/readyz` on a listener, and `more`
+    /// routes. Hosts and origins are checked for all of them.
+    pub async fn serve_metrics(&self, listener: Listener, more: Router, stop: CancellationToken) {
+        let routes = router::probes(Arc::clone(&self.shared.services.member), more);
+        serve_pages(listener, routes, stop).await;
+    }
+
+    /// Serves other members on a listener, also with `more` routes.
+    pub async fn serve_peers(&self, listener: Listener, more: Router, stop: CancellationToken) {
+        let member = &self.shared.services.member;
+        let routes = router::for_members(Arc::clone(member), more);
+        serve_peers(listener, routes, member.peers.runtime(), stop).await;
+    }
+
+    /// Sets a gauge of the program that runs the member. It exists from the first call on.
+    #[doc(hidden)]
+    pub fn export(&self, name: &'static str, help: &str, value: i64) {
+        self.shared.services.member.metrics.export(name, help, value);
+    }
+
+    /// An in-memory channel to the gRPC services, for the agent itself: users and roles do
+    /// not apply to its calls. It must be created and used inside a tokio runtime.
+    pub fn agent_channel(&self) -> Channel {
+        // The token is never cancelled: the connection ends when the agent drops the
+        // channel.
+        connection::channel(Arc::clone(&self.shared), Source::Agent, CancellationToken::new())
+    }
+
+    /// The same for a host program, whose clients may outlive the member: after `stop` the channel
+    /// refuses connections, and does not keep the store open.
+    #[doc(hidden)]
+    pub fn host_channel(&self, stop: CancellationToken) -> Channel {
+        let (shared, stopped) = (Arc::downgrade(&self.shared), stop.clone());
+        let find = move || shared.upgrade().filter(|_| !stopped.is_cancelled());
+        connection::channel_to(find, Source::Agent, stop)
+    }
+}

@@ -1,0 +1,362 @@
+//! The service `Auth`: users, roles, permissions, and tokens for users who log in.
+//!
+//! The member that receives a password hashes it, or compares it with the stored hash, so
+//! passwords never get into the log. This takes long, so it is done on threads of its own
+//! (`password_queue.rs`). Requests that only read are served from the store.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tonic::{Request, Response, Status};
+
+use crate::api::client::ConnectionNumber;
+use crate::api::client::Credentials;
+use crate::api::member::{Member, unexpected_reply};
+use crate::api::options::TokenKind;
+use crate::api::services::known_passwords::KnownPasswords;
+use crate::api::services::password_queue::PasswordQueue;
+use crate::api::status::{self, Refusal};
+use crate::api::tokens::jwt::{self, TokenContent};
+use crate::net::blocking::run_blocking;
+use kat_core::replica::Unavailable;
+use kat_core::store::{self, AccountChange as Change, Caller, Reply};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::auth_server::Auth;
+use kat_proto::kat::log;
+
+/// The longest password that bcrypt hashes. It compares only so many bytes of longer ones.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// The length of the random prefix of a token.
+const PREFIX_LETTERS: usize = 16;
+
+/// The service `Auth`.
+pub(crate) struct AuthService {
+    member: Arc<Member>,
+    turns: PasswordQueue,
+    known: Arc<KnownPasswords>,
+}
+
+/// The connection of a request.
+fn connection<T>(request: &Request<T>) -> ConnectionNumber {
+    request.extensions().get().copied().unwrap_or_default()
+}
+
+type ServiceResult<T> = Result<Response<T>, Status>;
+
+impl AuthService {
+    /// The service of this member.
+    pub(crate) fn new(member: Arc<Member>) -> AuthService {
+        AuthService { member, turns: PasswordQueue::new(), known: Arc::new(KnownPasswords::new()) }
+    }
+
+    /// Proposes a change of the accounts; returns the header of the response.
+    async fn change(
+        &self,
+        credentials: &Credentials,
+        change: Change,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let request = store::Request::Accounts(log::Accounts { change: Some(change) });
+        match self.member.propose_as(credentials, request).await? {
+            Reply::Accounts(revision) => Ok(Some(self.member.header(revision))),
+            other => unexpected_reply(&other),
+        }
+    }
+
+    /// Returns the caller, once this member has the newest accounts. etcd proposes such
+    /// reads to its log, so without a raft leader the error is that of a proposal.
+    async fn reader(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        let replica = &self.member.replica;
+        replica.linearize().await.map_err(|why| match why {
+            Unavailable::TimedOut if replica.status().leader.is_none() => Unavailable::NotProposed,
+            why => why,
+        })?;
+        self.member.caller(credentials).await
+    }
+
+    /// Refuses callers that may not read the accounts.
+    async fn may_read_accounts(&self, credentials: &Credentials) -> Result<(), Status> {
+        let caller = self.reader(credentials).await?;
+        Ok(self.member.reader().may_administer(&caller)?)
+    }
+
+    /// Hashes the new password of a user, if the caller may set it. The permission is
+    /// checked again when the change is applied.
+    async fn hash(
+        &self,
+        credentials: &Credentials,
+        connection: ConnectionNumber,
+        password: String,
+    ) -> Result<String, Status> {
+        if password.len() > PASSWORD_BYTES_MAX {
+            return Err(status::PASSWORD_TOO_LONG.into());
+        }
+        let caller = self.reader(credentials).await?;
+        self.member.reader().may_administer(&caller)?;
+        let cost = self.member.options.bcrypt_cost;
+        let work = move || bcrypt::hash(password, cost);
+        let hashed = self.turns.work(&caller.user, connection, work).await?;
+        hashed
+            .map(|hash| STANDARD.encode(hash))
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn is_right(
+        &self,
+        name: &str,
+        connection: ConnectionNumber,
+        password: Vec<u8>,
+        hash: Vec<u8>,
+    ) -> Result<bool, Status> {
+        let fingerprint = self.known.fingerprint(&password, &hash);
+        if self.known.holds(name, fingerprint) {
+            return Ok(true);
+        }
+        let (known, user) = (Arc::clone(&self.known), name.to_owned());
+        let compare = move || {
+            // Another login may have compared it in the meantime.
+            if known.holds(&user, fingerprint) {
+                return true;
+            }
+            // A user without a hash has no password, so none is right.
+            let hash = String::from_utf8(hash).unwrap_or_default();
+            let is_right = bcrypt::verify(password, &hash).unwrap_or(false);
+            if is_right {
+                known.remember(user, fingerprint);
+            }
+            is_right
+        };
+        self.turns.work(name, connection, compare).await
+    }
+
+    /// Issues a token for a user whose password was right at `auth_revision`. `password` is
+    /// the mark of its hash (`jwt::mark`). Returns `None` if the accounts have changed
+    /// since.
+    async fn log_in(
+        &self,
+        name: &str,
+        password: String,
+        auth_revision: u64,
+    ) -> Result<Option<pb::AuthenticateResponse>, Status> {
+        let prefix = match self.member.options.tokens {
+            TokenKind::Simple(_) => random_prefix(),
+            TokenKind::Signed(_) | TokenKind::None => String::new(),
+        };
+        let login = log::Login { name: name.to_owned(), prefix };
+        let change = Some(Change::Login(login));
+        let request = store::Request::Accounts(log::Accounts { change });
+        let (token, revision) = match self.member.propose(request).await? {
+            Reply::Token { token, revision } => (token, revision),
+            other => unexpected_reply(&other),
+        };
+        let token = match &self.member.options.tokens {
+            TokenKind::Simple(_) => token,
+            TokenKind::Signed(jwt) => {
+                let (jwt, user) = (Arc::clone(jwt), name.to_owned());
+                let known = TokenContent { user, auth_revision, password: Some(password) };
+                let signed = run_blocking(move || jwt.sign(&known)).await?;
+                signed.map_err(Refusal::from)?
+            }
+            TokenKind::None => return Err(status::AUTH_FAILED.into()),
+        };
+        let is_still_right = self.member.reader().auth_revision() == auth_revision;
+        let header = Some(self.member.header(revision));
+        Ok(is_still_right.then_some(pb::AuthenticateResponse { header, token }))
+    }
+}
+
+/// The part of a password that bcrypt compares. The rest is freed before the caller waits for
+/// its turn.
+fn compared(password: String) -> Vec<u8> {
+    let mut compared = password.into_bytes();
+    compared.truncate(PASSWORD_BYTES_MAX);
+    compared.shrink_to_fit();
+    compared
+}
+
+/// A random prefix for a token.
+fn random_prefix() -> String {
+    const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+    let draw = || uuid::Uuid::new_v4().as_u128();
+    // Some bits of a UUID are fixed; the other UUID makes them random too.
+    let mut left = draw() ^ draw().rotate_left(64);
+    let letters = (0..PREFIX_LETTERS).map(|_| {
+        let letter = LETTERS[usize::try_from(left % 52).unwrap_or(0)];
+        left /= 52;
+        char::from(letter)
+    });
+    letters.collect()
+}
+
+/// Implements the service. Calls that only propose their request are given as a list.
+macro_rules! serve {
+    ({ $($served:item)* } $($call:ident($request:ident) -> $response:ident = $change:ident;)*) => {
+        #[tonic::async_trait]
+        impl Auth for AuthService {
+            $($served)*
+            $(async fn $call(
+                &self,
+                request: Request<pb::$request>,
+            ) -> ServiceResult<pb::$response> {
+                let credentials = Credentials::of(&request);
+                let change = Change::$change(request.into_inner());
+                let header = self.change(&credentials, change).await?;
+                Ok(Response::new(pb::$response { header }))
+            })*
+        }
+    };
+}
+
+serve! {
+    {
+        async fn auth_status(
+            &self,
+            request: Request<pb::AuthStatusRequest>,
+        ) -> ServiceResult<pb::AuthStatusResponse> {
+            self.reader(&Credentials::of(&request)).await?;
+            let reader = self.member.reader();
+            Ok(Response::new(pb::AuthStatusResponse {
+                header: self.member.header_now(),
+                enabled: reader.is_auth_on(),
+                auth_revision: reader.auth_revision(),
+            }))
+        }
+
+        async fn authenticate(
+            &self,
+            request: Request<pb::AuthenticateRequest>,
+        ) -> ServiceResult<pb::AuthenticateResponse> {
+            let connection = connection(&request);
+            let pb::AuthenticateRequest { name, password } = request.into_inner();
+            let password = compared(password);
+            self.member.replica.linearize().await?;
+            loop {
+                let (hash, auth_revision) = self.member.reader().password_of(&name)?;
+                let mark = jwt::mark(&hash);
+                if !self.is_right(&name, connection, password.clone(), hash).await? {
+                    return Err(status::AUTH_FAILED.into());
+                }
+                if let Some(response) = self.log_in(&name, mark, auth_revision).await? {
+                    return Ok(Response::new(response));
+                }
+            }
+        }
+
+        async fn user_add(
+            &self,
+            request: Request<pb::AuthUserAddRequest>,
+        ) -> ServiceResult<pb::AuthUserAddResponse> {
+            let (credentials, connection) = (Credentials::of(&request), connection(&request));
+            let mut request = request.into_inner();
+            let password = std::mem::take(&mut request.password);
+            let has_none = request.options.is_some_and(|options| options.no_password);
+            request.hashed_password = match has_none {
+                true => String::new(),
+                false => self.hash(&credentials, connection, password).await?,
+            };
+            let header = self.change(&credentials, Change::UserAdd(request)).await?;
+            Ok(Response::new(pb::AuthUserAddResponse { header }))
+        }
+
+        async fn user_change_password(
+            &self,
+            request: Request<pb::AuthUserChangePasswordRequest>,
+        ) -> ServiceResult<pb::AuthUserChangePasswordResponse> {
+            let (credentials, connection) = (Credentials::of(&request), connection(&request));
+            let mut request = request.into_inner();
+            let password = std::mem::take(&mut request.password);
+            // Without a password, the hash in the request is used, as in etcd.
+            if !password.is_empty() {
+                request.hashed_password = self.hash(&credentials, connection, password).await?;
+            }
+            let header = self.change(&credentials, Change::UserChangePassword(request)).await?;
+            Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+        }
+
+        async fn user_list(
+            &self,
+            request: Request<pb::AuthUserListRequest>,
+        ) -> ServiceResult<pb::AuthUserListResponse> {
+            self.may_read_accounts(&Credentials::of(&request)).await?;
+            let header = self.member.header_now();
+            let users = self.member.reader().users();
+            Ok(Response::new(pb::AuthUserListResponse { header, users }))
+        }
+
+        async fn role_list(
+            &self,
+            request: Request<pb::AuthRoleListRequest>,
+        ) -> ServiceResult<pb::AuthRoleListResponse> {
+            self.may_read_accounts(&Credentials::of(&request)).await?;
+            let header = self.member.header_now();
+            let roles = self.member.reader().roles();
+            Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+        }
+
+        async fn user_get(
+            &self,
+            request: Request<pb::AuthUserGetRequest>,
+        ) -> ServiceResult<pb::AuthUserGetResponse> {
+            let caller = self.reader(&Credentials::of(&request)).await?;
+            let name = request.into_inner().name;
+            let reader = self.member.reader();
+            // A user may read its own account.
+            if name != caller.user {
+                reader.may_administer(&caller)?;
+            }
+            let header = self.member.header_now();
+            let roles = reader.roles_of(&name)?;
+            Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+        }
+
+        async fn role_get(
+            &self,
+            request: Request<pb::AuthRoleGetRequest>,
+        ) -> ServiceResult<pb::AuthRoleGetResponse> {
+            let caller = self.reader(&Credentials::of(&request)).await?;
+            let role = request.into_inner().role;
+            let reader = self.member.reader();
+            let own = reader.roles_of(&caller.user).unwrap_or_default();
+            // A user may read its own roles.
+            if !own.contains(&role) {
+                reader.may_administer(&caller)?;
+            }
+            let header = self.member.header_now();
+            let perm = reader.permissions_of(&role)?;
+            Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+        }
+    }
+    auth_enable(AuthEnableRequest) -> AuthEnableResponse = Enable;
+    auth_disable(AuthDisableRequest) -> AuthDisableResponse = Disable;
+    user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = UserDelete;
+    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = UserGrantRole;
+    user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = UserRevokeRole;
+    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = RoleAdd;
+    role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = RoleDelete;
+    role_grant_permission(AuthRoleGrantPermissionRequest)
+        -> AuthRoleGrantPermissionResponse = RoleGrantPermission;
+    role_revoke_permission(AuthRoleRevokePermissionRequest)
+        -> AuthRoleRevokePermissionResponse = RoleRevokePermission;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rest_of_a_long_password_is_freed() {
+        assert_eq!(compared("secret".to_owned()), b"secret");
+        let long = compared("ä".repeat(1 << 20));
+        assert_eq!((long.len(), long.capacity()), (PASSWORD_BYTES_MAX, PASSWORD_BYTES_MAX));
+        let hash = bcrypt::hash("ä".repeat(36), 4).unwrap();
+        assert!(bcrypt::verify(long, &hash).unwrap());
+    }
+
+    #[test]
+    fn prefixes_are_random_letters() {
+        let (one, other) = (random_prefix(), random_prefix());
+        assert_ne!(one, other);
+        assert!(one.len() == PREFIX_LETTERS && one.chars().all(|c| c.is_ascii_alphabetic()));
+    }
+}

@@ -1,0 +1,217 @@
+//! The service `Cluster`: lists, adds, removes, updates and promotes members.
+//!
+//! As in etcd, a change has no timeout of its own: it waits for as long as its client does.
+//! The store decides whether it is refused when the change is applied, after all earlier
+//! ones.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::member::{Member, expect_reply};
+use crate::api::services::quorum::{Connection, Quorum};
+use crate::api::services::{leader, validate};
+use crate::api::status::{self, Refusal};
+use kat_core::store;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::cluster_server::Cluster;
+use kat_proto::ids::{LogIndex, MemberId};
+use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
+
+/// How long a connection to a member must have lasted to count; etcd's number.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
+
+/// The part of the raft leader's log that a learner needs to be promoted: nine tenths.
+const READY_TENTHS: u64 = 9;
+
+/// The service `Cluster`.
+pub(crate) struct ClusterService {
+    member: Arc<Member>,
+}
+
+impl ClusterService {
+    /// The service of this member.
+    pub(crate) fn new(member: Arc<Member>) -> ClusterService {
+        ClusterService { member }
+    }
+
+    /// Refuses a change that could lose quorum, unless the operator has switched this check
+    /// off.
+    fn check_quorum(
+        &self,
+        check: impl Fn(&Quorum<'_>) -> Result<(), Refusal>,
+    ) -> Result<(), Status> {
+        if !self.member.options.strict_reconfig {
+            return Ok(());
+        }
+        let members = self.member.reader().members();
+        let connection = |id| match self.member.peers.active_since(MemberId(id)) {
+            _ if id == self.me() => Connection::Stable,
+            None => Connection::Down,
+            Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
+            Some(_) => Connection::Stable,
+        };
+        Ok(check(&Quorum::new(&members, &connection))?)
+    }
+
+    fn me(&self) -> u64 {
+        self.member.replica.identity().member.0
+    }
+
+    async fn change(
+        &self,
+        credentials: &Credentials,
+        request: store::Request,
+    ) -> Result<Vec<pb::Member>, Status> {
+        let caller = self.member.caller(credentials).await?;
+        self.member.peers.prepare_change(&request).await?;
+        let reply = self.member.replica.change_members(&caller, request).await?;
+        Ok(expect_reply!(reply, Members))
+    }
+
+    fn header(&self) -> Option<pb::ResponseHeader> {
+        Some(self.member.header(0))
+    }
+
+    /// Promotes a learner. Only the raft leader knows how much of the log it has.
+    pub(crate) async fn promote(
+        &self,
+        credentials: &Credentials,
+        id: u64,
+    ) -> Result<Vec<pb::Member>, Status> {
+        let here = move || async move {
+            let outcome = self.promote_here(credentials, id).await;
+            let metrics = &self.member.metrics;
+            match &outcome {
+                Ok(Some(_)) => metrics.promotions.inc(),
+                Ok(None) => {}
+                Err(why) => metrics.failed_promotions.with_label_values(&[reason(why)]).inc(),
+            }
+            outcome
+        };
+        let token = credentials.token();
+        let there = move |leader| self.member.peers.promote(leader, MemberId(id), token);
+        leader::ask(&self.member, here, there).await
+    }
+
+    /// Promotes a learner if this member leads; returns `None` if it does not.
+    async fn promote_here(
+        &self,
+        credentials: &Credentials,
+        id: u64,
+    ) -> Result<Option<Vec<pb::Member>>, Status> {
+        self.member.may_administer(credentials).await?;
+        let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
+        self.check_progress(id, &matched)?;
+        self.check_quorum(|quorum| quorum.may_promote(id))?;
+        let promote = store::Request::MemberPromote(MemberPromote { member: id });
+        self.change(credentials, promote).await.map(Some)
+    }
+
+    /// Refuses a learner that lags behind the raft leader, which is this member.
+    fn check_progress(&self, id: u64, matched: &[(MemberId, LogIndex)]) -> Result<(), Status> {
+        let of = |id| matched.iter().find(|(member, _)| *member == MemberId(id));
+        let (_, learner) = of(id).ok_or(status::MEMBER_NOT_FOUND)?;
+        let (_, leader) = of(self.me()).ok_or(status::MEMBER_NOT_FOUND)?;
+        if learner.0 * 10 < leader.0 * READY_TENTHS {
+            return Err(status::LEARNER_NOT_READY.into());
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        let peer_ur_ls = validate::peer_urls(&peer_ur_ls)?;
+        self.member.may_administer(&credentials).await?;
+        // Learners are refused too: they could not be promoted.
+        if !self.member.options.adds_members {
+            return Err(status::NO_LINKS.into());
+        }
+        self.check_quorum(|quorum| quorum.may_add(is_learner))?;
+        // The time makes the ids of members with the same URLs different.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let id = MemberId::derived(&peer_ur_ls, &now.to_string());
+        let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
+        let learners_max = self.member.options.learners_max;
+        let add = MemberAdd { member: Some(member.clone()), learners_max, replaces: 0 };
+        let members = self.change(&credentials, store::Request::MemberAdd(add)).await?;
+        let header = self.header();
+        Ok(Response::new(pb::MemberAddResponse { header, member: Some(member), members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let member = request.into_inner().id;
+        self.member.may_administer(&credentials).await?;
+        self.check_quorum(|quorum| quorum.may_remove(member, self.me()))?;
+        let remove = store::Request::MemberRemove(MemberRemove { member });
+        let members = self.change(&credentials, remove).await?;
+        Ok(Response::new(pb::MemberRemoveResponse { header: self.header(), members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+        self.member.may_administer(&credentials).await?;
+        if let Err(invalid) = validate::peer_urls(&peer_ur_ls) {
+            // etcd looks for the member alone, and says so if there is none.
+            let is_listed = self.member.reader().members().iter().any(|member| member.id == id);
+            return Err(if is_listed { invalid.into() } else { status::MEMBER_NOT_FOUND.into() });
+        }
+        // Unlike those of a new member, the URLs are listed as they were given, as in etcd.
+        let peer_urls = peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
+        let update = MemberUpdate { member: id, peer_urls };
+        let members = self.change(&credentials, store::Request::MemberUpdate(update)).await?;
+        Ok(Response::new(pb::MemberUpdateResponse { header: self.header(), members }))
+    }
+
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
+        self.member.identified(&Credentials::of(&request)).await?;
+        if request.into_inner().linearizable {
+            self.member.replica.linearize().await?;
+        }
+        let members = self.member.reader().members();
+        Ok(Response::new(pb::MemberListResponse { header: self.header(), members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+        let members = self.promote(&Credentials::of(&request), request.get_ref().id).await?;
+        Ok(Response::new(pb::MemberPromoteResponse { header: self.header(), members }))
+    }
+}
+
+/// The label `Reason` of a failed promotion. As in etcd, it is the text of the log, which
+/// differs from the client's error.
+fn reason(why: &Status) -> &str {
+    let is = |refusal: Refusal| why.message() == refusal.text();
+    if is(status::MEMBER_NOT_FOUND) {
+        "membership: ID not found"
+    } else if is(status::NOT_LEARNER) {
+        "membership: can only promote a learner member"
+    } else if is(status::PERMISSION_DENIED) {
+        "auth: permission denied"
+    } else {
+        why.message()
+    }
+}

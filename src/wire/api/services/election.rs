@@ -1,0 +1,242 @@
+//! The service `Election`: clients campaign in a queue. The first one is the leader, and
+//! the others can read or observe its value.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::member::Member;
+use crate::api::metrics::calls::Call;
+use crate::api::services::kv::KvService;
+use crate::api::services::queue::{Changes, Place, Queue, Waiting, client_error, is_deletion};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use kat_proto::mvccpb::{Event, KeyValue};
+use kat_proto::v3electionpb as pb;
+use kat_proto::v3electionpb::election_server::Election;
+
+/// The service `Election`.
+pub(crate) struct ElectionService {
+    member: Arc<Member>,
+    keys: Arc<KvService>,
+    call: Arc<Call>,
+}
+
+impl ElectionService {
+    /// A service that keeps its elections in these keys.
+    pub(crate) fn new(member: Arc<Member>, keys: Arc<KvService>) -> ElectionService {
+        let call = member.metrics.calls.get("/v3electionpb.Election/Observe");
+        ElectionService { member, keys, call }
+    }
+
+    fn queue(&self, credentials: Credentials, name: &[u8]) -> Arc<Queue> {
+        Arc::new(Queue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name))
+    }
+
+    async fn campaign(
+        &self,
+        credentials: Credentials,
+        request: pb::CampaignRequest,
+    ) -> Result<pb::CampaignResponse, Status> {
+        let pb::CampaignRequest { name, lease, value } = request;
+        let queue = self.queue(credentials, &name);
+        let lease = queue.lease(lease).await?;
+        let place = queue.enter(lease, value.clone()).await?;
+        let waiting = Waiting::at(&queue, &place);
+        if place.found.as_ref().is_some_and(|kv| kv.value != value) {
+            proclaim(&queue, &place.key, place.revision, lease, value).await?;
+        }
+        queue.wait_for_turn(&place).await?;
+        waiting.end();
+        let Place { key, revision: rev, header, .. } = place;
+        let leader = Some(pb::LeaderKey { name, key, rev, lease });
+        Ok(pb::CampaignResponse { header, leader })
+    }
+
+    async fn proclaim(
+        &self,
+        credentials: Credentials,
+        request: pb::ProclaimRequest,
+    ) -> Result<pb::ProclaimResponse, Status> {
+        let leader = request.leader.ok_or_else(leader_is_missing)?;
+        let queue = self.queue(credentials, &leader.name);
+        let pb::LeaderKey { key, rev, lease, .. } = leader;
+        let lease = queue.lease(lease).await?;
+        let header = proclaim(&queue, &key, rev, lease, request.value).await?;
+        Ok(pb::ProclaimResponse { header })
+    }
+
+    async fn resign(
+        &self,
+        credentials: Credentials,
+        request: pb::ResignRequest,
+    ) -> Result<pb::ResignResponse, Status> {
+        let leader = request.leader.ok_or_else(leader_is_missing)?;
+        let key = leader.key;
+        let deletion = DeleteRangeRequest { key: key.clone(), ..Default::default() };
+        let deletion = Op::RequestDeleteRange(deletion);
+        let response =
+            self.queue(credentials, &leader.name).if_held(&key, leader.rev, deletion).await?;
+        Ok(pb::ResignResponse { header: response.header })
+    }
+
+    async fn leader(
+        &self,
+        credentials: Credentials,
+        name: &[u8],
+    ) -> Result<pb::LeaderResponse, Status> {
+        let first = self.queue(credentials, name).first().await?;
+        match first.kvs.into_iter().next() {
+            Some(kv) => Ok(pb::LeaderResponse { header: first.header, kv: Some(kv) }),
+            None => Err(Status::unknown("election: no leader")),
+        }
+    }
+}
+
+type Leaders = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Election for ElectionService {
+    async fn campaign(
+        &self,
+        request: Request<pb::CampaignRequest>,
+    ) -> Result<Response<pb::CampaignResponse>, Status> {
+        let won =
+            ElectionService::campaign(self, Credentials::of(&request), request.into_inner()).await;
+        won.map(Response::new).map_err(client_error)
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+        let done =
+            ElectionService::proclaim(self, Credentials::of(&request), request.into_inner()).await;
+        done.map(Response::new).map_err(client_error)
+    }
+
+    async fn leader(
+        &self,
+        request: Request<pb::LeaderRequest>,
+    ) -> Result<Response<pb::LeaderResponse>, Status> {
+        let found =
+            ElectionService::leader(self, Credentials::of(&request), &request.into_inner().name)
+                .await;
+        found.map(Response::new).map_err(client_error)
+    }
+
+    type ObserveStream = Leaders;
+
+    async fn observe(
+        &self,
+        request: Request<pb::LeaderRequest>,
+    ) -> Result<Response<Leaders>, Status> {
+        let queue = self.queue(Credentials::of(&request), &request.into_inner().name);
+        let observer =
+            Observer { queue, member: Arc::clone(&self.member), leader: LeaderState::Unknown };
+        let call = Arc::clone(&self.call);
+        // As in etcd, an error ends the stream without a status.
+        let next = |observer: Observer| async { observer.next().await.ok().flatten() };
+        let leaders = stream::unfold(observer, next).inspect(move |_| call.sent.inc());
+        Ok(Response::new(Box::pin(leaders.map(Ok))))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<pb::ResignRequest>,
+    ) -> Result<Response<pb::ResignResponse>, Status> {
+        let done =
+            ElectionService::resign(self, Credentials::of(&request), request.into_inner()).await;
+        done.map(Response::new).map_err(client_error)
+    }
+}
+
+type Header = Option<kat_proto::etcdserverpb::ResponseHeader>;
+
+/// Sets the value of a leader, if it still leads.
+async fn proclaim(
+    queue: &Queue,
+    key: &Bytes,
+    revision: i64,
+    lease: i64,
+    value: Bytes,
+) -> Result<Header, Status> {
+    let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+    let response = queue.if_held(key, revision, Op::RequestPut(put)).await?;
+    if response.succeeded {
+        Ok(response.header)
+    } else {
+        Err(Status::unknown("election: not leader"))
+    }
+}
+
+fn leader_is_missing() -> Status {
+    Status::unknown("\"leader\" field must be provided")
+}
+
+/// Observes an election: each leader, and each change of its value.
+struct Observer {
+    queue: Arc<Queue>,
+    member: Arc<Member>,
+    leader: LeaderState,
+}
+
+enum LeaderState {
+    /// The leader must be found.
+    Unknown,
+    /// There is a leader: the watched changes of its key, and those not sent yet.
+    Known(Box<Changes>, std::vec::IntoIter<Event>),
+}
+
+impl Observer {
+    async fn next(mut self) -> Result<Option<(pb::LeaderResponse, Observer)>, Status> {
+        loop {
+            match &mut self.leader {
+                LeaderState::Unknown => {
+                    let (revision, kv) = self.find().await?;
+                    let changes =
+                        self.queue.watch(kv.key.clone(), Bytes::new(), revision + 1).await?;
+                    self.leader = LeaderState::Known(Box::new(changes), Vec::new().into_iter());
+                    return Ok(Some((self.response(revision, kv), self)));
+                }
+                LeaderState::Known(changes, events) => match events.next() {
+                    Some(event) if is_deletion(&event) => self.leader = LeaderState::Unknown,
+                    Some(Event { kv: Some(kv), .. }) => {
+                        return Ok(Some((self.response(kv.mod_revision, kv), self)));
+                    }
+                    Some(_) => {}
+                    None => match changes.next().await? {
+                        Some(next) => *events = next.into_iter(),
+                        None => self.leader = LeaderState::Unknown,
+                    },
+                },
+            }
+        }
+    }
+
+    fn response(&self, revision: i64, kv: KeyValue) -> pb::LeaderResponse {
+        pb::LeaderResponse { header: Some(self.member.header(revision)), kv: Some(kv) }
+    }
+
+    /// Finds the leader, or waits for one; returns it with its revision.
+    async fn find(&self) -> Result<(i64, KeyValue), Status> {
+        loop {
+            let first = self.queue.first().await?;
+            let revision = first.header.map_or(0, |header| header.revision);
+            if let Some(kv) = first.kvs.into_iter().next() {
+                return Ok((revision, kv));
+            }
+            let mut changes = self.queue.watch_all(revision).await?;
+            while let Some(events) = changes.next().await? {
+                let put = events.into_iter().find(|event| !is_deletion(event));
+                if let Some(kv) = put.and_then(|event| event.kv) {
+                    return Ok((kv.mod_revision, kv));
+                }
+            }
+        }
+    }
+}

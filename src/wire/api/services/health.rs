@@ -1,0 +1,88 @@
+//! gRPC's standard health service. It knows one service, the whole server, which is
+//! `SERVING` while the server runs and its member is not stuck.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, stream};
+use tokio::time::sleep;
+use tonic::{Request, Response, Status};
+
+use crate::api::member::Member;
+use crate::api::metrics::calls::Call;
+use kat_core::replica::Replica;
+use kat_proto::health as pb;
+use kat_proto::health::health_check_response::ServingStatus;
+use kat_proto::health::health_server::Health;
+
+/// How often a watch checks the member.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The service `Health`.
+pub(crate) struct HealthService {
+    call: Arc<Call>,
+    replica: Replica,
+}
+
+impl HealthService {
+    /// The service of this member.
+    pub(crate) fn new(member: &Member) -> HealthService {
+        let call = member.metrics.calls.get("/grpc.health.v1.Health/Watch");
+        HealthService { call, replica: member.replica.clone() }
+    }
+}
+
+type States = Pin<Box<dyn Stream<Item = Result<pb::HealthCheckResponse, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Health for HealthService {
+    async fn check(
+        &self,
+        request: Request<pb::HealthCheckRequest>,
+    ) -> Result<Response<pb::HealthCheckResponse>, Status> {
+        if !request.into_inner().service.is_empty() {
+            return Err(Status::not_found("unknown service"));
+        }
+        Ok(Response::new(state(status_of(&self.replica))))
+    }
+
+    async fn list(
+        &self,
+        _request: Request<pb::HealthListRequest>,
+    ) -> Result<Response<pb::HealthListResponse>, Status> {
+        let statuses = [(String::new(), state(status_of(&self.replica)))];
+        Ok(Response::new(pb::HealthListResponse { statuses: statuses.into() }))
+    }
+
+    type WatchStream = States;
+
+    /// Sends the state, and then each change. The stream ends when the server stops.
+    async fn watch(
+        &self,
+        request: Request<pb::HealthCheckRequest>,
+    ) -> Result<Response<States>, Status> {
+        let is_known = request.into_inner().service.is_empty();
+        let watched = (Arc::clone(&self.call), self.replica.clone(), None::<ServingStatus>);
+        let states = stream::unfold(watched, move |(call, replica, sent)| async move {
+            loop {
+                let status =
+                    if is_known { status_of(&replica) } else { ServingStatus::ServiceUnknown };
+                if Some(status) != sent {
+                    call.sent.inc();
+                    return Some((Ok::<_, Status>(state(status)), (call, replica, Some(status))));
+                }
+                sleep(CHECK_EVERY).await;
+            }
+        });
+        Ok(Response::new(Box::pin(states)))
+    }
+}
+
+fn status_of(replica: &Replica) -> ServingStatus {
+    if replica.stall().is_some() { ServingStatus::NotServing } else { ServingStatus::Serving }
+}
+
+fn state(status: ServingStatus) -> pb::HealthCheckResponse {
+    pb::HealthCheckResponse { status: status as i32 }
+}

@@ -1,0 +1,240 @@
+//! The service `Lease`: grants, renews and revokes leases. The keys of a lease are deleted
+//! when it expires.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::api::client::Credentials;
+use crate::api::member::{Member, expect_reply};
+use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::unsent::{self, Unsent};
+use crate::api::methods::Kind;
+use crate::api::metrics::calls::Call;
+use crate::api::services::leader;
+use crate::api::services::long_read::long_read;
+use crate::api::status;
+use kat_core::store::{self, Access, Reader, Rejection};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::lease_server::Lease;
+use kat_proto::ids::LeaseId;
+
+/// Renewals of one stream that are under way at a time; further requests wait.
+const RENEWALS_MAX: usize = 128;
+
+/// The memory that each lease takes while the list of all is sorted and encoded.
+const LEASE_BYTES: usize = 64;
+
+/// The service `Lease`.
+pub(crate) struct LeaseService {
+    member: Arc<Member>,
+    call: Arc<Call>,
+}
+
+impl LeaseService {
+    /// The service of this member.
+    pub(crate) fn new(member: Arc<Member>) -> LeaseService {
+        let call = member.metrics.calls.get("/etcdserverpb.Lease/LeaseKeepAlive");
+        LeaseService { member, call }
+    }
+
+    /// The keys of a lease, with their share of the budget; `None` if it has ended. This member
+    /// reads them itself: the raft leader is needed by all.
+    async fn keys(
+        &self,
+        id: LeaseId,
+        unsent: Option<&Unsent>,
+    ) -> Result<(Option<Vec<Bytes>>, Option<Share>), Status> {
+        self.member.replica.linearize().await?;
+        let reader = self.member.reader();
+        let weight = reader.weigh_lease(id);
+        let share = self.member.budget.reserve_for(weight, Encoding::Compressed).await;
+        unsent::wait_unless_reserved(unsent, &share).await;
+        let (lease, share) = long_read(reader, share, move |reader| reader.lease(id)).await?;
+        Ok((lease.map(|lease| lease.keys), share))
+    }
+}
+
+type Renewals = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Lease for LeaseService {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let mut grant = request.into_inner();
+        self.member.identified(&credentials).await?;
+        self.member.check_space(&credentials, &store::Request::LeaseGrant(grant)).await?;
+        grant.ttl = grant.ttl.max(self.member.options.lease_ttl_min);
+        if grant.id == 0 {
+            grant.id = random_id();
+        }
+        let request = store::Request::LeaseGrant(grant);
+        let mut reply =
+            expect_reply!(self.member.propose_as(&credentials, request).await?, LeaseGrant);
+        self.member.fill_header(&mut reply.header);
+        Ok(Response::new(reply))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        self.member.identified(&credentials).await?;
+        let request = store::Request::LeaseRevoke(request.into_inner());
+        let mut reply =
+            expect_reply!(self.member.propose_as(&credentials, request).await?, LeaseRevoke);
+        self.member.fill_header(&mut reply.header);
+        Ok(Response::new(reply))
+    }
+
+    type LeaseKeepAliveStream = Renewals;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Renewals>, Status> {
+        let credentials = Arc::new(Credentials::of(&request));
+        let (member, call) = (Arc::clone(&self.member), Arc::clone(&self.call));
+        let renew = move |request| {
+            let (member, call) = (Arc::clone(&member), Arc::clone(&call));
+            let credentials = Arc::clone(&credentials);
+            async move { renew(&member, &call, &credentials, request).await }
+        };
+        let requests = stream::try_unfold(request.into_inner(), |mut requests| async move {
+            Ok::<_, Status>(requests.message().await?.map(|request| (request, requests)))
+        });
+        let call = Arc::clone(&self.call);
+        let renewals = together(requests, renew).inspect_ok(move |_| call.sent.inc());
+        Ok(Response::new(Box::pin(renewals)))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
+        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let auth_revision = self.member.reader().auth_revision();
+        if keys {
+            may_use(&self.member, &credentials, LeaseId(id), Access::Read).await?;
+        } else {
+            self.member.identified(&credentials).await?;
+        }
+        let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
+        let mut share = None;
+        if keys && let Some(response) = found.take() {
+            let (list, reserved) = self.keys(LeaseId(id), unsent.as_deref()).await?;
+            found = list.map(|keys| pb::LeaseTimeToLiveResponse { keys, ..response });
+            share = reserved;
+        }
+        let missing = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
+        let mut response = found.unwrap_or(missing);
+        // Refuses the response only if the accounts have changed during this call, however
+        // old the token is.
+        let reader = self.member.reader();
+        if keys && reader.is_auth_on() && reader.auth_revision() != auth_revision {
+            return Err(status::AUTH_OLD_REVISION.into());
+        }
+        response.header = self.member.header_now();
+        Ok(with_share(response, share))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        let caller = self.member.identified(&Credentials::of(&request)).await?;
+        let replica = self.member.replica.clone();
+        let bytes = replica.lease_count().saturating_mul(LEASE_BYTES);
+        let share = self.member.budget.reserve_if_large(bytes).await;
+        unsent::wait_unless_reserved(Unsent::of(&request).as_deref(), &share).await;
+        let list = move |reader: &Reader| {
+            let leases = replica.leases();
+            if reader.is_auth_on() {
+                leases.iter().try_for_each(|id| reader.may_use(&caller, *id, Access::Read))?;
+            }
+            let statuses = leases.into_iter().map(|LeaseId(id)| pb::LeaseStatus { id });
+            Ok::<_, Rejection>(statuses.collect())
+        };
+        let (leases, share) = long_read(self.member.reader(), share, list).await?;
+        let header = self.member.header_now();
+        Ok(with_share(pb::LeaseLeasesResponse { header, leases: leases? }, share))
+    }
+}
+
+/// Renews leases at the same time, so that they share the rounds in which the raft leader makes
+/// sure that it leads, and answers in order. One after the other, the leases of a client that
+/// has thousands would expire while they wait.
+fn together<T, F: Future<Output = Result<T, Status>>>(
+    requests: impl Stream<Item = Result<pb::LeaseKeepAliveRequest, Status>>,
+    renew: impl Fn(Result<pb::LeaseKeepAliveRequest, Status>) -> F,
+) -> impl Stream<Item = Result<T, Status>> {
+    requests.map(renew).buffered(RENEWALS_MAX)
+}
+
+async fn renew(
+    member: &Member,
+    call: &Call,
+    credentials: &Credentials,
+    request: Result<pb::LeaseKeepAliveRequest, Status>,
+) -> Result<pb::LeaseKeepAliveResponse, Status> {
+    let bytes_max = member.message_bytes_max();
+    let refused = |error| status::from_decoder(error, Kind::BidiStream, bytes_max);
+    let pb::LeaseKeepAliveRequest { id } = request.map_err(refused)?;
+    call.received.inc();
+    // Read before the renewal, because the lease certainly existed at this revision.
+    let header = member.header_now();
+    may_use(member, credentials, LeaseId(id), Access::Write).await?;
+    let ttl = leader::keep_alive(member, LeaseId(id)).await?;
+    Ok(pb::LeaseKeepAliveResponse { header, id, ttl })
+}
+
+/// Refuses callers that may not use all keys of the lease.
+async fn may_use(
+    member: &Member,
+    credentials: &Credentials,
+    id: LeaseId,
+    access: Access,
+) -> Result<(), Status> {
+    if !member.reader().is_auth_on() {
+        return Ok(());
+    }
+    let caller = member.identified(credentials).await?;
+    Ok(member.reader().may_use(&caller, id, access)?)
+}
+
+/// A random id for a lease: a positive number.
+pub(crate) fn random_id() -> i64 {
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    // Some bits of a UUID are fixed, at different places in its halves.
+    ((high ^ low.rotate_left(32)) >> 1).cast_signed().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicI64, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn renewals_of_a_stream_do_not_wait_for_each_other() {
+        const LEASES: i64 = 100;
+        let requests = (0..LEASES).map(|id| Ok(pb::LeaseKeepAliveRequest { id }));
+        let begun = &AtomicI64::new(0);
+        let renew = |request: Result<pb::LeaseKeepAliveRequest, Status>| async move {
+            begun.fetch_add(1, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+            Ok::<_, Status>((request?.id, begun.load(Ordering::Relaxed)))
+        };
+        let answers: Vec<_> = together(stream::iter(requests), renew).try_collect().await.unwrap();
+        // All had begun before the first ended.
+        assert_eq!(answers, (0..LEASES).map(|id| (id, LEASES)).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,77 @@
+//! The service `Lock`: the client that asked first holds the lock, and the others wait in a
+//! queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::member::Member;
+use crate::api::services::kv::KvService;
+use crate::api::services::queue::{Queue, Waiting, client_error};
+use kat_proto::etcdserverpb::DeleteRangeRequest;
+use kat_proto::v3lockpb as pb;
+use kat_proto::v3lockpb::lock_server::Lock;
+
+/// The service `Lock`.
+pub(crate) struct LockService {
+    member: Arc<Member>,
+    keys: Arc<KvService>,
+}
+
+impl LockService {
+    /// A service that keeps its locks in these keys.
+    pub(crate) fn new(member: Arc<Member>, keys: Arc<KvService>) -> LockService {
+        LockService { member, keys }
+    }
+
+    async fn acquire(
+        &self,
+        credentials: Credentials,
+        name: &[u8],
+        lease: i64,
+    ) -> Result<pb::LockResponse, Status> {
+        let member = Arc::clone(&self.member);
+        let queue = Arc::new(Queue::new(member, Arc::clone(&self.keys), credentials, name));
+        let lease = queue.lease(lease).await?;
+        let place = queue.enter(lease, Bytes::new()).await?;
+        let waiting = Waiting::at(&queue, &place);
+        if !queue.wait_for_turn(&place).await? {
+            waiting.end();
+            return Ok(pb::LockResponse { header: place.header, key: place.key });
+        }
+        // The lease may have expired while the client waited.
+        let own = queue.get(place.key.clone()).await?;
+        waiting.end();
+        if own.kvs.is_empty() {
+            return Err(Status::unknown("mutex: session is expired"));
+        }
+        Ok(pb::LockResponse { header: own.header, key: place.key })
+    }
+}
+
+#[tonic::async_trait]
+impl Lock for LockService {
+    async fn lock(
+        &self,
+        request: Request<pb::LockRequest>,
+    ) -> Result<Response<pb::LockResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let pb::LockRequest { name, lease } = request.into_inner();
+        let taken = self.acquire(credentials, &name, lease).await;
+        taken.map(Response::new).map_err(client_error)
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<pb::UnlockRequest>,
+    ) -> Result<Response<pb::UnlockResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let key = request.into_inner().key;
+        let deletion = DeleteRangeRequest { key, ..Default::default() };
+        let deleted = self.keys.delete_range(&credentials, deletion, None).await;
+        let (deleted, _) = deleted.map_err(client_error)?;
+        Ok(Response::new(pb::UnlockResponse { header: deleted.header }))
+    }
+}

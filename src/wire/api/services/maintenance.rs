@@ -1,0 +1,263 @@
+//! The service `Maintenance`: status, alarms, snapshots, hashes and other tasks of an
+//! operator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::member::{Member, expect_reply};
+use crate::api::metrics::calls::Call;
+use crate::api::services::long_read::long_read;
+use crate::api::services::snapshot::Snapshots;
+use crate::api::status;
+use crate::net::version::ETCD_VERSION;
+use crate::net::version::Version;
+use kat_core::store::{self, Reader};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use kat_proto::etcdserverpb::maintenance_server::Maintenance;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::Downgrade;
+
+/// How often to check whether the leadership has been transferred.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// The service `Maintenance`.
+pub(crate) struct MaintenanceService {
+    member: Arc<Member>,
+    snapshot: Arc<Call>,
+    snapshots: Snapshots,
+}
+
+impl MaintenanceService {
+    /// The service of this member.
+    pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
+        let snapshot = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
+        MaintenanceService { member, snapshot, snapshots: Snapshots::new() }
+    }
+
+    /// The version of the storage: that of the cluster, once it is decided.
+    fn storage_version(&self) -> String {
+        self.member.reader().cluster_version().unwrap_or_default()
+    }
+
+    /// Checks that the cluster may be downgraded to this version, and returns it.
+    async fn may_downgrade(&self, version: &str) -> Result<String, Status> {
+        let wanted = Version::parse(version).ok_or(status::WRONG_DOWNGRADE_FORMAT)?;
+        self.member.replica.linearize().await?;
+        let reader = self.member.reader();
+        let current = reader.cluster_version().and_then(|version| Version::parse(&version));
+        let current = current.ok_or(status::CLUSTER_VERSION_UNKNOWN)?;
+        if Some(wanted) != current.before() {
+            return Err(status::INVALID_DOWNGRADE_TARGET.into());
+        }
+        if reader.downgrade().is_some() {
+            return Err(status::DOWNGRADE_IN_PROCESS.into());
+        }
+        Ok(wanted.to_string())
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for MaintenanceService {
+    async fn alarm(
+        &self,
+        request: Request<pb::AlarmRequest>,
+    ) -> Result<Response<pb::AlarmResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        let request = request.into_inner();
+        if request.action == AlarmAction::Get as i32 {
+            self.member.identified(&credentials).await?;
+        } else {
+            self.member.may_administer(&credentials).await?;
+        }
+        let request = store::Request::Alarm(request);
+        let mut reply = expect_reply!(self.member.propose_as(&credentials, request).await?, Alarm);
+        self.member.fill_header(&mut reply.header);
+        Ok(Response::new(reply))
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        self.member.identified(&Credentials::of(&request)).await?;
+        let reader = self.member.reader();
+        let standing = self.member.replica.status();
+        let sizes = reader.sizes();
+        let me = self.member.replica.identity().member.0;
+        Ok(Response::new(pb::StatusResponse {
+            header: self.member.header_now(),
+            version: ETCD_VERSION.to_owned(),
+            db_size: sizes.total,
+            leader: standing.leader.map_or(0, |leader| leader.0),
+            raft_index: standing.commit.0,
+            raft_term: standing.term.0,
+            raft_applied_index: standing.applied.0,
+            errors: errors(standing.leader, &reader.alarms()),
+            db_size_in_use: sizes.in_use,
+            is_learner: reader.members().iter().any(|m| m.id == me && m.is_learner),
+            storage_version: self.storage_version(),
+            db_size_quota: sizes.quota,
+            downgrade_info: Some(downgrade_info(reader.downgrade())),
+        }))
+    }
+
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Result<Response<pb::DefragmentResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let _running = self.member.metrics.defragments.begin();
+        if !self.member.replica.defragment().await {
+            return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
+        }
+        Ok(Response::new(pb::DefragmentResponse { header: None }))
+    }
+
+    async fn hash(
+        &self,
+        request: Request<pb::HashRequest>,
+    ) -> Result<Response<pb::HashResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let timer = self.member.metrics.hashes.start_timer();
+        let (hash, _) = long_read(self.member.reader(), None, Reader::hash).await?;
+        timer.observe_duration();
+        Ok(Response::new(pb::HashResponse { header: self.member.header_now(), hash }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<pb::HashKvRequest>,
+    ) -> Result<Response<pb::HashKvResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let timer = self.member.metrics.revision_hashes.start_timer();
+        let revision = request.into_inner().revision;
+        let hash = move |reader: &Reader| reader.hash_kv(revision);
+        let (hashed, _) = long_read(self.member.reader(), None, hash).await?;
+        let hashed = hashed?;
+        timer.observe_duration();
+        Ok(Response::new(pb::HashKvResponse {
+            header: self.member.header_now(),
+            hash: hashed.hash,
+            compact_revision: hashed.compact_revision,
+            hash_revision: hashed.revision,
+        }))
+    }
+
+    type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
+
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let reader = self.member.reader().clone();
+        let timer = || self.member.metrics.snapshots.start_timer();
+        let pieces = self.snapshots.begin(reader, self.storage_version(), timer).await?;
+        let call = Arc::clone(&self.snapshot);
+        Ok(Response::new(pieces.inspect_ok(move |_| call.sent.inc()).boxed()))
+    }
+
+    /// As in etcd, this has no timeout of its own: it waits for as long as the client does.
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let target = MemberId(request.into_inner().target_id);
+        let replica = &self.member.replica;
+        if !replica.status().is_leader {
+            return Err(status::NOT_LEADER.into());
+        }
+        if !self.member.reader().voters().contains(&target) {
+            return Err(status::BAD_LEADER_TRANSFEREE.into());
+        }
+        if target != replica.identity().member {
+            replica.transfer_leader(target);
+        }
+        while replica.status().leader != Some(target) {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+        Ok(Response::new(pb::MoveLeaderResponse { header: None }))
+    }
+
+    async fn downgrade(
+        &self,
+        request: Request<pb::DowngradeRequest>,
+    ) -> Result<Response<pb::DowngradeResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        if self.member.reader().is_compatible() {
+            let text =
+                "kat: a downgrade is not supported until the migration from etcd is finished";
+            return Err(Status::failed_precondition(text));
+        }
+        let pb::DowngradeRequest { action, version } = request.into_inner();
+        let target = match DowngradeAction::try_from(action) {
+            Ok(DowngradeAction::Validate) => {
+                self.may_downgrade(&version).await?;
+                None
+            }
+            Ok(DowngradeAction::Enable) => Some(self.may_downgrade(&version).await?),
+            Ok(DowngradeAction::Cancel) => {
+                self.member.replica.linearize().await?;
+                Some(String::new())
+            }
+            Err(_) => return Err(status::UNKNOWN_METHOD.into()),
+        };
+        if let Some(target) = target {
+            self.member.propose(store::Request::Downgrade(Downgrade { target })).await?;
+        }
+        let version = self.member.reader().cluster_version();
+        let version = version.and_then(|version| Version::parse(&version));
+        let version = version.map_or_else(String::new, Version::short);
+        Ok(Response::new(pb::DowngradeResponse { header: self.member.header_now(), version }))
+    }
+}
+
+fn downgrade_info(target: Option<String>) -> pb::DowngradeInfo {
+    let target_version = target.unwrap_or_default();
+    pb::DowngradeInfo { enabled: !target_version.is_empty(), target_version }
+}
+
+/// The errors in the response of `Status`: a missing leader, and alarms.
+fn errors(leader: Option<MemberId>, alarms: &[pb::AlarmMember]) -> Vec<String> {
+    let lost = leader.is_none().then(|| status::NO_LEADER.text().to_owned());
+    lost.into_iter().chain(alarms.iter().map(alarm_text)).collect()
+}
+
+/// An alarm in protobuf's text format, which leaves out fields that are zero.
+fn alarm_text(alarm: &pb::AlarmMember) -> String {
+    let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
+    let kind = (alarm.alarm != 0).then(|| match pb::AlarmType::try_from(alarm.alarm) {
+        Ok(kind) => format!("alarm:{}", kind.as_str_name()),
+        Err(_) => format!("alarm:{}", alarm.alarm),
+    });
+    [member, kind].into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_leader_comes_before_the_alarms() {
+        let alarms = [pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace as i32 }];
+        let texts = errors(None, &alarms);
+        assert_eq!(texts, ["etcdserver: no leader", "memberID:7 alarm:NOSPACE"]);
+        assert!(errors(Some(MemberId(7)), &[]).is_empty());
+    }
+
+    #[test]
+    fn the_text_of_an_alarm_has_no_zero_fields() {
+        let text = |member_id, alarm| alarm_text(&pb::AlarmMember { member_id, alarm });
+        assert_eq!(text(7, 2), "memberID:7 alarm:CORRUPT");
+        assert_eq!([text(0, 1), text(7, 0), text(0, 0)], ["alarm:NOSPACE", "memberID:7", ""]);
+        assert_eq!(text(0, 9), "alarm:9");
+    }
+}

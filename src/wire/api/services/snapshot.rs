@@ -1,0 +1,286 @@
+//! The call `Snapshot`: sends the store as a file, in chunks, and then the file's hash.
+//!
+//! A thread writes the file into a short queue, and waits there for the client. It ends
+//! when the client disconnects. Nothing is written to disk, and writes to the store go on.
+//!
+//! The number of snapshots at a time is limited. A client that hardly reads loses its place
+//! to the next one that waits.
+
+use std::io::{self, Write};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::Stream;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::{Semaphore, mpsc};
+use tonic::Status;
+
+use crate::api::status;
+use kat_core::store::Reader;
+use kat_proto::etcdserverpb::SnapshotResponse;
+
+/// The size of a piece, as in etcd.
+const PIECE_BYTES: usize = 32 << 10;
+
+/// Pieces that are ready for a client; then the thread waits.
+const PIECES_WAITING_MAX: usize = 8;
+
+/// Snapshots at a time. Each has a thread, and keeps the store from freeing what is
+/// deleted. Further clients wait until one ends.
+const SNAPSHOTS_MAX: usize = 8;
+
+/// How long a client may read nothing while others wait for its place.
+const GRACE: Duration = Duration::from_secs(10);
+/// How long it may take per piece on average: 64 KiB per second.
+const TIME_PER_PIECE: Duration = Duration::from_millis(500);
+/// How often the first waiting client looks for slower ones.
+const RECLAIM_EVERY: Duration = Duration::from_secs(1);
+
+/// The snapshots that are being sent.
+pub(crate) struct Snapshots {
+    room: Arc<Semaphore>,
+    running: Mutex<Vec<Weak<Mutex<PieceQueue>>>>,
+}
+
+type Piece = Result<SnapshotResponse, Status>;
+
+/// The queue of pieces of one snapshot.
+struct PieceQueue {
+    /// `None` once the client has lost its place.
+    pieces: Option<mpsc::Receiver<Piece>>,
+    /// After this, the client is too slow.
+    until: Instant,
+}
+
+/// The response stream of one snapshot.
+pub(crate) struct Pieces(Arc<Mutex<PieceQueue>>);
+
+impl Snapshots {
+    /// No snapshots yet.
+    pub(crate) fn new() -> Snapshots {
+        Snapshots { room: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), running: Mutex::default() }
+    }
+
+    /// Waits for a place, and begins a snapshot. `version` is that of the storage; the
+    /// result of `hold` is dropped when the snapshot ends.
+    pub(crate) async fn begin<H: Send + 'static>(
+        &self,
+        reader: Reader,
+        version: String,
+        hold: impl FnOnce() -> H,
+    ) -> Result<Pieces, Status> {
+        let mut room = std::pin::pin!(Arc::clone(&self.room).acquire_owned());
+        let room = loop {
+            match tokio::time::timeout(RECLAIM_EVERY, &mut room).await {
+                Ok(room) => break room.map_err(|_closed| Status::from(status::STOPPED))?,
+                Err(_elapsed) => self.reclaim(Instant::now()),
+            }
+        };
+        let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
+        let queue = PieceQueue { pieces: Some(pieces), until: Instant::now() + GRACE };
+        let queue = Arc::new(Mutex::new(queue));
+        self.running.lock().push(Arc::downgrade(&queue));
+        let held = hold();
+        tokio::task::spawn_blocking(move || {
+            send(&reader, version, &out);
+            drop((held, room));
+        });
+        Ok(Pieces(queue))
+    }
+
+    /// Ends the snapshot of the slowest client, if it is too slow.
+    fn reclaim(&self, now: Instant) {
+        let mut running = self.running.lock();
+        running.retain(|queue| queue.strong_count() > 0);
+        let queues = running.iter().filter_map(Weak::upgrade);
+        let slowest = queues.filter(|queue| queue.lock().is_late(now));
+        if let Some(slowest) = slowest.min_by_key(|queue| queue.lock().until) {
+            slowest.lock().pieces = None;
+        }
+    }
+}
+
+impl PieceQueue {
+    /// Whether there are pieces that the client should have read by now.
+    fn is_late(&self, now: Instant) -> bool {
+        self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+        let Some(pieces) = &mut self.pieces else {
+            // A closed channel ends the stream after this error.
+            self.pieces = Some(mpsc::channel(1).1);
+            return Poll::Ready(Some(Err(status::TOO_MANY_REQUESTS.into())));
+        };
+        let polled = pieces.poll_recv(cx);
+        if polled.is_ready() {
+            self.until = (self.until + TIME_PER_PIECE).min(Instant::now() + GRACE);
+        }
+        polled
+    }
+}
+
+impl Stream for Pieces {
+    type Item = Piece;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
+        self.0.lock().poll_next(cx)
+    }
+}
+
+fn send(reader: &Reader, version: String, out: &mpsc::Sender<Result<SnapshotResponse, Status>>) {
+    let begin = |bytes| Splitter {
+        out: out.clone(),
+        version,
+        remaining: bytes,
+        piece: Vec::new(),
+        hash: Sha256::new(),
+    };
+    let outcome = reader.snapshot(begin).and_then(Splitter::finish);
+    if let Err(why) = outcome {
+        tracing::debug!(%why, "a snapshot ended early");
+        // The client gets the reason, unless it has disconnected.
+        out.blocking_send(Err(Status::internal(why.to_string()))).ok();
+    }
+}
+
+/// Splits the file into pieces.
+struct Splitter {
+    out: mpsc::Sender<Result<SnapshotResponse, Status>>,
+    version: String,
+    /// Bytes of the file that are not sent yet.
+    remaining: u64,
+    piece: Vec<u8>,
+    hash: Sha256,
+}
+
+impl Splitter {
+    fn send(&mut self, blob: Bytes) -> io::Result<()> {
+        let (remaining_bytes, version) = (self.remaining, self.version.clone());
+        let piece = SnapshotResponse { header: None, remaining_bytes, blob, version };
+        self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn send_piece(&mut self) -> io::Result<()> {
+        let piece = std::mem::take(&mut self.piece);
+        self.hash.update(&piece);
+        self.remaining -= piece.len() as u64;
+        self.send(piece.into())
+    }
+
+    fn finish(mut self) -> io::Result<()> {
+        if !self.piece.is_empty() {
+            self.send_piece()?;
+        }
+        let hash = std::mem::take(&mut self.hash).finalize();
+        self.send(Bytes::copy_from_slice(&hash))
+    }
+}
+
+impl Write for Splitter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.piece.capacity() == 0 {
+            self.piece.reserve_exact(PIECE_BYTES);
+        }
+        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..taken]);
+        if self.piece.len() == PIECE_BYTES {
+            self.send_piece()?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_slowest_client_loses_its_snapshot() {
+        let snapshots = Snapshots::new();
+        let begin = |until| {
+            let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
+            let queue = Arc::new(Mutex::new(PieceQueue { pieces: Some(pieces), until }));
+            snapshots.running.lock().push(Arc::downgrade(&queue));
+            (out, Pieces(queue))
+        };
+        let now = Instant::now();
+        let (slow, mut unread) = begin(now);
+        let (quick, mut read) = begin(now + GRACE);
+        let (idle, _reader) = begin(now);
+        for out in [&slow, &quick] {
+            out.send(Ok(SnapshotResponse::default())).await.unwrap();
+        }
+        snapshots.reclaim(now);
+        assert!(slow.is_closed() && !quick.is_closed() && !idle.is_closed());
+        let lost = unread.next().await.unwrap().unwrap_err();
+        assert_eq!(lost.message(), "etcdserver: too many requests");
+        assert!(unread.next().await.is_none());
+        assert!(read.next().await.unwrap().is_ok());
+        snapshots.reclaim(now + GRACE);
+        assert!(!quick.is_closed(), "it has read all pieces");
+    }
+
+    /// Splits a file of this size.
+    fn cut(bytes: usize) -> Vec<SnapshotResponse> {
+        let (out, mut pieces) = mpsc::channel(64);
+        let file: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
+        let mut splitter = Splitter {
+            out,
+            version: "3.7.0".into(),
+            remaining: bytes as u64,
+            piece: Vec::new(),
+            hash: Sha256::new(),
+        };
+        for part in file.chunks(1000) {
+            splitter.write_all(part).unwrap();
+        }
+        splitter.finish().unwrap();
+        let mut all = Vec::new();
+        while let Some(piece) = pieces.blocking_recv() {
+            all.push(piece.unwrap());
+        }
+        let hash = all.last().unwrap();
+        assert!(hash.blob == Sha256::digest(&file)[..], "the last piece is the hash");
+        let sent: Vec<u8> =
+            all[..all.len() - 1].iter().flat_map(|piece| piece.blob.clone()).collect();
+        assert!(sent == file, "the pieces make up the file");
+        all
+    }
+
+    #[test]
+    fn pieces_count_down_to_zero_and_the_hash_comes_last() {
+        for (bytes, remaining) in [
+            (4096, vec![0, 0]),
+            (PIECE_BYTES, vec![0, 0]),
+            (2 * PIECE_BYTES + 4096, vec![36_864, 4096, 0, 0]),
+        ] {
+            let pieces = cut(bytes);
+            let sent: Vec<_> = pieces.iter().map(|piece| piece.remaining_bytes).collect();
+            assert_eq!(sent, remaining);
+            assert!(pieces.iter().all(|piece| piece.version == "3.7.0"));
+        }
+    }
+
+    #[test]
+    fn a_client_that_disconnects_ends_its_snapshot() {
+        let (out, pieces) = mpsc::channel(1);
+        drop(pieces);
+        let version = String::new();
+        let remaining = 2 * PIECE_BYTES as u64;
+        let mut splitter =
+            Splitter { out, version, remaining, piece: Vec::new(), hash: Sha256::new() };
+        let outcome = splitter.write_all(&[0; PIECE_BYTES]);
+        assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+}

@@ -1,0 +1,204 @@
+//! Counts the operations of a txn before it is decoded.
+//!
+//! An operation takes two bytes in the message and a hundred times that in memory, and gzip
+//! compresses many operations into few bytes. So a txn with too many operations is refused
+//! while it is still encoded. A malformed message passes: its error comes from the decoder.
+
+use std::io::Read as _;
+
+use flate2::read::GzDecoder;
+
+use crate::api::status::{self, Refusal};
+
+/// The numbers of the list fields of a txn: compares, and both branches.
+const COMPARE: u64 = 1;
+const SUCCESS: u64 = 2;
+const FAILURE: u64 = 3;
+/// The number of the field of an operation that holds a nested txn.
+const NESTED: u64 = 4;
+
+/// The depth of nested txns that are counted; the decoder refuses deeper ones.
+const DEPTH_MAX: usize = 100;
+
+/// How many lists of the greatest length a txn may have, including its nested txns. etcd
+/// limits only each list, so it allows millions of operations in one request.
+const LISTS_MAX: usize = 128;
+
+/// The most compares and operations of a txn, including its nested txns.
+pub(crate) fn total_max(ops_max: usize) -> usize {
+    ops_max.saturating_mul(LISTS_MAX)
+}
+
+/// Refuses a txn with a list that is too long, or with too many operations in all its
+/// lists.
+pub(crate) fn txn(message: &[u8], ops_max: usize) -> Result<(), Refusal> {
+    let mut left = total_max(ops_max);
+    if has_too_many(message, ops_max, &mut left, DEPTH_MAX) {
+        Err(status::TOO_MANY_OPS)
+    } else {
+        Ok(())
+    }
+}
+
+/// Like `txn`, for a message compressed with gzip; only its first `bytes_max` bytes are
+/// counted.
+pub(crate) fn compressed_txn(
+    compressed: &[u8],
+    ops_max: usize,
+    bytes_max: usize,
+) -> Result<(), Refusal> {
+    let mut message = Vec::new();
+    let unpacked = GzDecoder::new(compressed).take(bytes_max as u64).read_to_end(&mut message);
+    if unpacked.is_err() { Ok(()) } else { txn(&message, ops_max) }
+}
+
+fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> bool {
+    let mut counts = [0_usize; 3];
+    let lists = Fields(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number));
+    for (number, bytes) in lists {
+        let count = match number {
+            COMPARE => &mut counts[0],
+            SUCCESS => &mut counts[1],
+            _ => &mut counts[2],
+        };
+        *count += 1;
+        if *count > ops_max || *left == 0 {
+            return true;
+        }
+        *left -= 1;
+        let is_op = number != COMPARE && depth > 0;
+        let mut nested = Fields(bytes).filter(|(number, _)| is_op && *number == NESTED);
+        if nested.any(|(_, txn)| has_too_many(txn, ops_max, left, depth - 1)) {
+            return true;
+        }
+    }
+    false
+}
+
+/// The fields of a message that have a length, up to the first malformed one.
+struct Fields<'a>(&'a [u8]);
+
+impl<'a> Iterator for Fields<'a> {
+    type Item = (u64, &'a [u8]);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let tag = self.varint()?;
+            match tag & 7 {
+                0 => self.varint().map(|_| ())?,
+                1 => self.take(8).map(|_| ())?,
+                2 => {
+                    let length = usize::try_from(self.varint()?).ok()?;
+                    return Some((tag >> 3, self.take(length)?));
+                }
+                5 => self.take(4).map(|_| ())?,
+                _ => return None,
+            }
+        }
+    }
+}
+
+impl<'a> Fields<'a> {
+    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        Some(taken)
+    }
+
+    fn varint(&mut self) -> Option<u64> {
+        let mut number = 0;
+        for place in 0..10 {
+            let [byte] = *self.take(1)? else { return None };
+            number |= u64::from(byte & 0x7f) << (7 * place);
+            if byte & 0x80 == 0 {
+                return Some(number);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::read::GzEncoder;
+    use prost::Message as _;
+
+    use super::*;
+    use kat_proto::etcdserverpb as pb;
+    use kat_proto::etcdserverpb::request_op::Request as Op;
+
+    fn op(request: Op) -> pb::RequestOp {
+        pb::RequestOp { request: Some(request) }
+    }
+
+    fn puts(count: usize) -> Vec<pb::RequestOp> {
+        let put = pb::PutRequest { key: "k".into(), lease: -1, ..Default::default() };
+        vec![op(Op::RequestPut(put)); count]
+    }
+
+    fn nest(mut txn: pb::TxnRequest, depth: usize) -> pb::TxnRequest {
+        for _ in 0..depth {
+            let failure = vec![op(Op::RequestTxn(txn))];
+            txn = pb::TxnRequest { success: puts(1), failure, ..Default::default() };
+        }
+        txn
+    }
+
+    #[test]
+    fn a_list_that_is_too_long_is_refused_at_any_depth() {
+        let compare = |count| vec![pb::Compare { key: "k".into(), ..Default::default() }; count];
+        for depth in [0, 1, 20] {
+            for (count, is_refused) in [(3, false), (4, true)] {
+                for txn in [
+                    pb::TxnRequest { compare: compare(count), ..Default::default() },
+                    pb::TxnRequest { success: puts(count), ..Default::default() },
+                    pb::TxnRequest { failure: puts(count), ..Default::default() },
+                ] {
+                    let message = nest(txn, depth).encode_to_vec();
+                    assert_eq!(super::txn(&message, 3).is_err(), is_refused, "{depth} {count}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn too_many_operations_in_short_lists_are_refused() {
+        // Each list has ten operations; there are a thousand in the innermost lists.
+        let mut txn = pb::TxnRequest { success: puts(10), ..Default::default() };
+        for _ in 0..2 {
+            let success = vec![op(Op::RequestTxn(txn)); 10];
+            txn = pb::TxnRequest { success, ..Default::default() };
+        }
+        let message = txn.encode_to_vec();
+        assert!(super::txn(&message, 10).is_ok(), "1110 are fewer than 1280");
+        let success = vec![op(Op::RequestTxn(txn)); 2];
+        let message = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
+        assert_eq!(super::txn(&message, 10), Err(status::TOO_MANY_OPS));
+    }
+
+    #[test]
+    fn the_operations_of_a_compressed_txn_are_counted() {
+        let compress = |bytes: &[u8]| {
+            let mut compressed = GzEncoder::new(bytes, flate2::Compression::best());
+            let mut all = Vec::new();
+            compressed.read_to_end(&mut all).unwrap();
+            all
+        };
+        let message = [0x12, 0].repeat(1 << 20);
+        let compressed = compress(&message);
+        assert!(compressed.len() < 4096, "{}", compressed.len());
+        assert_eq!(compressed_txn(&compressed, 128, 2 << 20), Err(status::TOO_MANY_OPS));
+        assert!(compressed_txn(&compress(&message[..200]), 128, 2 << 20).is_ok());
+        assert!(compressed_txn(&message, 128, 2 << 20).is_ok(), "the decoder refuses it");
+    }
+
+    #[test]
+    fn malformed_messages_pass() {
+        for bytes in [&b"\x12\x7f"[..], b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff", b"\x13", b""] {
+            assert!(txn(bytes, 1).is_ok(), "{bytes:?}");
+        }
+        // Fields of other types are skipped.
+        let odd = [&b"\x38\x05\x41\0\0\0\0\0\0\0\0\x45\0\0\0\0"[..], &[0x12, 0].repeat(2)].concat();
+        assert!(txn(&odd, 1).is_err() && txn(&odd, 2).is_ok());
+    }
+}

@@ -1,0 +1,157 @@
+//! Checks the fields of KV requests and peer URLs, before a request costs anything.
+//!
+//! The order of the checks is part of etcd's API: if a request has two mistakes, the client
+//! gets the error that etcd finds first. etcd's search for keys that a txn writes twice
+//! misses two cases. They are missed here too, because programs may depend on them: a
+//! deletion without an upper bound never conflicts, and a put in one nested txn is not
+//! compared with deletions in later ones.
+
+use bytes::Bytes;
+
+use crate::api::services::ranges::Ranges;
+use crate::api::status::{self, Refusal};
+use kat_proto::endpoint::Endpoint;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+
+type Checked = Result<(), Refusal>;
+
+/// Checks a range, alone or in a txn.
+pub(crate) fn range(request: &pb::RangeRequest) -> Checked {
+    has_key(&request.key)?;
+    let is_known = SortOrder::try_from(request.sort_order).is_ok()
+        && SortTarget::try_from(request.sort_target).is_ok();
+    if is_known { Ok(()) } else { Err(status::INVALID_SORT_OPTION) }
+}
+
+/// Checks a range whose response is a stream.
+pub(crate) fn range_stream(request: &pb::RangeRequest) -> Checked {
+    range(request)?;
+    let is_by_key =
+        request.sort_order() == SortOrder::Ascend && request.sort_target() == SortTarget::Key;
+    if request.sort_order() != SortOrder::None && !is_by_key {
+        return Err(status::NO_SORTED_STREAM);
+    }
+    if has_filters(request) { Err(status::NO_FILTERED_STREAM) } else { Ok(()) }
+}
+
+/// Whether keys are filtered by their revisions.
+pub(crate) fn has_filters(request: &pb::RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+/// Checks a put, alone or in a txn.
+pub(crate) fn put(request: &pb::PutRequest) -> Checked {
+    has_key(&request.key)?;
+    if request.ignore_value && !request.value.is_empty() {
+        return Err(status::VALUE_PROVIDED);
+    }
+    if request.ignore_lease && request.lease != 0 {
+        return Err(status::LEASE_PROVIDED);
+    }
+    Ok(())
+}
+
+/// Checks a deletion, alone or in a txn.
+pub(crate) fn delete_range(request: &pb::DeleteRangeRequest) -> Checked {
+    has_key(&request.key)
+}
+
+/// Checks a txn: first the fields of all operations, then whether a key is written twice.
+pub(crate) fn txn(request: &pb::TxnRequest, ops_max: usize) -> Checked {
+    txn_fields(request, ops_max)?;
+    Writes::of(&request.success)?;
+    Writes::of(&request.failure)?;
+    Ok(())
+}
+
+/// Checks the URLs under which members reach one another, and sorts them.
+pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, Refusal> {
+    let url = |url: &String| Endpoint::parse(url.trim()).map(|url| url.to_string());
+    let urls: Result<Vec<_>, _> = urls.iter().map(url).collect();
+    let mut urls = urls.map_err(|_why| status::MEMBER_BAD_URLS)?;
+    urls.sort_unstable();
+    if urls.is_empty() { Err(status::MEMBER_BAD_URLS) } else { Ok(urls) }
+}
+
+fn has_key(key: &Bytes) -> Checked {
+    if key.is_empty() { Err(status::EMPTY_KEY) } else { Ok(()) }
+}
+
+/// A nested txn may have as many operations as the longest list of its parent leaves free.
+fn txn_fields(request: &pb::TxnRequest, ops_max: usize) -> Checked {
+    let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
+    let left = ops_max.checked_sub(longest).ok_or(status::TOO_MANY_OPS)?;
+    for compare in &request.compare {
+        has_key(&compare.key)?;
+    }
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(Op::RequestRange(inner)) => range(inner)?,
+            Some(Op::RequestPut(inner)) => put(inner)?,
+            Some(Op::RequestDeleteRange(inner)) => delete_range(inner)?,
+            Some(Op::RequestTxn(inner)) => txn_fields(inner, left)?,
+            None => return Err(status::KEY_NOT_FOUND),
+        }
+    }
+    Ok(())
+}
+
+/// The keys that a list of operations writes, including its nested txns.
+#[derive(Default)]
+struct Writes<'a> {
+    puts: std::collections::BTreeSet<&'a [u8]>,
+    deletions: Ranges,
+}
+
+impl<'a> Writes<'a> {
+    /// Adds deletions first, then nested txns in order, then puts.
+    fn of(ops: &'a [pb::RequestOp]) -> Result<Writes<'a>, Refusal> {
+        let mut writes = Writes::default();
+        for op in ops {
+            if let Some(Op::RequestDeleteRange(deletion)) = &op.request {
+                writes.deletions.add(&deletion.key, &deletion.range_end);
+            }
+        }
+        for op in ops {
+            if let Some(Op::RequestTxn(nested)) = &op.request {
+                writes.nest(nested)?;
+            }
+        }
+        for op in ops {
+            if let Some(Op::RequestPut(put)) = &op.request {
+                writes.put(&put.key)?;
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Only one of the two branches is carried out, so both may write the same key.
+    fn nest(&mut self, txn: &'a pb::TxnRequest) -> Checked {
+        let success = Writes::of(&txn.success)?;
+        let failure = Writes::of(&txn.failure)?;
+        for &key in &success.puts {
+            self.put(key)?;
+        }
+        for &key in failure.puts.difference(&success.puts) {
+            self.put(key)?;
+        }
+        self.deletions.merge(success.deletions);
+        self.deletions.merge(failure.deletions);
+        Ok(())
+    }
+
+    fn put(&mut self, key: &'a [u8]) -> Checked {
+        if self.deletions.contains(key) || !self.puts.insert(key) {
+            return Err(status::DUPLICATE_KEY);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,248 @@
+//! The target `bolt`: a bbolt file, which is read, written and read again.
+//!
+//! If the first byte is zero, the file follows. Otherwise the byte is the number of the root
+//! page, and pages follow, each behind its length. They are padded, numbered and put behind valid
+//! meta pages, because random changes would hardly find a valid checksum.
+//!
+//! What can be read can be written, and then it is still the same. If it is a snapshot of
+//! a store, that store must serve.
+
+use std::io::{self, Cursor};
+use std::sync::Arc;
+
+use prost::Message as _;
+
+use kat_core::engine::Memory;
+use kat_core::engine::bolt::{self, Item, Writer};
+use kat_core::store::{
+    Caller, ENGINE, ImportAs, Options, Request, Store, append_command, begin_entry,
+    examine_snapshot,
+};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, LogIndex, ProposalId, Term};
+use kat_proto::kat::log::LeaseExpire;
+use kat_proto::mvccpb::KeyValue;
+
+/// The smallest size of a page.
+const PAGE_BYTES: usize = 1024;
+/// The number of the first page behind the meta pages.
+const FIRST_PAGE: u64 = 2;
+/// Kinds of pages.
+const BRANCH: u8 = 1;
+const LEAF: u8 = 2;
+/// The least space that a row takes in a file beside its key and value.
+const ELEMENT_BYTES: usize = 16;
+
+/// What was read. A bucket is everything up to its end.
+#[derive(Debug, PartialEq)]
+enum Found {
+    Bucket(Vec<u8>),
+    Row(Vec<u8>, Vec<u8>),
+    End,
+}
+
+/// Reads a file, and writes what it holds.
+pub(super) fn run(data: &[u8]) {
+    match data {
+        [] => {}
+        [0, file @ ..] => read(file),
+        [root, pages @ ..] => read(&build(*root, pages)),
+    }
+}
+
+fn read(file: &[u8]) {
+    read_and_write(file);
+    drop(examine_snapshot(Cursor::new(file), &mut |_| {}));
+    if let Some(store) = import(file) {
+        let again = store.reader().snapshot(|_| Vec::new()).expect("memory takes everything");
+        let again = import(&again).expect("what a store wrote can be imported");
+        assert_eq!(again.reader().hash(), store.reader().hash());
+        serve(store);
+    }
+}
+
+fn import(file: &[u8]) -> Option<Store> {
+    let engine = Arc::new(Memory::new(ENGINE));
+    Store::import(&*engine, Cursor::new(file), &ImportAs::Member(ClusterId(1))).ok()?;
+    Some(Store::open(engine, &Options::default()).expect("what was imported can be opened"))
+}
+
+/// Reads and changes all that is in a store.
+fn serve(mut store: Store) {
+    let reader = store.reader();
+    let (key, range_end) = ("\0".into(), "\0".into());
+    let all = pb::RangeRequest { key, range_end, ..Default::default() };
+    let found = reader.range(&all).expect("the newest revision can be read");
+    let put = |kv: KeyValue| pb::PutRequest { key: kv.key, ..Default::default() };
+    let puts = found.kvs.into_iter().map(put).map(Request::Put);
+    let ids = reader.leases().into_iter().map(|(id, ..)| id.0).collect();
+    let pb::RangeRequest { key, range_end, .. } = all.clone();
+    let deletion = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
+    let last = [Request::LeaseExpire(LeaseExpire { ids }), Request::DeleteRange(deletion)];
+    let mut entry = begin_entry();
+    for request in puts.chain(last) {
+        append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
+    }
+    store.apply(LogIndex(reader.applied().0 + 1), Term(1), &entry.into());
+    while store.purge() {}
+    assert!(reader.hash_kv(0).is_ok() && reader.range(&all).is_ok());
+}
+
+fn read_and_write(file: &[u8]) {
+    let Ok(found) = collect(file) else { return };
+    let row = |found: &Found| match found {
+        Found::Bucket(name) => ELEMENT_BYTES + name.len(),
+        Found::Row(key, value) => ELEMENT_BYTES + key.len() + value.len(),
+        Found::End => 0,
+    };
+    let bytes: usize = found.iter().map(row).sum();
+    assert!(bytes <= file.len(), "{bytes} bytes of a file of {}", file.len());
+    let written = bolt::write(|file| put_all(&mut found.iter(), file), |_| Vec::new());
+    let again = collect(&written.expect("memory takes everything"));
+    assert_eq!(again.expect("what was written can be read"), found);
+}
+
+fn collect(file: &[u8]) -> io::Result<Vec<Found>> {
+    let mut found = Vec::new();
+    bolt::read(Cursor::new(file), |item| {
+        found.push(match item {
+            Item::Bucket(name) => Found::Bucket(name.to_vec()),
+            Item::Row(key, value) => Found::Row(key.to_vec(), value.to_vec()),
+            Item::End => Found::End,
+        });
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+/// Writes a bucket up to its end.
+fn put_all(found: &mut std::slice::Iter<'_, Found>, file: &mut Writer<'_>) -> io::Result<()> {
+    while let Some(item) = found.next() {
+        match item {
+            Found::Bucket(name) => {
+                // The rows are walked anew for each pass over a file.
+                file.bucket(name, |file| put_all(found, file))?;
+            }
+            Found::Row(key, value) => file.put(key, value)?,
+            Found::End => break,
+        }
+    }
+    Ok(())
+}
+
+/// Builds a file of pages behind two valid meta pages.
+fn build(root: u8, mut pages: &[u8]) -> Vec<u8> {
+    let mut body = Vec::new();
+    let mut number = FIRST_PAGE;
+    while let [length, rest @ ..] = pages {
+        let (page, behind) = rest.split_at(rest.len().min(usize::from(*length)));
+        body.extend_from_slice(&number.to_le_bytes());
+        body.extend_from_slice(page);
+        body.resize(body.len().next_multiple_of(PAGE_BYTES), 0);
+        pages = behind;
+        number += 1;
+    }
+    let page_bytes = u32::try_from(PAGE_BYTES).expect("a page is small");
+    let meta = bolt::meta(page_bytes, u64::from(root), number, 1);
+    let mut file = [&[0; 16], &meta[..]].concat();
+    file.resize(2 * PAGE_BYTES, 0);
+    file.extend(body);
+    file
+}
+
+/// Small files, whole and as pages.
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let rows = |count: u8| {
+        move |file: &mut Writer<'_>| {
+            file.bucket(b"key", |file| (1..=count).try_for_each(|key| file.put(&[key], b"value")))?;
+            file.bucket(b"lease", |_| Ok(()))?;
+            file.put(b"meta", b"1")
+        }
+    };
+    let file = |fill: &dyn Fn(&mut Writer<'_>) -> io::Result<()>| {
+        bolt::write(fill, |_| Vec::new()).expect("memory takes everything")
+    };
+    let whole = file(&rows(3));
+    let nested = file(&|file: &mut Writer<'_>| {
+        file.bucket(b"a", |file| file.bucket(b"b", |file| file.put(b"c", b"d")))
+    });
+    let store = file(&fill_store);
+    let mut seeds = vec![[&[0], &whole[..]].concat(), pages_of(&whole), pages_of(&nested)];
+    seeds.push(pages_of(&store));
+    seeds.push(tree());
+    seeds.push(small_bucket());
+    seeds
+}
+
+/// The snapshot of a store with a key, a deletion and a lease.
+fn fill_store(file: &mut Writer<'_>) -> io::Result<()> {
+    let kv = KeyValue {
+        key: "k".into(),
+        create_revision: 2,
+        mod_revision: 2,
+        version: 1,
+        value: "v".into(),
+        lease: 7,
+    };
+    let deleted = KeyValue { key: "k".into(), ..KeyValue::default() };
+    let seven = &[0, 0, 0, 0, 0, 0, 0, 7];
+    file.bucket(b"key", |file| {
+        file.put(b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", &kv.encode_to_vec())?;
+        file.put(b"\0\0\0\0\0\0\0\x03_\0\0\0\0\0\0\0\0t", &deleted.encode_to_vec())
+    })?;
+    // The fields `ID` and `TTL`.
+    file.bucket(b"lease", |file| file.put(seven, &[0x08, 7, 0x10, 60]))?;
+    file.bucket(b"meta", |file| {
+        file.put(b"consistent_index", seven)?;
+        file.put(b"scheduledCompactRev", b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0")?;
+        file.put(b"term", seven)
+    })
+}
+
+/// The pages of a small file, as input.
+fn pages_of(file: &[u8]) -> Vec<u8> {
+    let pages = file.chunks(4096).skip(2);
+    let root = u8::try_from(file.len() / 4096 - 1).expect("it is short");
+    let mut seed = vec![root];
+    for page in pages {
+        let end = page.iter().rposition(|byte| *byte != 0).map_or(8, |last| last + 1);
+        seed.push(u8::try_from(end - 8).expect("a page is short"));
+        seed.extend_from_slice(&page[8..end]);
+    }
+    seed
+}
+
+/// The pages of a branch with two leaves below.
+fn tree() -> Vec<u8> {
+    let leaf = |key: u8| record(&[LEAF, 1], &[&row(0, 1, 1)[..], &[key, 7]].concat());
+    let child = |page: u8| [[0; 8], u64::from(page).to_le_bytes()].concat();
+    let branch = record(&[BRANCH, 2], &[child(2), child(3)].concat());
+    [vec![4], leaf(b'a'), leaf(b'b'), branch].concat()
+}
+
+/// The page of a bucket that stands in its row.
+fn small_bucket() -> Vec<u8> {
+    let inside = [&[0; 16 + 8][..], &head(&[LEAF, 1]), &row(0, 1, 1), b"kv"].concat();
+    let outside = [&row(1, 1, u8::try_from(inside.len()).expect("it is small")), &b"b"[..]];
+    [vec![2], record(&[LEAF, 1], &[outside.concat(), inside].concat())].concat()
+}
+
+/// A page's kind and count, behind its number.
+fn head(kind_and_count: &[u8; 2]) -> [u8; 8] {
+    let [kind, count] = *kind_and_count;
+    [kind, 0, count, 0, 0, 0, 0, 0]
+}
+
+/// The last element of a leaf: its flags, and the lengths of key and value.
+fn row(flags: u8, key: u8, value: u8) -> [u8; 16] {
+    let mut row = [0; 16];
+    for (at, number) in [(0, flags), (4, 16), (8, key), (12, value)] {
+        row[at] = number;
+    }
+    row
+}
+
+fn record(kind_and_count: &[u8; 2], body: &[u8]) -> Vec<u8> {
+    let page = [&head(kind_and_count), body].concat();
+    [&[u8::try_from(page.len()).expect("a page is short")], &page[..]].concat()
+}

@@ -1,0 +1,101 @@
+//! [`TARGETS`]: the functions that are fuzzed, with their first inputs.
+
+use super::{bolt, etcd, json, requests};
+use crate::net::tls;
+use crate::transport;
+use kat_core::engine::segments;
+
+/// A function that is fuzzed.
+#[derive(Debug)]
+pub struct Target {
+    /// Its name.
+    pub name: &'static str,
+    /// Takes any bytes, and panics when it finds an error.
+    pub run: fn(&[u8]),
+    /// Makes inputs from valid messages.
+    pub(super) seeds: fn() -> Vec<Vec<u8>>,
+    /// Inputs that the fuzzer found, in hexadecimal, one a line.
+    found: &'static str,
+}
+
+/// All targets.
+pub const TARGETS: &[Target] = &[
+    Target {
+        name: "requests",
+        run: requests::run,
+        seeds: requests::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/requests.hex"),
+    },
+    Target {
+        name: "json",
+        run: json::run,
+        seeds: json::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/json.hex"),
+    },
+    Target {
+        name: "bolt",
+        run: bolt::run,
+        seeds: bolt::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/bolt.hex"),
+    },
+    Target {
+        name: "wal",
+        run: etcd::wal,
+        seeds: etcd::wal_seeds,
+        found: include_str!("../../../tests/fuzz/corpus/wal.hex"),
+    },
+    Target {
+        name: "snap",
+        run: etcd::snap,
+        seeds: etcd::snap_seeds,
+        found: include_str!("../../../tests/fuzz/corpus/snap.hex"),
+    },
+    Target {
+        name: "entry",
+        run: etcd::entry,
+        seeds: etcd::entry_seeds,
+        found: include_str!("../../../tests/fuzz/corpus/entry.hex"),
+    },
+    Target {
+        name: "snapshot",
+        run: etcd::snapshot,
+        seeds: etcd::snapshot_seeds,
+        found: include_str!("../../../tests/fuzz/corpus/snapshot.hex"),
+    },
+    Target {
+        name: "segment",
+        run: segments::fuzz::run,
+        seeds: segments::fuzz::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/segment.hex"),
+    },
+    Target {
+        name: "certificate",
+        run: tls::fuzz::run,
+        seeds: tls::fuzz::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/certificate.hex"),
+    },
+    Target {
+        name: "peer",
+        run: transport::fuzz::run,
+        seeds: transport::fuzz::seeds,
+        found: include_str!("../../../tests/fuzz/corpus/peer.hex"),
+    },
+];
+
+/// A target by its name.
+pub fn find(name: &str) -> Option<&'static Target> {
+    TARGETS.iter().find(|target| target.name == name)
+}
+
+impl Target {
+    /// The inputs with which fuzzing begins: seeds, and what the fuzzer found earlier.
+    pub fn corpus(&self) -> Vec<Vec<u8>> {
+        let lines = self.found.lines().filter(|line| !line.starts_with('#'));
+        (self.seeds)().into_iter().chain(lines.map(bytes)).collect()
+    }
+}
+
+fn bytes(line: &str) -> Vec<u8> {
+    let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("two digits are a byte");
+    (0..line.len()).step_by(2).map(byte).collect()
+}

@@ -1,0 +1,207 @@
+//! [`Connector`]: opens connections to the peer URLs of other members, over TCP or a Unix
+//! socket, with or without TLS.
+
+use std::future::Future;
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::Uri;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+
+use super::dial::dial;
+use super::io::AnyIo;
+use super::tls::ClientTls;
+use kat_proto::endpoint::{Endpoint, Socket};
+
+/// How long the TLS handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a member may leave what was sent without an acknowledgement. It may be a
+/// snapshot, for whose disk the other member waits.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
+
+/// When the kernel begins to ask a silent member for a sign of life, and how often. A member
+/// that installs a snapshot says nothing until it is done.
+const PROBE_AFTER: Duration = Duration::from_secs(10);
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+
+/// Opens connections.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    /// For `https` and `unixs`; without it, they do not work.
+    pub(crate) tls: Option<ClientTls>,
+    /// The address that connections come from; without it, the system chooses one.
+    pub(crate) local: Option<IpAddr>,
+}
+
+/// A connection to another member.
+pub(crate) struct Link(TokioIo<Box<dyn AnyIo>>);
+
+/// Returns the URI of a path at a peer URL.
+///
+/// # Errors
+/// The URL is malformed.
+pub(crate) fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
+    let uri = match Endpoint::parse(peer_url) {
+        // The path of a socket can hold what the name of a host cannot.
+        Ok(Endpoint { is_secure, socket: Socket::Unix(socket) }) => {
+            let socket = hex::encode(socket.as_os_str().as_encoded_bytes());
+            format!("{}://{socket}{path}", if is_secure { "unixs" } else { "unix" })
+        }
+        _ => format!("{}{path}", peer_url.trim_end_matches('/')),
+    };
+    Ok(uri.parse()?)
+}
+
+/// Returns the host and the port to dial for an `http` or `https` URI.
+pub(crate) fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
+    // A URL escapes the `%` before the interface of a link-local address.
+    let host = uri.host()?.trim_matches(['[', ']']).replacen("%25", "%", 1);
+    Some((host, uri.port_u16()?))
+}
+
+/// The path of a socket from the URL of a request.
+fn socket_path(host: &str) -> Option<String> {
+    let digits = |at: usize| u8::from_str_radix(host.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..host.len()).step_by(2).map(digits).collect();
+    String::from_utf8(bytes?).ok()
+}
+
+impl Connector {
+    async fn connect(self, uri: Uri) -> io::Result<Link> {
+        let host = uri.host().unwrap_or_default();
+        let (io, name): (Box<dyn AnyIo>, _) = match uri.scheme_str() {
+            Some("unix" | "unixs") => {
+                let path = socket_path(host).ok_or(io::ErrorKind::InvalidInput)?;
+                let name = path.split([':', '/']).next().unwrap_or_default().to_owned();
+                let stream = UnixStream::connect(&path).await;
+                let failed =
+                    |why: io::Error| io::Error::new(why.kind(), format!("dial unix {path}: {why}"));
+                (Box::new(stream.map_err(failed)?), name)
+            }
+            Some("http" | "https") => {
+                let no_port = || io::Error::other(format!("dial tcp {host}: missing port"));
+                let (host, port) = host_and_port(&uri).ok_or_else(no_port)?;
+                let stream = dial(&host, port, self.local).await?;
+                watch(&stream)?;
+                // A certificate has an address without its interface.
+                let name = host.split('%').next().filter(|name| !name.is_empty());
+                (Box::new(stream), name.unwrap_or("localhost").to_owned())
+            }
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a peer URL")),
+        };
+        let io = match uri.scheme_str() {
+            Some("https" | "unixs") => {
+                let no_tls = || io::Error::other("this member has no TLS options for its peers");
+                let tls = self.tls.ok_or_else(no_tls)?;
+                let late = |_elapsed| {
+                    let text = format!("the TLS handshake with {name} timed out");
+                    io::Error::new(io::ErrorKind::TimedOut, text)
+                };
+                Box::new(timeout(HANDSHAKE_TIMEOUT, tls.connect(io, &name)).await.map_err(late)??)
+            }
+            _ => io,
+        };
+        Ok(Link(TokioIo::new(io)))
+    }
+}
+
+/// Lets the kernel end a connection whose other end is gone.
+fn watch(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_user_timeout(stream, patience)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
+    Ok(sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?)
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = Link;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Link>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        Box::pin(self.clone().connect(uri))
+    }
+}
+
+impl Connection for Link {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl Read for Link {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl Write for Link {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_url_may_name_a_socket() {
+        let page = |url: &str| page(url, "/raft").unwrap();
+        assert_eq!(page("http://[::1]:2380"), "http://[::1]:2380/raft");
+        for path in ["localhost:20000", "/run/a b/%.sock", "x"] {
+            let page = page(&format!("unix://{path}"));
+            assert_eq!((page.scheme_str(), page.path()), (Some("unix"), "/raft"));
+            assert_eq!(socket_path(page.host().unwrap()).as_deref(), Some(path));
+        }
+        assert_eq!(page("unix:/run/a"), page("unix:///run/a"));
+        let link_local = host_and_port(&page("http://[fe80::1%25eth0]:2380"));
+        assert_eq!(link_local, Some(("fe80::1%eth0".to_owned(), 2380)));
+        for nonsense in ["", "a", "abc", "zz", "ff"] {
+            assert_eq!(socket_path(nonsense).filter(|path| !path.is_empty()), None, "{nonsense}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! [`dial`]: opens a TCP connection to a host that may have several addresses.
+//!
+//! The addresses are tried as in RFC 8305: IPv6 and IPv4 alternate, the next attempt starts after
+//! a short delay while earlier ones continue, and the first connection wins. So an address that
+//! drops packets costs 300 ms, as in Go.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::{sleep, timeout};
+
+use super::resolver;
+
+/// How long one address may take to accept a connection. The lookup of the name does not count.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long an attempt runs alone before the next address is tried too.
+const NEXT_AFTER: Duration = Duration::from_millis(300);
+
+/// The most addresses of a name that are tried.
+const ADDRESSES_MAX: usize = 16;
+
+/// Connects to a host, from the local address if there is one. An error names the host, and says
+/// for each of its addresses why it failed.
+pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<TcpStream> {
+    let connected = async {
+        let addresses = resolver::SYSTEM.resolve(host, port).await?;
+        race(in_order(addresses, local), local).await
+    };
+    connected.await.map_err(|why| {
+        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        io::Error::new(why.kind(), format!("dial tcp {host}:{port}: {why}"))
+    })
+}
+
+/// Orders addresses so that the IP versions alternate. A local address allows only its version.
+fn in_order(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> Vec<SocketAddr> {
+    let first = local.or(addresses.first().map(SocketAddr::ip));
+    let (preferred, mut others): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| first.is_some_and(|first| first.is_ipv4() == address.is_ipv4()));
+    if local.is_some() {
+        others.clear();
+    }
+    let rounds = 0..preferred.len().max(others.len());
+    let pairs = rounds.flat_map(|at| [preferred.get(at), others.get(at)]);
+    pairs.flatten().copied().take(ADDRESSES_MAX).collect()
+}
+
+async fn race(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<TcpStream> {
+    let mut waiting = addresses.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut failures = Vec::new();
+    loop {
+        if let Some(address) = waiting.next() {
+            running.push(async move { (address, connect(address, local).await) });
+        }
+        tokio::select! {
+            ended = running.next() => match ended {
+                Some((_, Ok(stream))) => return Ok(stream),
+                Some((address, Err(why))) => failures.push((address, why)),
+                None => return Err(summary(&failures)),
+            },
+            () = sleep(NEXT_AFTER), if waiting.len() > 0 => {}
+        }
+    }
+}
+
+async fn connect(address: SocketAddr, local: Option<IpAddr>) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if let Some(local) = local {
+        socket.bind((local, 0).into())?;
+    }
+    let stream = timeout(CONNECT_TIMEOUT, socket.connect(address)).await;
+    let stream = stream.map_err(|_elapsed| io::Error::from(ErrorKind::TimedOut))??;
+    // The kernel may pick the port of a stopped local member as the source, and connect the
+    // socket to itself.
+    if stream.local_addr()? == stream.peer_addr()? {
+        return Err(ErrorKind::ConnectionRefused.into());
+    }
+    Ok(stream)
+}
+
+/// Combines the failures of all addresses. Callers take `ConnectionRefused` as proof that the
+/// process is gone, so that is not the kind if another address stayed silent.
+fn summary(failures: &[(SocketAddr, io::Error)]) -> io::Error {
+    let Some((_, first)) = failures.first() else {
+        return io::Error::new(ErrorKind::AddrNotAvailable, "no suitable address found");
+    };
+    let occurred = |kind: &ErrorKind| failures.iter().any(|(_, why)| why.kind() == *kind);
+    let kind = [ErrorKind::TimedOut, ErrorKind::ConnectionRefused].into_iter().find(occurred);
+    let texts = failures.iter().map(|(address, why)| format!("connect to {}: {why}", address.ip()));
+    io::Error::new(kind.unwrap_or(first.kind()), texts.collect::<Vec<_>>().join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn ip_versions_alternate_unless_the_local_address_has_one() {
+        let order = |local: Option<&str>| {
+            let found = ["[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.4:1"];
+            let found = found.map(|address| address.parse().unwrap()).to_vec();
+            let ordered = in_order(found, local.map(|ip| ip.parse().unwrap()));
+            ordered.iter().map(|address| address.ip().to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(order(None), ["::1", "127.0.0.4", "::2", "::3"]);
+        assert_eq!(order(Some("127.0.0.9")), ["127.0.0.4"]);
+    }
+
+    #[tokio::test]
+    async fn the_next_address_is_used_and_a_failure_names_all() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let open = listener.local_addr().unwrap();
+        let bound = TcpSocket::new_v4().unwrap();
+        bound.bind(([127, 0, 0, 2], 0).into()).unwrap();
+        let closed = bound.local_addr().unwrap();
+        let stream = race(vec![closed, open], None).await.unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), open);
+        let failed = dial("127.0.0.2", closed.port(), None).await.unwrap_err();
+        assert_eq!(failed.kind(), ErrorKind::ConnectionRefused);
+        assert!(failed.to_string().starts_with(&format!("dial tcp {closed}: ")), "{failed}");
+        let silent = (open, ErrorKind::TimedOut.into());
+        assert_eq!(summary(&[(closed, failed), silent]).kind(), ErrorKind::TimedOut);
+    }
+}

@@ -1,0 +1,393 @@
+//! [`Backends`]: the members behind a proxy, and whether each can serve.
+//!
+//! A connection alone proves nothing: a member accepts it while it hangs, is cut off from the
+//! leader, or is a learner. So each member is probed with a linearizable read every second.
+//!
+//! New calls go to the member in the best [`State`], even if none serves: serializable reads need
+//! no quorum. Open calls leave a member only for another one that has served for a while, so that
+//! an election does not end them.
+
+use std::error::Error;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::net::channel::{connect_to, with_scheme};
+use crate::net::tls::ClientTls;
+use kat_core::refusals::NOT_FOR_LEARNER;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+
+/// The pause between two probes of a member.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+/// The longest pause for a member that rejects probes, and logs each one.
+const OPAQUE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// When a probe is late, and how much longer it may take.
+const LATE_AFTER: Duration = Duration::from_secs(1);
+const LATE_MAX: Duration = Duration::from_secs(3);
+/// How long one member must fail and another serve before open calls leave the first.
+const LEAVE_AFTER: Duration = Duration::from_secs(3);
+
+/// The result of the last probe, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    Serving,
+    /// The first probe has not ended.
+    Unknown,
+    /// The member accepts connections but no probe: it demands a client certificate, for example.
+    Opaque,
+    Late,
+    /// The member responds with an error, usually because it has no leader.
+    Failing,
+    Learner,
+    Silent,
+    Unreachable,
+}
+
+impl State {
+    /// Whether the member is known not to serve.
+    pub fn is_down(self) -> bool {
+        self > State::Opaque
+    }
+}
+
+/// The members behind a proxy.
+pub struct Backends {
+    /// Each member, with the task that probes it.
+    all: Mutex<Vec<(Arc<Backend>, AbortOnDropHandle<()>)>>,
+    tls: Option<ClientTls>,
+    /// Whether the proxy only passes bytes on, and so does not know what the members demand.
+    is_blind: bool,
+    changes: watch::Sender<()>,
+}
+
+/// A member behind a proxy.
+pub struct Backend {
+    /// Its client URL, which may lack the scheme.
+    pub url: String,
+    health: Mutex<Health>,
+}
+
+struct Health {
+    state: State,
+    /// When the member went down, or came up.
+    since: Instant,
+    left: CancellationToken,
+}
+
+impl Backend {
+    pub fn state(&self) -> State {
+        self.health.lock().state
+    }
+
+    /// Returns a token that is cancelled when open calls must leave this member.
+    pub fn left(&self) -> CancellationToken {
+        self.health.lock().left.clone()
+    }
+}
+
+impl Health {
+    /// Notes a state, and returns the former one.
+    fn set(&mut self, state: State, now: Instant) -> State {
+        if state.is_down() != self.state.is_down() {
+            self.since = now;
+        }
+        std::mem::replace(&mut self.state, state)
+    }
+
+    fn has_lasted(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.since) >= LEAVE_AFTER
+    }
+}
+
+impl Backends {
+    /// Begins to probe members with the TLS options of the proxy's own calls.
+    pub(crate) fn new(urls: &[String], tls: Option<ClientTls>) -> Arc<Backends> {
+        Backends::start(urls, tls, false)
+    }
+
+    /// Begins to probe members whose clients bring their own TLS. A probe carries no secret, so it
+    /// accepts any certificate.
+    pub fn blind(urls: &[String]) -> Arc<Backends> {
+        Backends::start(urls, ClientTls::anonymous(None).ok(), true)
+    }
+
+    fn start(urls: &[String], tls: Option<ClientTls>, is_blind: bool) -> Arc<Backends> {
+        let (all, changes) = (Mutex::default(), watch::Sender::new(()));
+        let backends = Arc::new(Backends { all, tls, is_blind, changes });
+        backends.replace(urls);
+        backends
+    }
+
+    /// Uses these URLs from now on, and returns whether they are others than before.
+    pub(crate) fn replace(self: &Arc<Self>, urls: &[String]) -> bool {
+        let mut all = self.all.lock();
+        let before = all.len();
+        all.retain(|(backend, _)| urls.contains(&backend.url));
+        let kept = all.len();
+        for url in urls {
+            if all.iter().all(|(backend, _)| backend.url != *url) {
+                let left = CancellationToken::new();
+                let health = Health { state: State::Unknown, since: Instant::now(), left };
+                let backend = Arc::new(Backend { url: url.clone(), health: Mutex::new(health) });
+                let probing = keep_probing(Arc::downgrade(self), Prober::new(self, &backend));
+                all.push((backend, AbortOnDropHandle::new(tokio::spawn(probing))));
+            }
+        }
+        kept != before || kept != all.len()
+    }
+
+    /// Returns the members, the best first. Among equals the order stays, so that calls do not
+    /// move back to a member that has failed. Waits for first probes while none serves.
+    pub async fn ranked(&self) -> Vec<Arc<Backend>> {
+        let mut changes = self.changes();
+        loop {
+            let ranked: Vec<_> = {
+                let mut all = self.all.lock();
+                all.sort_by_cached_key(|(backend, _)| backend.state());
+                all.iter().map(|(backend, _)| Arc::clone(backend)).collect()
+            };
+            let is_unknown = ranked.first().is_some_and(|best| best.state() == State::Unknown);
+            if !is_unknown || changes.changed().await.is_err() {
+                return ranked;
+            }
+        }
+    }
+
+    /// Notes that a member has reported no leader, and returns whether another one serves.
+    pub(crate) fn can_replace(&self, leaderless: &Backend, why: &str) -> bool {
+        self.report(leaderless, State::Failing, why);
+        self.all.lock().iter().any(|(backend, _)| backend.state() == State::Serving)
+    }
+
+    /// Returns a receiver that is notified when a member changes its state.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Makes a channel for calls of the proxy itself.
+    pub(crate) fn channel(&self, url: &str) -> Result<Channel, Status> {
+        connect_to(url, self.tls.as_ref()).map_err(|why| Status::internal(why.to_string()))
+    }
+
+    /// Notes the state of a member, and ends the calls on others that it can replace.
+    pub(crate) fn report(&self, backend: &Backend, state: State, why: &str) {
+        self.report_at(backend, state, why, Instant::now());
+    }
+
+    fn report_at(&self, backend: &Backend, state: State, why: &str, now: Instant) {
+        let (former, has_lasted) = {
+            let mut health = backend.health.lock();
+            (health.set(state, now), health.has_lasted(now))
+        };
+        let endpoint = &backend.url;
+        if state.is_down() && !former.is_down() {
+            tracing::warn!(endpoint, why, "deactivated endpoint");
+        } else if former.is_down() && !state.is_down() {
+            tracing::info!(endpoint, "activated endpoint");
+        }
+        if state != former {
+            self.changes.send_replace(());
+        }
+        if state == State::Serving && has_lasted {
+            for (other, _) in self.all.lock().iter() {
+                let mut health = other.health.lock();
+                if health.state.is_down() && health.has_lasted(now) {
+                    std::mem::take(&mut health.left).cancel();
+                }
+            }
+        }
+    }
+}
+
+/// Probes one member, on a connection that no client's calls can fill.
+struct Prober {
+    backend: Arc<Backend>,
+    tls: Option<ClientTls>,
+    /// The URLs that the member may have; the first is tried next.
+    urls: Vec<String>,
+    channel: Option<Channel>,
+    is_blind: bool,
+    /// Whether a failed handshake says nothing about the member: it has not responded to a probe
+    /// since its start.
+    may_be_opaque: bool,
+}
+
+impl Prober {
+    fn new(backends: &Backends, backend: &Arc<Backend>) -> Prober {
+        let mut urls = vec![with_scheme(&backend.url)];
+        if backends.is_blind && !backend.url.contains("://") {
+            urls.push(format!("https://{}", backend.url));
+        }
+        let (backend, tls) = (Arc::clone(backend), backends.tls.clone());
+        let is_blind = backends.is_blind;
+        Prober { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
+    }
+
+    /// Probes once, and returns the state with its reason. `on_late` is called meanwhile.
+    async fn probe(&mut self, on_late: impl FnOnce()) -> (State, String) {
+        let connect = || connect_to(&self.urls[0], self.tls.as_ref());
+        let channel = match self.channel.take().map_or_else(connect, Ok) {
+            Ok(channel) => channel,
+            Err(why) => return (State::Unreachable, why.to_string()),
+        };
+        let mut reading = Box::pin(read(channel.clone()));
+        let mut outcome = timeout(LATE_AFTER, &mut reading).await;
+        if outcome.is_err() {
+            on_late();
+            outcome = timeout(LATE_MAX, reading).await;
+        }
+        let (state, why) = match outcome {
+            Err(_elapsed) => return (State::Silent, "it does not respond".to_owned()),
+            Ok(Ok(())) => (State::Serving, String::new()),
+            // Only an error of the connection has a source.
+            Ok(Err(why)) if why.source().is_some() => return self.without_connection(&why),
+            Ok(Err(why)) if why.message() == NOT_FOR_LEARNER.text() => {
+                (State::Learner, why.message().to_owned())
+            }
+            // A web server in front of the member, or a listener that serves only HTTP.
+            Ok(Err(why)) if self.may_be_opaque && !why.message().starts_with("etcdserver: ") => {
+                return (State::Opaque, why.message().to_owned());
+            }
+            Ok(Err(why)) => (State::Failing, why.message().to_owned()),
+        };
+        (self.channel, self.may_be_opaque) = (Some(channel), false);
+        (state, why)
+    }
+
+    fn without_connection(&mut self, why: &Status) -> (State, String) {
+        let dial_failure = causes(why).map(ToString::to_string).find(|it| it.starts_with("dial "));
+        match dial_failure {
+            Some(text) => {
+                self.may_be_opaque = self.is_blind;
+                (State::Unreachable, text)
+            }
+            None if self.may_be_opaque => {
+                self.urls.rotate_left(1);
+                (State::Opaque, reason(why))
+            }
+            None => (State::Unreachable, reason(why)),
+        }
+    }
+}
+
+async fn keep_probing(backends: Weak<Backends>, mut prober: Prober) {
+    let backend = Arc::clone(&prober.backend);
+    let report = |state, why: &str| {
+        if let Some(backends) = backends.upgrade() {
+            backends.report(&backend, state, why);
+        }
+    };
+    let mut pause = PROBE_EVERY;
+    loop {
+        let on_late = || report(backend.state().max(State::Late), "it responds slowly");
+        let (state, why) = prober.probe(on_late).await;
+        report(state, &why);
+        if state != State::Opaque {
+            pause = PROBE_EVERY;
+        }
+        sleep(pause).await;
+        if state == State::Opaque {
+            pause = OPAQUE_PAUSE_MAX.min(4 * pause);
+        }
+    }
+}
+
+/// Succeeds if a member can serve a linearizable read. A member checks permissions after it has
+/// reached the quorum, so a refusal for the lack of a user is a success.
+pub(crate) async fn read(channel: Channel) -> Result<(), Status> {
+    let range = pb::RangeRequest { key: "a".into(), count_only: true, ..Default::default() };
+    let mut request = tonic::Request::new(range);
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    let refusals = [Code::InvalidArgument, Code::PermissionDenied, Code::Unauthenticated];
+    match KvClient::new(channel).range(request).await {
+        Err(why) if !refusals.contains(&why.code()) => Err(why),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns an error and its sources.
+pub(crate) fn causes<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+/// Returns the text of the innermost source; the outer ones only say that a call failed.
+pub(crate) fn reason(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two members. Their probes never run: the tests do not yield.
+    fn two() -> (Arc<Backends>, [Arc<Backend>; 2]) {
+        let backends = Backends::new(&["unix://a".to_owned(), "unix://b".to_owned()], None);
+        let members = [0, 1].map(|at| Arc::clone(&backends.all.lock()[at].0));
+        (backends, members)
+    }
+
+    #[tokio::test]
+    async fn calls_stay_with_a_member_until_another_is_better() {
+        let (backends, [a, b]) = two();
+        for (member, state, best) in [
+            (&a, State::Serving, &a),
+            (&b, State::Serving, &a),
+            (&a, State::Late, &b),
+            (&a, State::Serving, &b),
+            (&b, State::Learner, &a),
+            (&a, State::Failing, &a),
+            (&a, State::Silent, &b),
+        ] {
+            backends.report(member, state, "");
+            assert_eq!(backends.ranked().await[0].url, best.url, "{} is {state:?}", member.url);
+        }
+    }
+
+    #[tokio::test]
+    async fn open_calls_leave_a_member_only_for_one_that_serves() {
+        let (backends, [a, b]) = two();
+        let (begin, left) = (Instant::now(), a.left());
+        let report = |second, member: &Backend, state| {
+            backends.report_at(member, state, "", begin + Duration::from_secs(second));
+            left.is_cancelled()
+        };
+        assert!(!report(10, &a, State::Failing) && !report(10, &b, State::Failing));
+        assert!(!report(60, &b, State::Failing), "no member has a quorum");
+        assert!(!report(61, &b, State::Serving), "the election has just ended");
+        assert!(!report(62, &a, State::Serving) && !report(70, &a, State::Late));
+        assert!(!report(71, &b, State::Serving), "one slow probe");
+        assert!(report(74, &b, State::Serving));
+        assert!(!a.left().is_cancelled() && !b.left().is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn a_member_without_a_leader_is_replaced_only_by_one_that_serves() {
+        let (backends, [a, b]) = two();
+        backends.report(&a, State::Serving, "");
+        backends.report(&b, State::Serving, "");
+        assert!(backends.can_replace(&a, ""));
+        assert_eq!(backends.ranked().await[0].url, b.url);
+        assert!(!backends.can_replace(&b, ""));
+    }
+
+    #[tokio::test]
+    async fn a_new_list_keeps_the_state_of_known_members() {
+        let (backends, [a, b]) = two();
+        backends.report(&b, State::Serving, "");
+        assert!(!backends.replace(&[b.url.clone(), a.url.clone()]));
+        assert!(backends.replace(&["unix://c".to_owned(), b.url.clone()]));
+        let urls: Vec<_> = backends.ranked().await.iter().map(|it| it.url.clone()).collect();
+        assert_eq!(urls, ["unix://b", "unix://c"]);
+    }
+}

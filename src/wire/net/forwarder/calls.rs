@@ -1,0 +1,304 @@
+//! [`Forwarder`]: passes gRPC calls on to the members of a cluster, for a proxy.
+//!
+//! A call that certainly was not executed goes to the next member, and waits for one if there is
+//! none. Any other call that fails is not repeated.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, Request};
+use hyper::body::{Frame, Incoming};
+use hyper_util::client::legacy;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::backends::{Backend, Backends, State, causes, read, reason};
+use super::replay::Replay;
+use crate::net::channel::with_scheme;
+use crate::net::connector::{Connector, page};
+use crate::net::tls::ClientTls;
+use kat_core::refusals::{NO_LEADER, NOT_FOR_LEARNER};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
+
+/// Bytes of a response that wait for the client that asked for it.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The same of all responses, the largest that HTTP/2 knows: clients that do not read must
+/// not delay the others, and all share one connection to a member.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// How often a member is asked whether it is there, and how long it may take to answer.
+const PING_EVERY: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call of the proxy itself may take.
+const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call waits for a member that takes it, unless its client gives up earlier.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// The pause before all members are tried again, unless one changes its state.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Calls that concern one member. They stay with it: a defragmentation makes etcd fail probes.
+const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// The error of the calls on a member that the proxy has left.
+const LEFT: &str = "the member cannot serve";
+
+/// The connections to the members.
+pub(crate) struct Forwarder {
+    connections: legacy::Client<Connector, Body>,
+    backends: Arc<Backends>,
+    /// Held during a check, so that any number of them needs one connection.
+    check: Mutex<()>,
+}
+
+/// A call that a member has not answered.
+struct Failed {
+    status: Status,
+    /// Whether the member has stated that it did not execute the call.
+    is_refused: bool,
+}
+
+impl Forwarder {
+    /// Calls go to these endpoints, of which there must be one.
+    pub(crate) fn new(endpoints: &[String], tls: Option<ClientTls>) -> Forwarder {
+        let connector = Connector { tls: tls.as_ref().map(ClientTls::for_grpc), local: None };
+        let connections = legacy::Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .http2_only(true)
+            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .http2_keep_alive_interval(PING_EVERY)
+            .http2_keep_alive_timeout(PING_TIMEOUT)
+            .build(connector);
+        let urls: Vec<_> = endpoints.iter().map(|endpoint| with_scheme(endpoint)).collect();
+        Forwarder { connections, backends: Backends::new(&urls, tls), check: Mutex::default() }
+    }
+
+    /// Passes on a call with its metadata, and returns the response while it is still read.
+    pub(crate) async fn call(&self, request: Request<Body>) -> Result<Response, Status> {
+        let (head, body) = request.into_parts();
+        let (body, begin) = (Replay::new(body), Instant::now());
+        let mut changes = self.backends.changes();
+        let mut status = no_endpoints();
+        loop {
+            let ranked = self.backends.ranked().await;
+            for backend in &ranked {
+                match self.send(backend, &head, body.attempt()).await {
+                    Ok(response) => return Ok(response),
+                    Err(failed) if body.withdraw(failed.is_refused) => status = failed.status,
+                    Err(failed) => return Err(failed.status),
+                }
+            }
+            let has_voter = ranked.iter().any(|backend| backend.state() != State::Learner);
+            if !has_voter || begin.elapsed() >= WAIT_MAX {
+                return Err(status);
+            }
+            timeout(RETRY_AFTER, changes.changed()).await.ok();
+        }
+    }
+
+    async fn send(
+        &self,
+        backend: &Arc<Backend>,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Response, Failed> {
+        let endpoint = &backend.url;
+        let failed = |why: &str, is_refused| Failed {
+            status: Status::unavailable(format!("{endpoint}: {why}")),
+            is_refused,
+        };
+        let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+        let mut request = Request::from_parts(head.clone(), body);
+        *request.uri_mut() = page(endpoint, path).map_err(|why| failed(&why.to_string(), true))?;
+        let stays = path.starts_with(MAINTENANCE);
+        let left = if stays { CancellationToken::new() } else { backend.left() };
+        let response = match left.run_until_cancelled(self.connections.request(request)).await {
+            None => return Err(failed(LEFT, false)),
+            Some(Ok(response)) => response,
+            Some(Err(why)) => {
+                if why.is_connect() {
+                    self.backends.report(backend, State::Unreachable, &reason(&why));
+                }
+                return Err(failed(&reason(&why), is_refused(&why)));
+            }
+        };
+        let status = Status::from_header_map(response.headers());
+        if let Some(status) = status.filter(|status| status.message() == NOT_FOR_LEARNER.text()) {
+            self.backends.report(backend, State::Learner, status.message());
+            return Err(Failed { status, is_refused: true });
+        }
+        // Opening a watch changes nothing, so it can be repeated.
+        if path == WATCH && is_replaceable(&self.backends, backend, response.headers()) {
+            return Err(failed(LEFT, true));
+        }
+        let left = Box::pin(left.cancelled_owned());
+        let (backends, backend) = (Arc::clone(&self.backends), Arc::clone(backend));
+        Ok(response.map(|body| Body::new(Relayed { body: Some(body), left, backends, backend })))
+    }
+
+    /// Whether a member answers a linearizable read; the error has the reason.
+    pub(crate) async fn check(&self) -> Result<(), Status> {
+        let _check = self.check.lock().await;
+        let mut outcome = Err(no_endpoints());
+        // The best member may have failed since its last probe.
+        for (at, backend) in self.backends.ranked().await.iter().enumerate() {
+            if outcome.is_err() && (at == 0 || !backend.state().is_down()) {
+                outcome = in_time(read(self.backends.channel(&backend.url)?)).await;
+            }
+        }
+        outcome
+    }
+
+    /// Asks the cluster for the client URLs of its members, and uses them from now on. Returns
+    /// them if they have changed.
+    pub(crate) async fn update(&self) -> Result<Option<Vec<String>>, Status> {
+        let mut client = ClusterClient::new(self.channel().await?);
+        let list =
+            in_time(client.member_list(pb::MemberListRequest { linearizable: true })).await?;
+        let voters = list.into_inner().members.into_iter().filter(|member| !member.is_learner);
+        let found: Vec<String> = voters.flat_map(|member| member.client_ur_ls).collect();
+        Ok(Some(found).filter(|found| !found.is_empty() && self.backends.replace(found)))
+    }
+
+    /// Makes a channel to the best member, for calls of the proxy itself.
+    pub(crate) async fn channel(&self) -> Result<Channel, Status> {
+        let ranked = self.backends.ranked().await;
+        self.backends.channel(&ranked.first().ok_or_else(no_endpoints)?.url)
+    }
+}
+
+/// Limits the time of a call of the proxy itself.
+pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let outcome = timeout(OWN_CALL_TIMEOUT, Box::pin(call)).await;
+    outcome.unwrap_or_else(|_elapsed| Err(Status::unavailable("the member does not respond")))
+}
+
+fn no_endpoints() -> Status {
+    Status::unavailable("the proxy has no endpoints")
+}
+
+/// Whether a member has refused a stream before it read it, as it does while it stops
+/// (RFC 9113 §8.7). h2 reports a GOAWAY frame only to the streams that it excludes.
+fn is_refused(error: &legacy::Error) -> bool {
+    let mut of_protocol = causes(error).filter_map(|cause| cause.downcast_ref::<h2::Error>());
+    of_protocol.any(|why| {
+        let is_orderly = why.is_go_away() && why.reason() == Some(h2::Reason::NO_ERROR);
+        why.is_remote() && (is_orderly || why.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
+}
+
+/// Whether a status says that its member has no leader, while another member serves. Go's client
+/// would end its watches for good with that status.
+fn is_replaceable(backends: &Backends, backend: &Backend, status: &HeaderMap) -> bool {
+    Status::from_header_map(status).is_some_and(|status| {
+        status.message() == NO_LEADER.text() && backends.can_replace(backend, status.message())
+    })
+}
+
+/// The body of a response. It ends with the status `Unavailable` if its member fails or is left:
+/// then clients open their watches and renew their leases again.
+struct Relayed {
+    body: Option<Incoming>,
+    left: Pin<Box<WaitForCancellationFutureOwned>>,
+    backends: Arc<Backends>,
+    backend: Arc<Backend>,
+}
+
+impl hyper::body::Body for Relayed {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let why = match Pin::new(body).poll_frame(cx) {
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Ready(Some(Ok(frame))) => {
+                let status = frame.trailers_ref();
+                if !status.is_some_and(|it| is_replaceable(&self.backends, &self.backend, it)) {
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+                LEFT.to_owned()
+            }
+            Poll::Ready(Some(Err(why))) => reason(&why),
+            Poll::Pending if self.left.as_mut().poll(cx).is_ready() => LEFT.to_owned(),
+            Poll::Pending => return Poll::Pending,
+        };
+        self.body = None;
+        let mut trailers = HeaderMap::new();
+        let status = Status::unavailable(format!("{}: {why}", self.backend.url));
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(hyper::body::Body::is_end_stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a member that passes probes, reads each put, and resets the first one for a reason.
+    /// Returns its URL, and the number of its puts.
+    async fn resetting(reason: h2::Reason) -> (String, Arc<AtomicUsize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (url, puts) =
+            (listener.local_addr().unwrap().to_string(), Arc::<AtomicUsize>::default());
+        let counted = Arc::clone(&puts);
+        let respond = move |request: Request<h2::RecvStream>,
+                            mut sender: h2::server::SendResponse<Bytes>| {
+            let puts = Arc::clone(&counted);
+            async move {
+                if request.uri().path() == "/Put" {
+                    assert_eq!(request.into_body().data().await.unwrap().unwrap(), "message");
+                    if puts.fetch_add(1, Ordering::SeqCst) == 0 {
+                        return sender.send_reset(reason);
+                    }
+                }
+                let denied = Response::builder().header("grpc-status", "7").body(()).unwrap();
+                sender.send_response(denied, true).ok();
+            }
+        };
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let respond = respond.clone();
+                tokio::spawn(async move {
+                    let mut connection = h2::server::handshake(stream).await.unwrap();
+                    while let Some(Ok((request, sender))) = connection.accept().await {
+                        tokio::spawn(respond(request, sender));
+                    }
+                });
+            }
+        });
+        (url, puts)
+    }
+
+    #[tokio::test]
+    async fn only_a_call_that_was_not_executed_is_sent_again() {
+        for (reason, is_repeated) in
+            [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::INTERNAL_ERROR, false)]
+        {
+            let (url, puts) = resetting(reason).await;
+            let put = Request::post("/Put").body(Body::from("message")).unwrap();
+            let outcome = Forwarder::new(&[url], None).call(put).await;
+            assert_eq!(outcome.is_ok(), is_repeated, "{reason}");
+            assert_eq!(puts.load(Ordering::SeqCst), 1 + usize::from(is_repeated), "{reason}");
+        }
+    }
+}

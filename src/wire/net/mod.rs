@@ -1,0 +1,27 @@
+//! Networking shared by the upper layers: TLS, dialling, HTTP and gRPC clients, and HTTP
+//! responses. It does not depend on the store or on cluster membership.
+//!
+//! ```text
+//!               forwarder ── channel ─┬─ connector ─┬─ dial ── resolver
+//!             agent_client ── client ─┘             └─ tls/ ── dns
+//! ```
+//!
+//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `respond.rs`
+//! builds HTTP responses, `refusals.rs` is the table of error codes and texts, and `version.rs`
+//! has the versions that a member announces. `io.rs` boxes a connection of any type, and
+//! `blocking.rs` moves long computations off a connection's thread. `forwarder/` reaches the
+//! members behind a proxy, and `dns.rs` asks name servers for SRV and PTR records.
+
+pub(crate) mod agent_client;
+pub mod blocking;
+pub mod channel;
+pub(crate) mod client;
+pub(crate) mod connector;
+pub(crate) mod dial;
+pub mod dns;
+pub mod forwarder;
+pub(crate) mod io;
+pub(crate) mod resolver;
+pub(crate) mod respond;
+pub mod tls;
+pub mod version;

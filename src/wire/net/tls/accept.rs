@@ -1,0 +1,295 @@
+//! [`Tls`]: accepts TLS connections, and checks the certificates of clients.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
+use rustls::server::{Acceptor, NoServerSessionStorage};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use super::authorities::Trust;
+use super::certificate::Pair;
+use super::file::TlsFile;
+use super::names::{Allowed, Names};
+use super::options::{BadTls, TlsOptions};
+use super::revocations::{OnRevoked, Revocations, Verdict};
+use super::verifier::Verifier;
+use super::words::words;
+use super::{caller, crl};
+
+/// The first byte of a connection that speaks TLS.
+const HANDSHAKE: u8 = 0x16;
+
+/// The name of HTTP/2 in the handshake. HTTP/1.1 needs no negotiation.
+const H2: &[u8] = b"h2";
+
+/// The alert for an error of the server: fatal, internal error.
+const INTERNAL_ERROR: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 80];
+
+/// The TLS settings of listeners; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Tls(Arc<Inside>);
+
+#[derive(Debug)]
+struct Inside {
+    options: TlsOptions,
+    pair: Arc<Pair>,
+    revocations: OnceLock<(Revocations, OnRevoked)>,
+    provider: Arc<CryptoProvider>,
+    /// The CAs of clients, if clients need a certificate.
+    trust: Option<Trust>,
+}
+
+/// A connection after its handshake.
+pub struct Handshake<I> {
+    pub stream: TlsStream<I>,
+    /// The user that the client's certificate names, if certificates stand for users.
+    pub(crate) common_name: Option<Arc<str>>,
+}
+
+/// Whether a connection begins with a TLS handshake, by its first byte.
+pub(crate) fn is_handshake(first: u8) -> bool {
+    first == HANDSHAKE
+}
+
+/// A rejected connection, for the log.
+#[derive(Default)]
+struct Rejection {
+    server_name: String,
+    names: Option<Names>,
+    why: String,
+    /// Whether the client disconnected, which is only logged at level debug.
+    is_end: bool,
+}
+
+impl Tls {
+    /// Reads certificates, key and authorities.
+    ///
+    /// # Errors
+    /// A file is missing or malformed.
+    pub fn new(options: TlsOptions) -> Result<Tls, BadTls> {
+        let provider = Arc::new(options.provider());
+        let pair = Arc::new(Pair::open(&options.cert_file, &options.key_file)?);
+        check_client_pair(&options.client_pair)?;
+        let verifies = options.ca_file.is_some() || options.client_cert_auth;
+        let trust = verifies.then(|| Trust::open(options.ca_file.as_deref())).transpose()?;
+        let tls =
+            Tls(Arc::new(Inside { options, pair, revocations: OnceLock::new(), provider, trust }));
+        tls.config(None, false)?;
+        Ok(tls)
+    }
+
+    /// Makes the settings of one handshake. They share no session with any other handshake, so
+    /// every connection is checked against the current CAs and revocation list.
+    fn config(&self, verifier: Option<Arc<Verifier>>, h2: bool) -> Result<ServerConfig, BadTls> {
+        let Inside { options, pair, provider, .. } = &*self.0;
+        let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
+            .with_protocol_versions(&options.versions())
+            .map_err(|why| BadTls(format!("tls: {why}")))?;
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
+        };
+        let mut config = builder.with_cert_resolver(pair.clone());
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        // rustls refuses a client that offers only protocols that are not in the list, unless
+        // the list is empty.
+        config.alpn_protocols = if h2 { vec![H2.to_vec()] } else { Vec::new() };
+        Ok(config)
+    }
+
+    /// Applies revocations to all listeners with these settings. Only the first call counts.
+    #[doc(hidden)]
+    pub fn enforce(&self, revocations: &Revocations, on_revoked: OnRevoked) {
+        self.0.revocations.get_or_init(|| (revocations.clone(), on_revoked));
+    }
+
+    /// Checks the certificate of a new connection against the revocations.
+    #[doc(hidden)]
+    pub fn admit<I>(&self, stream: &TlsStream<I>, remote: &str) -> Verdict {
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        match self.0.revocations.get().zip(presented) {
+            Some(((revocations, on_revoked), der)) => revocations.admit(der, remote, *on_revoked),
+            None => Verdict::Unchecked,
+        }
+    }
+
+    /// Makes the handshake of a connection. If it fails, the reason is logged.
+    #[doc(hidden)]
+    pub async fn accept<I>(
+        &self,
+        io: I,
+        remote: &str,
+        address: Option<IpAddr>,
+    ) -> Option<Handshake<I>>
+    where
+        I: AsyncRead + AsyncWrite + Unpin,
+    {
+        match self.handshake(io, address).await {
+            Ok(handshake) => Some(handshake),
+            Err(rejection) => {
+                self.log(remote, &rejection);
+                None
+            }
+        }
+    }
+
+    /// Logs that a client took too long.
+    pub(crate) fn log_timeout(&self, remote: &str) {
+        let why = "the handshake took too long".to_owned();
+        self.log(remote, &Rejection { why, ..Rejection::default() });
+    }
+
+    /// Logs that a client does not speak TLS.
+    pub(crate) fn log_plaintext(&self, remote: &str) {
+        let why = "the first bytes are not a TLS handshake".to_owned();
+        self.log(remote, &Rejection { why, ..Rejection::default() });
+    }
+
+    async fn handshake<I>(&self, io: I, address: Option<IpAddr>) -> Result<Handshake<I>, Rejection>
+    where
+        I: AsyncRead + AsyncWrite + Unpin,
+    {
+        let start = LazyConfigAcceptor::new(Acceptor::default(), io).await;
+        let mut start = start.map_err(|why| Rejection::of(&why, ""))?;
+        let (name, h2) = {
+            let hello = start.client_hello();
+            let name = hello.server_name().unwrap_or_default().to_owned();
+            let mut protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
+            protocols.retain(|name| *name != b"http/1.1");
+            (name, !protocols.is_empty())
+        };
+        let verifier = self.0.trust.as_ref().map(|trust| {
+            let allowed = Allowed::of(&self.0.options);
+            Arc::new(Verifier::new(Some(trust.current()), allowed))
+        });
+        let config = match self.0.pair.renew().and_then(|_| self.config(verifier.clone(), h2)) {
+            Ok(config) => Arc::new(config),
+            Err(why) => {
+                // The client may have disconnected.
+                start.io.write_all(&INTERNAL_ERROR).await.ok();
+                return Err(Rejection { server_name: name, why: why.0, ..Rejection::default() });
+            }
+        };
+        let stream = start
+            .into_stream(config)
+            .await
+            .map_err(|why| Rejection::of(&Verifier::explain(verifier.as_deref(), why), &name))?;
+        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let names = presented.first().map(|certificate| Names::of(certificate));
+        let checked = self.check(presented, names.as_ref(), address).await;
+        checked.map_err(|why| Rejection {
+            server_name: name,
+            names: names.clone(),
+            why: why.0,
+            is_end: false,
+        })?;
+        let common_name = names.map(|names| names.common);
+        let common_name = common_name.filter(|_| self.0.options.client_cert_auth);
+        Ok(Handshake { common_name: common_name.map(Arc::from), stream })
+    }
+
+    /// Makes the checks of etcd that follow the handshake: revocation, and the client's
+    /// address.
+    async fn check(
+        &self,
+        presented: &[CertificateDer<'_>],
+        names: Option<&Names>,
+        address: Option<IpAddr>,
+    ) -> Result<(), BadTls> {
+        let options = &self.0.options;
+        if let Some(list) = options.crl_file.as_deref().filter(|_| !presented.is_empty()) {
+            crl::check(TlsFile::at(list), presented)?;
+        }
+        if options.checks_address
+            && let (Some(names), Some(address)) = (names, address)
+        {
+            caller::check(names, address).await?;
+        }
+        Ok(())
+    }
+
+    fn log(&self, remote: &str, rejection: &Rejection) {
+        let Rejection { server_name, names, why: error, is_end } = rejection;
+        let text = self.0.options.rejection;
+        match names {
+            _ if *is_end => {
+                tracing::debug!(
+                    "remote-addr" = remote,
+                    "server-name" = server_name,
+                    error,
+                    "{text}"
+                );
+            }
+            None => {
+                tracing::warn!(
+                    "remote-addr" = remote,
+                    "server-name" = server_name,
+                    error,
+                    "{text}"
+                );
+            }
+            Some(names) => {
+                let addresses = names.addresses.iter().map(IpAddr::to_string);
+                tracing::warn!(
+                    "remote-addr" = remote,
+                    "server-name" = server_name,
+                    "ip-addresses" = addresses.collect::<Vec<_>>().join(","),
+                    "dns-names" = names.hosts.join(","),
+                    error,
+                    "{text}"
+                );
+            }
+        }
+    }
+}
+
+/// Checks the certificate that the member presents as a client.
+fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
+    match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
+        (true, true) => Ok(()),
+        (false, false) => Pair::open(cert, key).map(drop),
+        (true, false) | (false, true) => {
+            let (key, cert) = (key.display(), cert.display());
+            Err(BadTls(format!(
+                "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, \
+                 cert: {cert}]"
+            )))
+        }
+    }
+}
+
+impl Rejection {
+    fn of(why: &io::Error, server_name: &str) -> Rejection {
+        Rejection {
+            server_name: server_name.to_owned(),
+            names: None,
+            why: words(why),
+            is_end: why.kind() == io::ErrorKind::UnexpectedEof,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::Error;
+
+    use super::*;
+
+    #[test]
+    fn a_client_that_disconnects_is_no_warning() {
+        let end = Rejection::of(&io::Error::from(io::ErrorKind::UnexpectedEof), "a");
+        assert!(end.is_end && end.server_name == "a");
+        let other = io::Error::new(io::ErrorKind::InvalidData, Error::NoCertificatesPresented);
+        let other = Rejection::of(&other, "");
+        assert!(!other.is_end);
+        assert_eq!(other.why, "peer sent no certificates");
+    }
+}

@@ -1,0 +1,214 @@
+//! [`ClientTls`]: secures connections that this member opens to others.
+//!
+//! The other member's certificate must be from a trusted CA, and be for the host of the
+//! URL. It is checked by the same rules as that of a client, because members often use one
+//! certificate for both.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use super::authorities::Trust;
+use super::certificate::Pair;
+use super::names::Allowed;
+use super::options::{BadTls, TlsOptions};
+use super::verifier::Verifier;
+
+/// How connections to other members are secured; cheap to clone.
+#[derive(Clone)]
+pub struct ClientTls {
+    /// The settings of all handshakes; each gets a verifier of its own.
+    config: Arc<ClientConfig>,
+    /// `None` trusts all servers.
+    trust: Option<Arc<Trust>>,
+    allowed: Allowed,
+    /// A name that the certificate of every server must have, instead of that of its host.
+    name: Option<Arc<str>>,
+}
+
+impl ClientTls {
+    /// Reads the certificate for clients, or else that of the server, and the CAs.
+    ///
+    /// # Errors
+    /// A file is missing or makes no sense.
+    pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
+        let trust = match options.trusts_all {
+            true => None,
+            false => Some(Trust::open(options.ca_file.as_deref())?),
+        };
+        ClientTls::with_trust(options, trust)
+    }
+
+    /// Shows no certificate, and accepts the servers of a CA, which is read as PEM. Without a
+    /// CA, it accepts any server.
+    ///
+    /// # Errors
+    /// There is no certificate in the text.
+    pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
+        let trust = authority.map(Trust::of_pem).transpose()?;
+        ClientTls::with_trust(&TlsOptions::default(), trust)
+    }
+
+    fn with_trust(options: &TlsOptions, trust: Option<Trust>) -> Result<ClientTls, BadTls> {
+        let allowed = Allowed::of(options);
+        let verifier = Verifier::new(trust.as_ref().map(Trust::current), allowed.clone());
+        let builder = ClientConfig::builder_with_provider(Arc::new(options.provider()))
+            .with_protocol_versions(&options.versions())
+            .map_err(|why| BadTls(format!("tls: {why}")))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let (cert, key) = match &options.client_pair {
+            (cert, _) if cert.as_os_str().is_empty() => (&options.cert_file, &options.key_file),
+            (cert, key) => (cert, key),
+        };
+        let mut config = if cert.as_os_str().is_empty() {
+            builder.with_no_client_auth()
+        } else {
+            builder.with_client_cert_resolver(Arc::new(Pair::open(cert, key)?))
+        };
+        // A resumed session would skip the check against the current CAs.
+        config.resumption = Resumption::disabled();
+        Ok(ClientTls { config: Arc::new(config), trust: trust.map(Arc::new), allowed, name: None })
+    }
+
+    /// The same for servers whose certificates all have this name, whatever their hosts are
+    /// called.
+    #[must_use]
+    pub fn for_name(self, name: &str) -> ClientTls {
+        ClientTls { name: Some(name.into()), ..self }
+    }
+
+    /// The same for gRPC: its servers may refuse a handshake that does not name HTTP/2.
+    pub(crate) fn for_grpc(&self) -> ClientTls {
+        let mut config = ClientConfig::clone(&self.config);
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        ClientTls { config: Arc::new(config), ..self.clone() }
+    }
+
+    /// Secures a connection to a host.
+    #[doc(hidden)]
+    pub async fn connect<I>(&self, io: I, host: &str) -> io::Result<TlsStream<I>>
+    where
+        I: AsyncRead + AsyncWrite + Unpin,
+    {
+        let name = ServerName::try_from(self.name.as_deref().unwrap_or(host).to_owned());
+        let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
+        let authorities = self.trust.as_deref().map(Trust::current);
+        let verifier = Arc::new(Verifier::new(authorities, self.allowed.clone()));
+        let mut config = ClientConfig::clone(&self.config);
+        config.dangerous().set_certificate_verifier(verifier.clone());
+        let connected = TlsConnector::from(Arc::new(config)).connect(name, io).await;
+        connected.map_err(|why| Verifier::explain(Some(&verifier), why))
+    }
+}
+
+impl std::fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClientTls").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::tls::{Authority, Tls, TlsVersion};
+
+    /// Whether a member with these options can connect to another one on this host, and is
+    /// accepted there.
+    async fn connects(client: &TlsOptions, server: &TlsOptions, host: &str) -> bool {
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (client, server) = (ClientTls::new(client).unwrap(), Tls::new(server.clone()).unwrap());
+        let connecting = async {
+            let mut stream = client.connect(near, host).await.ok()?;
+            // The server may refuse the certificate after its part of the handshake.
+            let mut byte = [0];
+            tokio::io::AsyncReadExt::read_exact(&mut stream, &mut byte).await.ok()
+        };
+        let accepting = async {
+            let mut handshake = server.accept(far, "test", None).await?;
+            tokio::io::AsyncWriteExt::write_all(&mut handshake.stream, b"a").await.ok()?;
+            tokio::io::AsyncWriteExt::shutdown(&mut handshake.stream).await.ok()
+        };
+        let (connected, accepted) = tokio::join!(connecting, accepting);
+        connected.is_some() && accepted.is_some()
+    }
+
+    #[tokio::test]
+    async fn members_of_one_authority_connect() {
+        let ours = Authority::new();
+        let (a, b) = (ours.member("a", "127.0.0.1"), ours.member("b", "b.example"));
+        assert!(connects(&a, &b, "b.example").await);
+        assert!(connects(&b, &a, "127.0.0.1").await);
+        assert!(!connects(&a, &b, "127.0.0.1").await, "the certificate is for another host");
+        let old = TlsOptions { newest: TlsVersion::V12, ..a.clone() };
+        let new = TlsOptions { oldest: TlsVersion::V13, ..b.clone() };
+        assert!(connects(&old, &b, "b.example").await);
+        assert!(!connects(&old, &new, "b.example").await, "they have no version in common");
+    }
+
+    #[tokio::test]
+    async fn members_of_another_authority_are_refused_on_both_sides() {
+        let (ours, theirs) = (Authority::new(), Authority::new());
+        let (a, b) = (ours.member("a", "a.example"), theirs.member("b", "b.example"));
+        assert!(!connects(&a, &b, "b.example").await);
+        // A client that trusts all servers is still refused by them.
+        let blind = TlsOptions { trusts_all: true, ..a.clone() };
+        assert!(!connects(&blind, &b, "b.example").await);
+        let open = TlsOptions { ca_file: None, client_cert_auth: false, ..b.clone() };
+        assert!(connects(&blind, &open, "b.example").await);
+        assert!(!connects(&a, &open, "b.example").await);
+    }
+
+    #[tokio::test]
+    async fn a_common_name_stands_for_that_of_the_host() {
+        let ours = Authority::new();
+        let server = ours.member("a", "node.example");
+        let server = Tls::new(TlsOptions { ca_file: None, client_cert_auth: false, ..server });
+        let pem = std::fs::read(ours.member("b", "b").ca_file.unwrap()).unwrap();
+        for (name, is_right) in [("node.example", true), ("other.example", false)] {
+            let client = ClientTls::anonymous(Some(&pem[..])).unwrap().for_name(name);
+            let (near, far) = tokio::io::duplex(64 << 10);
+            let accepted = server.clone().unwrap();
+            let (connected, _) =
+                tokio::join!(client.connect(near, "192.0.2.1"), accepted.accept(far, "test", None));
+            assert_eq!(connected.is_ok(), is_right, "{name}");
+        }
+        assert!(ClientTls::anonymous(Some(&b"nothing"[..])).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_changed_ca_file_applies_to_the_next_connection() {
+        let (ours, theirs) = (Authority::new(), Authority::new());
+        let (a, b) = (ours.member("a", "a.example"), theirs.member("b", "b.example"));
+        let (file, other) = (a.ca_file.clone().unwrap(), b.ca_file.clone().unwrap());
+        let (old, new) = (std::fs::read(&file).unwrap(), std::fs::read(other).unwrap());
+        let client = ClientTls::new(&a).unwrap().for_grpc();
+        let server = Tls::new(TlsOptions { ca_file: None, client_cert_auth: false, ..b }).unwrap();
+        let both = [&old[..], &new[..]].concat();
+        // An empty file leaves the CAs as they were.
+        for (content, connects) in [(&old[..], false), (&both, true), (&[], true), (&old, false)] {
+            std::fs::write(&file, content).unwrap();
+            let (near, far) = tokio::io::duplex(64 << 10);
+            let (connected, _) =
+                tokio::join!(client.connect(near, "b.example"), server.accept(far, "test", None));
+            assert_eq!(connected.is_ok(), connects);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_member_needs_an_allowed_name() {
+        let ours = Authority::new();
+        let (a, b) = (ours.member("a", "a.example"), ours.member("b", "b.example"));
+        let only = |name: &str| TlsOptions { allowed_names: vec![name.to_owned()], ..a.clone() };
+        assert!(connects(&b, &only("b"), "a.example").await);
+        assert!(!connects(&b, &only("c"), "a.example").await);
+        assert!(connects(&only("b"), &b, "b.example").await);
+        assert!(!connects(&only("c"), &b, "b.example").await);
+    }
+}

@@ -1,0 +1,113 @@
+//! [`CertificateFacts`]: what a certificate says, for programs that make and renew them.
+
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer as _;
+
+use super::names::Names;
+use super::options::BadTls;
+use super::pem::certificates;
+use super::signature::{PublicKey, Scheme};
+
+/// What a certificate says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFacts {
+    /// The certificate itself, as DER.
+    pub der: Vec<u8>,
+    /// The common name of its owner.
+    pub common_name: String,
+    /// The host names and addresses of its owner.
+    pub hosts: Vec<String>,
+    /// When it becomes valid, in seconds since 1970.
+    pub not_before: i64,
+    /// When it expires, in seconds since 1970.
+    pub not_after: i64,
+}
+
+impl CertificateFacts {
+    /// Reads the first certificate of a PEM file.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
+        let none = || BadTls("there is no certificate in it".to_owned());
+        let der = certificates(pem).next().ok_or_else(none)?;
+        CertificateFacts::of_der(&der)
+    }
+
+    /// Reads a certificate.
+    pub(super) fn of_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
+        let (der, none) = (der.to_vec(), || BadTls("there is no certificate in it".to_owned()));
+        let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
+        let validity = certificate.validity();
+        let (not_before, not_after) =
+            (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let Names { common, hosts, addresses } = Names::of(&der);
+        let addresses = addresses.iter().map(ToString::to_string);
+        let hosts = hosts.into_iter().chain(addresses).collect();
+        Ok(CertificateFacts { common_name: common, hosts, not_before, not_after, der })
+    }
+
+    /// The serial number, as its bytes in the certificate.
+    #[doc(hidden)]
+    pub fn serial(&self) -> Vec<u8> {
+        let parsed = X509Certificate::from_der(&self.der);
+        parsed.map(|(_, it)| it.raw_serial().to_vec()).unwrap_or_default()
+    }
+
+    /// The public key, without its algorithm.
+    #[doc(hidden)]
+    pub fn public_key(&self) -> Vec<u8> {
+        let parsed = X509Certificate::from_der(&self.der);
+        parsed.map(|(_, it)| it.public_key().subject_public_key.data.to_vec()).unwrap_or_default()
+    }
+
+    /// Whether this certificate was signed by the owner of another one.
+    pub fn is_signed_by(&self, issuer: &CertificateFacts) -> bool {
+        let own = X509Certificate::from_der(&self.der);
+        let issuer = X509Certificate::from_der(&issuer.der);
+        let (Ok((_, own)), Ok((_, issuer))) = (own, issuer) else { return false };
+        // By the algorithms of the verifier: no certificate that it accepts hides its issuer.
+        let (Ok(Some(key)), Ok(scheme)) = (
+            PublicKey::parse(issuer.public_key()),
+            Scheme::of_certificate(&own.signature_algorithm),
+        ) else {
+            return false;
+        };
+        own.issuer() == issuer.subject()
+            && key.verifies(scheme, own.tbs_certificate.as_ref(), &own.signature_value.data)
+    }
+}
+
+/// Returns the `SubjectPublicKeyInfo` of a certificate, if this is one.
+pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
+    let (rest, certificate) = X509Certificate::from_der(der).ok()?;
+    rest.is_empty().then(|| certificate.public_key().raw.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::tls::Authority;
+
+    #[test]
+    fn a_certificate_is_told_from_that_of_another_authority() {
+        let [ours, theirs] = [Authority::new(), Authority::new()].map(|authority| {
+            let options = authority.member("a", "a.example");
+            let read = |path| CertificateFacts::of_pem(&std::fs::read(path).unwrap()).unwrap();
+            (read(options.cert_file), read(options.ca_file.unwrap()))
+        });
+        assert_eq!((&*ours.0.common_name, &*ours.0.hosts), ("a", &["a.example".to_owned()][..]));
+        assert!(ours.0.not_before < ours.0.not_after);
+        assert!(ours.0.is_signed_by(&ours.1) && !ours.0.is_signed_by(&theirs.1));
+        assert!(CertificateFacts::of_pem(b"").is_err());
+    }
+
+    #[test]
+    fn a_certificate_yields_its_key_with_the_algorithm() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let expected = rcgen::PublicKeyData::subject_public_key_info(&key);
+        assert_eq!(certified_key(&expected), None);
+        assert_eq!(certified_key(certificate.der()), Some(expected));
+    }
+}

@@ -1,0 +1,70 @@
+//! [`TlsFile`]: a file with certificates, a key or a revocation list, as errors name it.
+
+use std::path::Path;
+use std::{fmt, io};
+
+use super::options::BadTls;
+use kat_proto::small_file;
+
+/// The size limit of a PEM file. A system's bundle of CAs has less than 1 MiB.
+const PEM_BYTES_MAX: u64 = 4 << 20;
+
+/// A path, and the flag that gave it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TlsFile<'a> {
+    /// Empty if it is not known.
+    pub(super) flag: &'a str,
+    pub(super) path: &'a Path,
+}
+
+impl<'a> TlsFile<'a> {
+    /// Names a file by its path alone.
+    pub(super) fn at(path: &'a Path) -> TlsFile<'a> {
+        TlsFile { flag: "", path }
+    }
+
+    /// Reads a PEM file.
+    pub(super) fn read(self) -> Result<Vec<u8>, BadTls> {
+        self.read_up_to(PEM_BYTES_MAX)
+    }
+
+    /// Reads the file. The common errors have etcd's text.
+    pub(super) fn read_up_to(self, bytes_max: u64) -> Result<Vec<u8>, BadTls> {
+        small_file::read(self.path, bytes_max).map_err(|why| {
+            let text = match why.kind() {
+                io::ErrorKind::NotFound => "no such file or directory",
+                io::ErrorKind::PermissionDenied => "permission denied",
+                io::ErrorKind::IsADirectory => "is a directory",
+                _ => return BadTls(format!("{self}: {why}")),
+            };
+            BadTls(format!("open {}: {text}", self.path.display()))
+        })
+    }
+
+    /// Makes an error: etcd's text, then this file and what is in it.
+    pub(super) fn error(self, summary: &str, content: &str) -> BadTls {
+        BadTls(format!("{summary}: {self} {content}"))
+    }
+}
+
+impl fmt::Display for TlsFile<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.flag {
+            "" => write!(f, "{}", self.path.display()),
+            flag => write!(f, "{flag} {}", self.path.display()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_or_endless_file_is_named() {
+        let why = TlsFile::at(Path::new("nowhere/cert.pem")).read().unwrap_err();
+        assert_eq!(why.0, "open nowhere/cert.pem: no such file or directory");
+        let why = TlsFile { flag: "--cert", path: Path::new("/dev/zero") }.read().unwrap_err();
+        assert!(why.0.starts_with("--cert /dev/zero: the file is larger than"), "{why}");
+    }
+}

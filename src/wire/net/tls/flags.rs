@@ -1,0 +1,78 @@
+//! Checks the files of [`TlsOptions`] at the start, so that an error can name the flag.
+
+use std::fmt;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use super::authorities::Authorities;
+use super::file::TlsFile;
+use super::options::{BadTls, TlsOptions};
+use super::{certificate, crl};
+
+/// A file that cannot be used.
+#[derive(Clone, Debug)]
+pub struct BadFile {
+    /// The flag and the path; two of each if a key does not match its certificate.
+    pub files: String,
+    /// The cause, which begins with etcd's text.
+    pub why: BadTls,
+}
+
+impl TlsOptions {
+    /// Checks the files of a server, whose flags are `--{prefix}cert-file` and so on.
+    #[doc(hidden)]
+    pub fn check_server_files(&self, prefix: &str) -> Result<(), BadFile> {
+        let flag = |name: &str| format!("--{prefix}{name}-file");
+        check_pair((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        let (cert, key) = &self.client_pair;
+        check_pair((&flag("client-cert"), cert), (&flag("client-key"), key))?;
+        if let Some(path) = &self.crl_file {
+            let flag = if prefix.is_empty() { flag("client-crl") } else { flag("crl") };
+            // As in etcd, the server starts: the file may be written later.
+            if let Err(error) = crl::check(TlsFile { flag: &flag, path }, &[]) {
+                let text = "the revocation list cannot be used: all certificates are rejected";
+                tracing::warn!(flag, %error, "{text}");
+            }
+        }
+        check_authorities(&flag("trusted-ca"), self.ca_file.as_deref())
+    }
+
+    /// Checks the files of a client, whose flags are `--{prefix}cert`, `key` and `cacert`.
+    #[doc(hidden)]
+    pub fn check_client_files(&self, prefix: &str) -> Result<(), BadFile> {
+        let flag = |name: &str| format!("--{prefix}{name}");
+        check_pair((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        check_authorities(&flag("cacert"), self.ca_file.as_deref())
+    }
+}
+
+/// Checks a certificate and its key, if both are given.
+fn check_pair(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), BadFile> {
+    let [cert, key] = [cert, key].map(|(flag, path)| TlsFile { flag, path });
+    if cert.path.as_os_str().is_empty() || key.path.as_os_str().is_empty() {
+        return Ok(());
+    }
+    let (cert_pem, key_pem) = (cert.read().map_err(blame(cert))?, key.read().map_err(blame(key))?);
+    let chain = certificate::parse_chain(cert, &cert_pem).map_err(blame(cert))?;
+    let signer = certificate::parse_key(key, &key_pem).map_err(blame(key))?;
+    certificate::combine(chain, signer).map(drop).map_err(blame(format!("{cert} with {key}")))
+}
+
+fn check_authorities(flag: &str, path: Option<&Path>) -> Result<(), BadFile> {
+    // A pipe can be read only once.
+    let is_pipe = |path: &&Path| path.metadata().is_ok_and(|it| it.file_type().is_fifo());
+    let Some(path) = path.filter(|path| !is_pipe(path)) else { return Ok(()) };
+    let file = TlsFile { flag, path };
+    file.read().and_then(|pem| Authorities::parse(file, &pem)).map(drop).map_err(blame(file))
+}
+
+fn blame(files: impl fmt::Display) -> impl FnOnce(BadTls) -> BadFile {
+    move |why| BadFile { files: files.to_string(), why }
+}
+
+impl fmt::Display for BadFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BadFile { files, why } = self;
+        if why.0.contains(files) { write!(f, "{why}") } else { write!(f, "{files}: {why}") }
+    }
+}

@@ -1,0 +1,213 @@
+//! [`Revocations`]: refuses revoked certificates, and closes the connections that use them.
+//!
+//! The program that runs the member supplies the rule, and replaces it at any time. Every
+//! accepted connection is registered with its certificate, so a new rule applies to open
+//! connections too, also to idle ones. `crl.rs` is etcd's mechanism, for new connections only.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::facts::CertificateFacts;
+
+/// Marks a request of a connection whose certificate is revoked.
+#[derive(Clone, Copy, Debug)]
+pub struct Revoked;
+
+/// The most certificates that wait for [`Revocations::take_seen`]. Further ones are not noted.
+const SEEN_MAX: usize = 1000;
+
+/// How often a refusal is logged: a refused client usually retries at once.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// Returns why a certificate is refused, if it is.
+type Rule = Arc<dyn Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync>;
+
+/// The rule for revoked certificates and the open connections; cheap to clone.
+#[derive(Clone, Default)]
+pub struct Revocations(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    rule: Option<Rule>,
+    open: BTreeMap<u64, Arc<Open>>,
+    last_number: u64,
+    /// Accepted certificates, by serial number.
+    seen: BTreeMap<Vec<u8>, CertificateFacts>,
+    logged: Option<Instant>,
+}
+
+/// An open connection.
+struct Open {
+    certificate: CertificateFacts,
+    is_revoked: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// The treatment of a new connection with a revoked certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnRevoked {
+    /// It is closed after the handshake.
+    Close,
+    /// It stays open, and every request is refused with the reason. A removed member learns of
+    /// its removal that way.
+    Explain,
+}
+
+/// The decision about a new connection.
+pub enum Verdict {
+    /// The listener has no revocations, or the client has no certificate.
+    Unchecked,
+    /// The connection is served until its certificate is revoked.
+    Accepted(Registration),
+    /// The certificate is revoked.
+    Revoked(OnRevoked),
+}
+
+/// Keeps a connection in the list of open ones until it is dropped.
+pub struct Registration {
+    revocations: Revocations,
+    number: u64,
+    open: Arc<Open>,
+}
+
+impl Revocations {
+    /// Replaces the rule. When this returns, no connection that it refuses reads or writes again.
+    pub fn set(
+        &self,
+        rule: impl Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync + 'static,
+    ) {
+        let rule: Rule = Arc::new(rule);
+        let open: Vec<_> = {
+            let mut state = self.0.lock();
+            state.rule = Some(Arc::clone(&rule));
+            state.open.values().cloned().collect()
+        };
+        for open in open {
+            if let Some(why) = rule(&open.certificate)
+                && !open.is_revoked.swap(true, Ordering::AcqRel)
+            {
+                open.waker.wake();
+                let name = open.certificate.common_name.as_str();
+                tracing::warn!(event = "connection_revoked", name, why, "closed a connection");
+            }
+        }
+    }
+
+    /// Returns the certificates that were accepted since the last call.
+    pub fn take_seen(&self) -> Vec<CertificateFacts> {
+        std::mem::take(&mut self.0.lock().seen).into_values().collect()
+    }
+
+    /// Decides about a connection whose certificate the handshake has verified.
+    pub(super) fn admit(&self, der: &[u8], remote: &str, on_revoked: OnRevoked) -> Verdict {
+        let Ok(certificate) = CertificateFacts::of_der(der) else {
+            return Verdict::Revoked(OnRevoked::Close);
+        };
+        let serial = certificate.serial();
+        // One lock for the check and the registration: a new rule misses no connection.
+        let mut state = self.0.lock();
+        if let Some(why) = state.rule.as_ref().and_then(|rule| rule(&certificate)) {
+            if state.logged.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
+                state.logged = Some(Instant::now());
+                let (event, name) = ("certificate_refused", certificate.common_name.as_str());
+                tracing::warn!(event, name, remote, why, "refused a revoked certificate");
+            }
+            return Verdict::Revoked(on_revoked);
+        }
+        if state.seen.len() < SEEN_MAX {
+            state.seen.entry(serial).or_insert_with(|| certificate.clone());
+        }
+        let (is_revoked, waker) = (AtomicBool::new(false), AtomicWaker::new());
+        let open = Arc::new(Open { certificate, is_revoked, waker });
+        state.last_number += 1;
+        let number = state.last_number;
+        state.open.insert(number, Arc::clone(&open));
+        Verdict::Accepted(Registration { revocations: self.clone(), number, open })
+    }
+}
+
+impl std::fmt::Debug for Revocations {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Revocations").finish_non_exhaustive()
+    }
+}
+
+impl Registration {
+    /// Wraps the stream of the connection, which fails once its certificate is revoked.
+    pub fn guard<I>(self, io: I) -> Guarded<I> {
+        Guarded { io, registration: self }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.revocations.0.lock().open.remove(&self.number);
+    }
+}
+
+/// A stream that fails once its certificate is revoked.
+pub struct Guarded<I> {
+    io: I,
+    registration: Registration,
+}
+
+impl<I: Unpin> Guarded<I> {
+    fn check(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut I>> {
+        let open = &self.registration.open;
+        open.waker.register(cx.waker());
+        if open.is_revoked.load(Ordering::Acquire) {
+            let kind = io::ErrorKind::ConnectionAborted;
+            return Err(io::Error::new(kind, "the certificate is revoked"));
+        }
+        Ok(Pin::new(&mut self.io))
+    }
+}
+
+impl<I: AsyncRead + Unpin> AsyncRead for Guarded<I> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.get_mut().check(cx)?.poll_read(cx, buffer)
+    }
+}
+
+impl<I: AsyncWrite + Unpin> AsyncWrite for Guarded<I> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().check(cx)?.poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().check(cx)?.poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().check(cx)?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().check(cx)?.poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,369 @@
+//! Compares the members, the leases and the users of two members, which HashKV omits.
+//!
+//! They have no revision to be compared at. So this member reads its own before and after it asks
+//! the other, which must have caught up in between, and compares only what has not changed. A
+//! difference counts if several rounds find it.
+//!
+//! | the other member | members | leases | users and roles |
+//! |---|---|---|---|
+//! | kat | all | all | all but passwords, which etcd 3.4 salts on each member |
+//! | stock etcd | all | a sample of this member's | the auth revision, from `/metrics` |
+//! | kat 0.2.0 | all | none | none |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use crc32c::crc32c_append;
+use http::StatusCode;
+use prost::Message;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::lease_routes::PROTOBUF;
+use super::refused::Refused;
+use super::transport::Transport;
+use crate::net::blocking::run_blocking;
+use crate::net::respond::respond;
+use kat_core::replica::Replica;
+use kat_core::store::Reader;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LeaseId, LogIndex, MemberId};
+
+/// The route on which a member reports its [`Summary`].
+pub(super) const SUMMARY: &str = "/kat/migration/summary";
+
+/// The rounds that must find a difference, and the pause between them.
+const ROUNDS: usize = 3;
+const PAUSE: Duration = Duration::from_secs(1);
+/// The time for a member to catch up and report its summary.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// The time for a follower to apply what this member has.
+const LAG: Duration = Duration::from_millis(250);
+/// The leases that a stock member is asked for in one comparison; each takes a request.
+const SAMPLE_MAX: usize = 64;
+
+/// The state of a member, apart from its keys.
+#[derive(Clone, PartialEq, Message)]
+struct Summary {
+    #[prost(message, repeated, tag = "1")]
+    members: Vec<Member>,
+    /// The TTL of each lease, as it was granted.
+    #[prost(btree_map = "int64, int64", tag = "2")]
+    leases: BTreeMap<i64, i64>,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+    #[prost(uint32, tag = "4")]
+    auth_checksum: u32,
+}
+
+/// The parts of its state that another member has reported.
+#[derive(Default)]
+struct Seen {
+    members: Vec<Member>,
+    /// `None` for a lease that it does not have.
+    leases: BTreeMap<i64, Option<i64>>,
+    auth_revision: Option<u64>,
+    auth_checksum: Option<u32>,
+}
+
+/// A part in which two members differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Difference {
+    /// Only one of them lists this member.
+    Member(MemberId),
+    Role(MemberId),
+    PeerUrls(MemberId),
+    Auth,
+    Lease(i64),
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Difference::Member(id) => write!(
+                f,
+                "whether {id} is a member; if it is a leftover, run `etcdctl member remove {id}`"
+            ),
+            Difference::Role(id) => {
+                write!(f, "whether {id} is a learner; `etcdctl member promote {id}` settles that")
+            }
+            Difference::PeerUrls(id) => {
+                write!(f, "the peer URLs of {id}; set them with `etcdctl member update`")
+            }
+            Difference::Auth => write!(f, "its users, its roles or its auth revision"),
+            Difference::Lease(id) => {
+                write!(f, "lease {id:x}; `etcdctl lease revoke {id:x}` ends it, with its keys")
+            }
+        }
+    }
+}
+
+impl Summary {
+    fn of(reader: &Reader) -> Summary {
+        let auth_revision = reader.auth_revision();
+        let add = |sum, bytes: &[u8]| {
+            crc32c_append(crc32c_append(sum, &(bytes.len() as u64).to_be_bytes()), bytes)
+        };
+        let add_all = |sum, name: &str, items: BTreeSet<Vec<u8>>| {
+            add(items.iter().fold(add(sum, name.as_bytes()), |sum, item| add(sum, item)), &[])
+        };
+        let mut sum = u32::from(reader.is_auth_on());
+        for user in reader.users() {
+            let roles = reader.roles_of(&user).unwrap_or_default();
+            sum = add_all(sum, &user, roles.into_iter().map(String::into_bytes).collect());
+        }
+        for role in reader.roles() {
+            let permissions = reader.permissions_of(&role).unwrap_or_default();
+            sum = add_all(sum, &role, permissions.iter().map(Message::encode_to_vec).collect());
+        }
+        let leases = reader.leases().into_iter().map(|(id, ttl, _)| (id.0, ttl)).collect();
+        Summary { members: reader.members(), leases, auth_revision, auth_checksum: sum }
+    }
+
+    /// Reads a state that includes every write acknowledged before the call.
+    async fn read(replica: &Replica) -> Result<Summary, Status> {
+        replica.linearize().await.map_err(|why| Status::unavailable(why.to_string()))?;
+        let reader = replica.reader().clone();
+        run_blocking(move || Summary::of(&reader)).await
+    }
+}
+
+/// Returns the parts that another member has otherwise, and that have not changed on this one.
+fn differences(before: &Summary, seen: &Seen, after: &Summary) -> BTreeSet<Difference> {
+    let mut found = BTreeSet::new();
+    if before.members == after.members {
+        for id in before.members.iter().chain(&seen.members).map(|member| member.id) {
+            let find = |members: &[Member]| {
+                let member = members.iter().find(|member| member.id == id)?;
+                Some((member.is_learner, BTreeSet::from_iter(member.peer_ur_ls.clone())))
+            };
+            let id = MemberId(id);
+            found.extend(match (find(&before.members), find(&seen.members)) {
+                (own, theirs) if own == theirs => None,
+                (Some(own), Some(theirs)) if own.0 != theirs.0 => Some(Difference::Role(id)),
+                (Some(_), Some(_)) => Some(Difference::PeerUrls(id)),
+                _ => Some(Difference::Member(id)),
+            });
+        }
+    }
+    for (id, ttl) in &seen.leases {
+        let own = before.leases.get(id);
+        if own == after.leases.get(id) && own != ttl.as_ref() {
+            found.insert(Difference::Lease(*id));
+        }
+    }
+    let auth = |summary: &Summary| (summary.auth_revision, summary.auth_checksum);
+    let differs = seen.auth_revision.is_some_and(|it| it != before.auth_revision)
+        || seen.auth_checksum.is_some_and(|it| it != before.auth_checksum);
+    if differs && auth(before) == auth(after) {
+        found.insert(Difference::Auth);
+    }
+    found
+}
+
+impl Transport {
+    /// Compares the state of another member with that of this one, and returns a difference.
+    ///
+    /// # Errors
+    /// The other member does not answer, or is not known to have caught up.
+    #[doc(hidden)]
+    pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
+        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        let (replica, id) = (&local.replica, MemberId(other.id));
+        let mut lasting = BTreeSet::new();
+        for round in 0..ROUNDS {
+            if round > 0 {
+                sleep(PAUSE).await;
+            }
+            let before = Summary::read(replica).await?;
+            let applied = replica.reader().applied();
+            let seen = match self.runs_stock(id) {
+                true => {
+                    let leases = sample(&before, &lasting, applied);
+                    self.ask_stock(replica, other, applied, leases).await?
+                }
+                false => self.ask_kat(other, applied, &before).await?,
+            };
+            let found = differences(&before, &seen, &Summary::read(replica).await?);
+            lasting = if round == 0 { found } else { &lasting & &found };
+            if lasting.is_empty() {
+                break;
+            }
+        }
+        Ok(lasting.first().copied())
+    }
+
+    /// Exports the number of members in which a comparison has found a difference.
+    #[doc(hidden)]
+    pub fn set_differing_members(&self, count: usize) {
+        if let Ok(local) = self.attached() {
+            local.metrics.migration.differing_members.set(count.try_into().unwrap_or(i64::MAX));
+        }
+    }
+
+    async fn ask_kat(
+        &self,
+        other: &Member,
+        applied: LogIndex,
+        own: &Summary,
+    ) -> Result<Seen, Status> {
+        let answer = self.post_own(MemberId(other.id), SUMMARY, ANSWER_WITHIN).await?;
+        if answer.status == StatusCode::NOT_FOUND {
+            sleep(LAG).await;
+            let list = self.members(&other.peer_ur_ls).await?;
+            let seen = Seen { members: list.members, ..Seen::default() };
+            return (list.applied >= applied).then_some(seen).ok_or_else(lags);
+        }
+        if answer.status != StatusCode::OK {
+            return Err(Status::unavailable(answer.text()));
+        }
+        let theirs =
+            Summary::decode(answer.body).map_err(|why| Status::internal(why.to_string()))?;
+        let ids = own.leases.keys().chain(theirs.leases.keys());
+        Ok(Seen {
+            leases: ids.map(|id| (*id, theirs.leases.get(id).copied())).collect(),
+            members: theirs.members,
+            auth_revision: Some(theirs.auth_revision),
+            auth_checksum: Some(theirs.auth_checksum),
+        })
+    }
+
+    /// Asks a stock member that leads, or is known to have the entries up to `applied`.
+    async fn ask_stock(
+        &self,
+        replica: &Replica,
+        other: &Member,
+        applied: LogIndex,
+        leases: Vec<i64>,
+    ) -> Result<Seen, Status> {
+        let id = MemberId(other.id);
+        sleep(LAG).await;
+        let metrics = self.get(&other.client_ur_ls, "/metrics").await;
+        let auth_revision = metrics.ok().and_then(|it| auth_revision(&it.text(), id, applied));
+        let matched = replica.matched().await.unwrap_or_default();
+        let has_entries = matched.iter().any(|(member, last)| *member == id && *last >= applied);
+        if auth_revision.is_none() && !has_entries && replica.status().leader != Some(id) {
+            return Err(lags());
+        }
+        // etcd answers this route only when it has applied all that it knows to be committed.
+        self.lease_time_to_live(id, LeaseId(0), false).await?;
+        let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
+        let mut seen = Seen { members: list.members, auth_revision, ..Seen::default() };
+        for lease in leases {
+            // A follower of a newer release refuses to report on a lease that it has.
+            if let Ok(found) = self.lease_time_to_live(id, LeaseId(lease), false).await {
+                seen.leases.insert(lease, found.map(|it| it.granted_ttl));
+            }
+        }
+        Ok(seen)
+    }
+}
+
+fn lags() -> Status {
+    Status::unavailable("it is not known to have caught up")
+}
+
+/// Returns the leases that a stock member is asked for: those in doubt, or else a sample that
+/// moves with the log.
+fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Vec<i64> {
+    if !doubts.is_empty() {
+        let lease = |it: &Difference| if let Difference::Lease(id) = it { Some(*id) } else { None };
+        return doubts.iter().filter_map(lease).collect();
+    }
+    let count = own.leases.len();
+    let first = usize::try_from(applied.0).ok().and_then(|it| it.checked_rem(count));
+    own.leases
+        .keys()
+        .cycle()
+        .skip(first.unwrap_or(0))
+        .take(count.min(SAMPLE_MAX))
+        .copied()
+        .collect()
+}
+
+/// Reads the auth revision in the metrics of a stock member that has applied an entry. A client
+/// URL such as `localhost` may lead to another server, so the metrics must name the member.
+fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> {
+    let number = |name: &str| {
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+        // Large numbers have an exponent.
+        format!("{:.0}", value.parse::<f64>().ok()?).parse::<u64>().ok()
+    };
+    number(&format!("etcd_server_id{{server_id=\"{:x}\"}}", id.0))?;
+    number("etcd_server_proposals_applied_total").filter(|index| *index >= applied.0)?;
+    number("etcd_debugging_auth_revision")
+}
+
+/// Serves [`SUMMARY`].
+pub(super) async fn serve_summary(State(transport): State<Transport>) -> Result<Response, Refused> {
+    let local = transport.attached()?;
+    let summary = Summary::read(&local.replica).await;
+    let summary = summary
+        .map_err(|why| Refused(StatusCode::SERVICE_UNAVAILABLE, why.message().to_owned().into()))?;
+    Ok(respond(StatusCode::OK, PROTOBUF, summary.encode_to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn summary() -> Summary {
+        let peer_ur_ls = vec!["a".to_owned(), "b".to_owned()];
+        let members = vec![Member { id: 1, peer_ur_ls, ..Member::default() }];
+        Summary { members, leases: [(5, 60)].into(), auth_revision: 3, auth_checksum: 9 }
+    }
+
+    fn seen(theirs: &Summary) -> Seen {
+        Seen {
+            members: theirs.members.clone(),
+            leases: [5, 6].map(|id| (id, theirs.leases.get(&id).copied())).into(),
+            auth_revision: Some(theirs.auth_revision),
+            auth_checksum: Some(theirs.auth_checksum),
+        }
+    }
+
+    #[test]
+    fn a_difference_is_found_unless_this_member_has_changed_too() {
+        type Change = fn(&mut Summary);
+        let changes: [(Change, Difference); 9] = [
+            (|it| it.members.clear(), Difference::Member(MemberId(1))),
+            (|it| it.members.push(Member::default()), Difference::Member(MemberId(0))),
+            (|it| it.members[0].is_learner = true, Difference::Role(MemberId(1))),
+            (|it| it.members[0].peer_ur_ls.truncate(1), Difference::PeerUrls(MemberId(1))),
+            (|it| it.leases.clear(), Difference::Lease(5)),
+            (|it| it.leases = [(5, 61)].into(), Difference::Lease(5)),
+            (|it| it.leases.extend([(6, 60)]), Difference::Lease(6)),
+            (|it| it.auth_revision += 1, Difference::Auth),
+            (|it| it.auth_checksum += 1, Difference::Auth),
+        ];
+        for (change, expected) in changes {
+            let (own, mut changed) = (summary(), summary());
+            change(&mut changed);
+            assert_eq!(differences(&own, &seen(&changed), &own), [expected].into());
+            // The other member has answered before or after the change.
+            for theirs in [&own, &changed] {
+                assert!(differences(&own, &seen(theirs), &changed).is_empty(), "{expected:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn names_and_the_order_of_urls_make_no_difference() {
+        let mut theirs = summary();
+        theirs.members[0].name = "other".to_owned();
+        theirs.members[0].peer_ur_ls.reverse();
+        assert!(differences(&summary(), &seen(&theirs), &summary()).is_empty());
+    }
+
+    #[test]
+    fn metrics_count_only_from_the_right_member_when_it_has_caught_up() {
+        let metrics = "etcd_debugging_auth_revision 7\netcd_server_id{server_id=\"ab\"} 1\n\
+                       etcd_server_proposals_applied_total 1.234567e+06\n";
+        let read = |id, applied| auth_revision(metrics, MemberId(id), LogIndex(applied));
+        assert_eq!(read(0xab, 1_234_567), Some(7));
+        assert_eq!((read(0xab, 1_234_568), read(0xac, 1)), (None, None));
+    }
+}

@@ -1,0 +1,344 @@
+//! Calls to other members: what only the raft leader can do, and what a member wants to know
+//! of others before it joins them.
+//!
+//! Each call is made once, at the first peer URL that answers. An error of the kind
+//! `Unavailable` means that the caller may try again, perhaps with another leader.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::request::Builder;
+use http::{Method, StatusCode};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::identity::{APPLIED, CLUSTER, hex, member_id, text};
+use super::lease_routes::{InternalRequest, InternalResponse, PROTOBUF};
+use super::members;
+use super::stock::Program;
+use super::transport::Transport;
+use crate::net::client::{Answer, request};
+use crate::net::connector::{host_and_port, page};
+use crate::net::resolver;
+use crate::net::respond::JSON;
+use kat_core::refusals;
+use kat_core::store::MIGRATED_FORMAT;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
+
+/// How long a call may take.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Renewals of leases that are under way at a time. Each call takes a connection, and the
+/// engines panic if no file descriptor is left. Further calls wait.
+static RENEWALS: Semaphore = Semaphore::const_new(64);
+
+/// The same for other calls of clients. The leader's store may take long for them, and no
+/// renewal waits behind them.
+static CLIENT_CALLS: Semaphore = Semaphore::const_new(32);
+
+/// How long a member may read its whole store.
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The versions that a member tells.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+pub struct Versions {
+    /// Of the member itself.
+    #[serde(rename = "etcdserver")]
+    pub server: String,
+    /// Of the cluster, in the form that stock etcd does not join.
+    #[serde(rename = "etcdcluster")]
+    pub cluster: String,
+    /// The newest format of entries and rows that the member knows. Stock etcd has none.
+    #[serde(rename = "katformat")]
+    pub format: Option<u32>,
+}
+
+impl From<Versions> for Program {
+    fn from(versions: Versions) -> Program {
+        match versions.format {
+            None => Program::Stock(versions.server),
+            Some(MIGRATED_FORMAT..) if !versions.cluster.starts_with("kat ") => Program::Compatible,
+            Some(_) => Program::Finished,
+        }
+    }
+}
+
+/// The members of a cluster, as one of them lists them.
+#[derive(Clone, Debug)]
+pub struct MemberList {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its members.
+    pub members: Vec<pb::Member>,
+    /// The last entry of the log that the list includes. A member that is behind has an older list
+    /// than the others. It is 0 if the member runs a version of kat that does not tell it.
+    pub applied: LogIndex,
+}
+
+/// The checksum of a store, as members exchange it. Other fields are not needed.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Hash {
+    pub(super) header: HashHeader,
+    pub(super) hash: u32,
+    pub(super) compact_revision: i64,
+    pub(super) hash_revision: i64,
+}
+
+/// The header of a checksum.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct HashHeader {
+    pub(super) revision: i64,
+}
+
+/// What a checksum is asked for.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct HashRequest {
+    pub(super) revision: i64,
+}
+
+impl Transport {
+    /// Lets the raft leader renew a lease: its TTL, or 0 if there is no such lease.
+    ///
+    /// # Errors
+    /// The member does not answer, or does not lead.
+    pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
+        let body = pb::LeaseKeepAliveRequest { id: id.0 }.encode_to_vec();
+        let answer = self.post(leader, "/leases", body, &RENEWALS).await?;
+        match answer.status {
+            StatusCode::OK => Ok(decode::<pb::LeaseKeepAliveResponse>(&answer)?.ttl),
+            StatusCode::NOT_FOUND => Ok(0),
+            _ => Err(unavailable(&answer)),
+        }
+    }
+
+    /// Asks the raft leader how long a lease has left; `None` if there is no such lease.
+    ///
+    /// # Errors
+    /// The member does not answer, or does not lead.
+    pub async fn lease_time_to_live(
+        &self,
+        leader: MemberId,
+        id: LeaseId,
+        keys: bool,
+    ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Status> {
+        let time_to_live = Some(pb::LeaseTimeToLiveRequest { id: id.0, keys });
+        let body = InternalRequest { time_to_live }.encode_to_vec();
+        let answer = self.post(leader, "/leases/internal", body, &CLIENT_CALLS).await?;
+        match answer.status {
+            StatusCode::OK => Ok(decode::<InternalResponse>(&answer)?.time_to_live),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(unavailable(&answer)),
+        }
+    }
+
+    /// Lets the raft leader promote a learner, on behalf of the client with this token, and
+    /// returns the members.
+    ///
+    /// # Errors
+    /// The member does not answer, does not lead, or refuses.
+    pub async fn promote(
+        &self,
+        leader: MemberId,
+        learner: MemberId,
+        token: Option<&str>,
+    ) -> Result<Vec<pb::Member>, Status> {
+        let path = format!("/members/promote/{}", learner.0);
+        let token = token.map(str::to_owned);
+        let head = move || {
+            let head = request(Method::POST);
+            token.iter().fold(head, |head, token| head.header(AUTHORIZATION, token))
+        };
+        let _turn = CLIENT_CALLS.acquire().await.expect("the semaphore is never closed");
+        let answer = self.ask(self.urls(leader)?, path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        let said = answer.text();
+        match answer.status {
+            StatusCode::OK => members::decode(&answer.body).map_err(|why| malformed(&why)),
+            StatusCode::NOT_FOUND => Err(refusals::MEMBER_NOT_FOUND.into()),
+            StatusCode::PRECONDITION_FAILED
+                if said.contains(refusals::LEARNER_NOT_READY.text()) =>
+            {
+                Err(refusals::LEARNER_NOT_READY.into())
+            }
+            StatusCode::PRECONDITION_FAILED => Err(refusals::NOT_LEARNER.into()),
+            _ => Err(unavailable(&answer)),
+        }
+    }
+
+    /// The members that the first of these URLs lists that answers.
+    ///
+    /// # Errors
+    /// None answers. If one does that runs stock etcd, the code is `FailedPrecondition`.
+    pub async fn members(&self, urls: &[String]) -> Result<MemberList, Status> {
+        match self.members_and_program(urls).await? {
+            (_, Program::Stock(_)) => Err(Status::failed_precondition("it runs stock etcd")),
+            (list, _) => Ok(list),
+        }
+    }
+
+    /// Returns the members that the first of these URLs lists that answers, and its program.
+    ///
+    /// # Errors
+    /// None answers.
+    #[doc(hidden)]
+    pub async fn members_and_program(
+        &self,
+        urls: &[String],
+    ) -> Result<(MemberList, Program), Status> {
+        // A member that joins asks only once, so a slow name server must not use up the timeout.
+        join_all(urls.iter().map(|url| resolve_ahead(url))).await;
+        let answer = self.get(urls, "/members").await?;
+        let program = Program::from(self.version(urls).await?);
+        let members = members::decode(&answer.body).map_err(|why| malformed(&why))?;
+        let cluster = text(&answer.headers, &CLUSTER).and_then(member_id);
+        let cluster = cluster.ok_or_else(|| malformed(&"the cluster has no id"))?;
+        let applied = text(&answer.headers, &APPLIED).and_then(|index| index.parse().ok());
+        let applied = LogIndex(applied.unwrap_or_default());
+        Ok((MemberList { cluster: ClusterId(cluster.0), members, applied }, program))
+    }
+
+    /// The versions that the first of these URLs tells that answers.
+    ///
+    /// # Errors
+    /// None answers.
+    pub async fn version(&self, urls: &[String]) -> Result<Versions, Status> {
+        let answer = self.get(urls, "/version").await?;
+        serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))
+    }
+
+    /// Reads a route of the program that runs a member; `None` if it has no such route.
+    ///
+    /// # Errors
+    /// The member does not answer, or refuses.
+    pub async fn page(&self, of: MemberId, path: &str) -> Result<Option<Bytes>, Status> {
+        let (urls, path, head) = (self.urls(of)?, path.to_owned(), || request(Method::GET));
+        let answer = self.ask(urls, path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        match answer.status {
+            StatusCode::OK => Ok(Some(answer.body)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(unavailable(&answer)),
+        }
+    }
+
+    /// The checksum, at a revision, of the store of the member with these URLs. It refuses if
+    /// it is of another cluster, which may have the address of a former member.
+    ///
+    /// # Errors
+    /// The member does not answer, refuses, has not come so far, or has compacted the revision.
+    pub async fn hash_kv(
+        &self,
+        cluster: ClusterId,
+        urls: &[String],
+        revision: i64,
+    ) -> Result<pb::HashKvResponse, Status> {
+        let body = serde_json::to_vec(&HashRequest { revision }).map_err(|why| malformed(&why))?;
+        let head =
+            move || request(Method::GET).header(CONTENT_TYPE, JSON).header(CLUSTER, hex(cluster.0));
+        let path = "/members/hashkv".to_owned();
+        let answer = self.ask(urls.to_vec(), path, head, body.into(), HASH_TIMEOUT).await?;
+        let said = answer.text();
+        let is = |refusal: refusals::Refusal| {
+            said.contains(refusal.text().trim_start_matches("etcdserver: "))
+        };
+        match answer.status {
+            StatusCode::OK => {}
+            StatusCode::BAD_REQUEST if is(refusals::COMPACTED) => {
+                return Err(refusals::COMPACTED.into());
+            }
+            StatusCode::BAD_REQUEST if is(refusals::FUTURE_REVISION) => {
+                return Err(refusals::FUTURE_REVISION.into());
+            }
+            _ => return Err(unavailable(&answer)),
+        }
+        let hash: Hash = serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))?;
+        Ok(pb::HashKvResponse {
+            header: Some(pb::ResponseHeader {
+                revision: hash.header.revision,
+                ..pb::ResponseHeader::default()
+            }),
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.hash_revision,
+        })
+    }
+
+    /// Makes a call for a client when it has its turn. A task waits for the turn and holds it: the
+    /// caller is not polled while its client reads no answers.
+    async fn post(
+        &self,
+        to: MemberId,
+        path: &str,
+        body: Vec<u8>,
+        turns: &'static Semaphore,
+    ) -> Result<Answer, Status> {
+        let head = || request(Method::POST).header(CONTENT_TYPE, PROTOBUF);
+        let (transport, path) = (self.clone(), path.to_owned());
+        let calling = AbortOnDropHandle::new(tokio::spawn(async move {
+            let _turn = turns.acquire().await.expect("the semaphore is never closed");
+            transport.ask(transport.urls(to)?, path, head, body.into(), CALL_TIMEOUT).await
+        }));
+        calling.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
+    }
+
+    pub(super) async fn get(&self, urls: &[String], path: &str) -> Result<Answer, Status> {
+        let head = || request(Method::GET);
+        let answer =
+            self.ask(urls.to_vec(), path.to_owned(), head, Bytes::new(), CALL_TIMEOUT).await?;
+        if answer.status == StatusCode::OK { Ok(answer) } else { Err(unavailable(&answer)) }
+    }
+
+    /// Sends a request to one URL after the other until one answers.
+    async fn ask(
+        &self,
+        urls: Vec<String>,
+        path: String,
+        head: impl Fn() -> Builder + Send + 'static,
+        body: Bytes,
+        patience: Duration,
+    ) -> Result<Answer, Status> {
+        let client = self.client();
+        // The caller's thread may end before the connection, which others use again.
+        let asking = AbortOnDropHandle::new(self.runtime().spawn(async move {
+            let mut failures = Vec::new();
+            for url in urls {
+                let body = Body::from(body.clone());
+                match client.ask_long(&url, &path, head(), body, patience).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(why) => failures.push(format!("{url}{path}: {why}")),
+                }
+            }
+            Err(Status::unavailable(format!("no member answers: {}", failures.join("; "))))
+        }));
+        asking.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
+    }
+}
+
+/// Resolves the host of a URL, so that the next connection need not wait for the name server. That
+/// connection reports a failure.
+async fn resolve_ahead(url: &str) {
+    if let Some((host, port)) = page(url, "/").ok().as_ref().and_then(host_and_port) {
+        resolver::SYSTEM.resolve(&host, port).await.ok();
+    }
+}
+
+fn decode<M: Message + Default>(answer: &Answer) -> Result<M, Status> {
+    M::decode(answer.body.clone()).map_err(|why| malformed(&why))
+}
+
+fn malformed(why: &dyn std::fmt::Display) -> Status {
+    Status::internal(format!("invalid response from a member: {why}"))
+}
+
+fn unavailable(answer: &Answer) -> Status {
+    let Answer { status, .. } = answer;
+    Status::unavailable(format!("a member refuses: {}: {}", status.as_u16(), answer.text()))
+}

@@ -1,0 +1,322 @@
+//! The form of messages on the two streams between members. It is etcd's.
+//!
+//! ```text
+//! message stream   length · message
+//! append stream    0                                                    a heartbeat
+//!                  1 · count · { length · entry } for each · commit     an append
+//!                  2 · length · message                                 any message
+//! ```
+//!
+//! The first number on the append stream is one byte, all others are eight bytes, the
+//! highest first. Form 1 is for an append that begins where the last one on the same stream
+//! ended, in the same term: both sides know the rest of its fields.
+
+use std::io;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use super::input::Input;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::peer::{Entry, Message, MessageType};
+
+/// The largest message; etcd's number. Memory is taken as its bytes arrive.
+const MESSAGE_BYTES_MAX: u64 = 512 << 20;
+
+/// What an entry takes in memory beside its bytes, at least.
+pub(super) const ENTRY_BYTES: u64 = 128;
+
+const HEARTBEAT: u8 = 0;
+const ENTRIES: u8 = 1;
+const MESSAGE: u8 = 2;
+
+/// A stream of messages from one member to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Channel {
+    /// For small messages: heartbeats, votes, acknowledgements.
+    Messages,
+    /// For large ones: appends and proposals. The others never wait behind them.
+    Appends,
+}
+
+impl Channel {
+    /// Its name in the path of a stream.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Channel::Messages => "message",
+            Channel::Appends => "msgapp",
+        }
+    }
+}
+
+/// Where an append on the append stream begins, if it follows the last one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Place {
+    term: u64,
+    index: u64,
+}
+
+impl Place {
+    fn behind(message: &Message) -> Place {
+        let index = message.entries.last().map_or(message.index, |entry| entry.index);
+        Place { term: message.term, index }
+    }
+
+    /// Whether an append begins here. Only appends: a proposal has no term and no index.
+    fn precedes(self, message: &Message) -> bool {
+        message.r#type() == MessageType::MsgAppend
+            && message.log_term == message.term
+            && self == Place { term: message.log_term, index: message.index }
+    }
+}
+
+/// Whether a message only says that the connection works. raft's have a sender.
+fn is_heartbeat(message: &Message) -> bool {
+    message.r#type() == MessageType::MsgHeartbeat && message.from == 0 && message.to == 0
+}
+
+/// Writes messages for one connection.
+pub(super) struct Encoder {
+    channel: Channel,
+    last: Place,
+}
+
+impl Encoder {
+    /// For a new connection.
+    pub(super) fn new(channel: Channel) -> Encoder {
+        Encoder { channel, last: Place::default() }
+    }
+
+    /// Writes a sign of life.
+    pub(super) fn write_heartbeat(&self, out: &mut BytesMut) {
+        match self.channel {
+            Channel::Messages => {
+                let heartbeat = MessageType::MsgHeartbeat as i32;
+                put(&Message { r#type: heartbeat, ..Message::default() }, out);
+            }
+            Channel::Appends => out.put_u8(HEARTBEAT),
+        }
+    }
+
+    /// Writes a message.
+    pub(super) fn write(&mut self, message: &Message, out: &mut BytesMut) {
+        if self.channel == Channel::Messages {
+            return put(message, out);
+        }
+        if self.last.precedes(message) {
+            out.put_u8(ENTRIES);
+            out.put_u64(message.entries.len() as u64);
+            message.entries.iter().for_each(|entry| put(entry, out));
+            out.put_u64(message.commit);
+        } else {
+            out.put_u8(MESSAGE);
+            put(message, out);
+        }
+        self.last = Place::behind(message);
+    }
+}
+
+/// Writes a message behind its length.
+pub(super) fn put(message: &impl prost::Message, out: &mut BytesMut) {
+    let length = message.encoded_len();
+    out.reserve(size_of::<u64>() + length);
+    out.put_u64(length as u64);
+    message.encode(out).expect("a buffer in memory grows");
+}
+
+/// Reads the messages of one connection.
+pub(super) struct Decoder {
+    channel: Channel,
+    input: Input,
+    from: MemberId,
+    to: MemberId,
+    last: Place,
+}
+
+impl Decoder {
+    /// For a new connection from one member to another.
+    pub(super) fn new(channel: Channel, input: Input, from: MemberId, to: MemberId) -> Decoder {
+        Decoder { channel, input, from, to, last: Place::default() }
+    }
+
+    /// The next message, and how many bytes it took.
+    ///
+    /// # Errors
+    /// The stream ends, is silent, or makes no sense.
+    pub(super) async fn next(&mut self) -> io::Result<(Message, usize)> {
+        loop {
+            let kind = match self.channel {
+                Channel::Messages => MESSAGE,
+                Channel::Appends => self.input.take(1).await?[0],
+            };
+            let (message, bytes) = match kind {
+                HEARTBEAT => continue,
+                ENTRIES => self.entries().await?,
+                MESSAGE => take_message(&mut self.input, MESSAGE_BYTES_MAX).await?,
+                _ => return Err(malformed(format!("unknown message type: {kind}"))),
+            };
+            self.last = Place::behind(&message);
+            if !is_heartbeat(&message) {
+                return Ok((message, bytes));
+            }
+        }
+    }
+
+    /// An append that follows the last one.
+    async fn entries(&mut self) -> io::Result<(Message, usize)> {
+        let count = self.input.take_number().await?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for _ in 0..count {
+            let left = MESSAGE_BYTES_MAX.checked_sub(bytes);
+            let left = left.ok_or_else(|| malformed(format!("an append of {count} entries")))?;
+            let (entry, length) = take_message::<Entry>(&mut self.input, left).await?;
+            bytes += ENTRY_BYTES + length as u64;
+            entries.push(entry);
+        }
+        let Place { term, index } = self.last;
+        let message = Message {
+            r#type: MessageType::MsgAppend as i32,
+            from: self.from.0,
+            to: self.to.0,
+            term,
+            log_term: term,
+            index,
+            entries,
+            commit: self.input.take_number().await?,
+            ..Message::default()
+        };
+        Ok((message, usize::try_from(bytes).unwrap_or(usize::MAX)))
+    }
+}
+
+/// Reads a message behind its length, and returns both.
+///
+/// # Errors
+/// It is larger than `bytes_max`, or no such message.
+pub(super) async fn take_message<M: prost::Message + Default>(
+    input: &mut Input,
+    bytes_max: u64,
+) -> io::Result<(M, usize)> {
+    let length = input.take_number().await?;
+    let size = usize::try_from(length).ok().filter(|_| length <= bytes_max);
+    let size = size.ok_or_else(|| malformed(format!("a message of {length} bytes")))?;
+    let bytes: Bytes = input.take(size).await?;
+    let message = M::decode(bytes).map_err(|why| malformed(why.to_string()))?;
+    Ok((message, size))
+}
+
+fn malformed(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::time::Duration;
+
+    use axum::body::Body;
+    use futures::stream;
+
+    use super::*;
+
+    const FROM: MemberId = MemberId(2);
+    const TO: MemberId = MemberId(1);
+
+    fn append(term: u64, log_term: u64, index: u64, entries: &[&'static [u8]]) -> Message {
+        let entry = |(index, data): (u64, &&'static [u8])| Entry {
+            term,
+            index,
+            data: Bytes::from_static(data),
+            ..Entry::default()
+        };
+        Message {
+            r#type: MessageType::MsgAppend as i32,
+            to: TO.0,
+            from: FROM.0,
+            term,
+            log_term,
+            index,
+            entries: (index + 1..).zip(entries).map(entry).collect(),
+            commit: index,
+            ..Message::default()
+        }
+    }
+
+    fn proposal() -> Message {
+        let entries = vec![Entry { data: Bytes::from_static(b"put"), ..Entry::default() }];
+        let kind = MessageType::MsgPropose as i32;
+        Message { r#type: kind, to: TO.0, from: FROM.0, entries, ..Message::default() }
+    }
+
+    /// Reads bytes that arrive in pieces of this size.
+    fn decoder(channel: Channel, bytes: &[u8], piece: usize) -> Decoder {
+        let pieces: Vec<_> = bytes.chunks(piece).map(Bytes::copy_from_slice).collect();
+        let body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
+        Decoder::new(channel, Input::new(body, Duration::from_secs(9)), FROM, TO)
+    }
+
+    async fn error(channel: Channel, bytes: &[u8]) -> io::ErrorKind {
+        decoder(channel, bytes, 1000).next().await.unwrap_err().kind()
+    }
+
+    #[tokio::test]
+    async fn messages_arrive_as_they_were_sent() {
+        let messages = [
+            proposal(),
+            append(3, 2, 7, &[b"a", b""]),
+            append(3, 3, 9, &[]),
+            append(3, 3, 9, &[b"b"]),
+            proposal(),
+            append(3, 3, 10, &[b"c"]),
+            append(4, 3, 11, &[b"d"]),
+        ];
+        for channel in [Channel::Messages, Channel::Appends] {
+            let (mut encoder, mut bytes) = (Encoder::new(channel), BytesMut::new());
+            for message in &messages {
+                encoder.write_heartbeat(&mut bytes);
+                encoder.write(message, &mut bytes);
+            }
+            for piece in [1, 7, 100_000] {
+                let mut decoder = decoder(channel, &bytes, piece);
+                for message in &messages {
+                    assert_eq!(decoder.next().await.unwrap().0, *message);
+                }
+                let end = decoder.next().await.unwrap_err();
+                assert_eq!(end.kind(), io::ErrorKind::UnexpectedEof);
+            }
+        }
+    }
+
+    /// The bytes are those that etcd's own encoder writes for these messages.
+    #[test]
+    fn the_form_on_the_append_stream_is_that_of_etcd() {
+        let mut encoder = Encoder::new(Channel::Appends);
+        let mut write = |message: &Message| {
+            let mut bytes = BytesMut::new();
+            encoder.write(message, &mut bytes);
+            bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        };
+        let first = write(&append(3, 2, 7, &[b"a"]));
+        assert_eq!(first, "0200000000000000170803100118022003280230073a07100318082201614007");
+        let next = write(&append(3, 3, 8, &[b"b"]));
+        let entry = "000000000000000710031809220162";
+        assert_eq!(next, format!("010000000000000001{entry}0000000000000008"));
+    }
+
+    #[tokio::test]
+    async fn nonsense_is_refused_before_it_takes_memory() {
+        let long = u64::MAX.to_be_bytes();
+        assert_eq!(error(Channel::Messages, &long).await, io::ErrorKind::InvalidData);
+        assert_eq!(
+            error(Channel::Messages, &[&[0; 7][..], &[1, 7]].concat()).await,
+            io::ErrorKind::InvalidData
+        );
+        assert_eq!(error(Channel::Appends, &[3]).await, io::ErrorKind::InvalidData);
+        assert_eq!(
+            error(Channel::Appends, &[&[2], &long[..]].concat()).await,
+            io::ErrorKind::InvalidData
+        );
+        // As many entries as there are numbers, without a byte in any.
+        let entries = [&[1], &long[..], &[0; 4000][..]].concat();
+        assert_eq!(error(Channel::Appends, &entries).await, io::ErrorKind::UnexpectedEof);
+    }
+}

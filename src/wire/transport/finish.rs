@@ -1,0 +1,265 @@
+//! Finishes a migration from etcd. The leader does three things:
+//!
+//! 1. It checks that all members run kat, and that their stores are equal.
+//! 2. It has each member record that it may not go back to etcd.
+//! 3. It proposes the first entry of kat, which ends the compatible phase.
+//!
+//! So no member can be stock etcd when that entry reaches it. After a failure at any step the
+//! call can be repeated. A record of step 2 is never taken back, because the entry of another
+//! attempt may still commit; so a failure lists the members that have one.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use futures::future::join_all;
+use http::StatusCode;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+
+use super::local::Local;
+use super::refused::Refused;
+use super::stock::Program;
+use super::transport::Transport;
+use crate::net::blocking::run_blocking;
+use crate::net::client::Answer;
+use crate::net::respond::JSON;
+use crate::net::version::Version;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+
+/// The route on which the leader finishes the migration for another member.
+pub(super) const FINISH: &str = "/kat/migration/finish";
+/// The route on which a member closes its way back.
+pub(super) const CLOSE: &str = "/kat/migration/close";
+/// The route on which a member reports whether its way back is open.
+pub(super) const WAY_BACK: &str = "/kat/migration/way-back";
+
+/// The time for all steps, in which each member reads its whole store.
+const FINISH_WITHIN: Duration = Duration::from_secs(180);
+/// The time for a member to write one row.
+const CLOSE_WITHIN: Duration = Duration::from_secs(10);
+/// The time for a member that lags to reach the revision that is compared, and for this one to
+/// apply the last entry.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+/// The time for a member to report on its way back.
+const REPORT_WITHIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+impl Transport {
+    /// Has the leader finish the migration, and returns when this member has applied that.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` if a member prevents it, and `Unavailable` if the call may succeed
+    /// when it is repeated.
+    pub(crate) async fn finish_migration(&self) -> Result<(), Status> {
+        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        let Err(why) = self.finish_through_leader(&local).await else { return Ok(()) };
+        let ways_back = self.ways_back(&local).await;
+        Err(Status::new(why.code(), format!("{}. {ways_back}", why.message())))
+    }
+
+    /// Describes which members can still go back to etcd.
+    async fn ways_back(&self, local: &Local) -> String {
+        let is_open = async |member: &Member| match MemberId(member.id) {
+            id if id == local.id() => Some(!local.replica.is_way_back_closed()),
+            id if self.runs_stock(id) => Some(true),
+            id => {
+                let answer = timeout(REPORT_WITHIN, self.post_own(id, WAY_BACK, REPORT_WITHIN));
+                answer.await.ok()?.ok()?.text().parse().ok()
+            }
+        };
+        let members = local.replica.reader().members();
+        let answers = join_all(members.iter().map(is_open)).await;
+        describe_ways_back(&members.iter().zip(answers).collect::<Vec<_>>())
+    }
+
+    async fn finish_through_leader(&self, local: &Local) -> Result<(), Status> {
+        let leader = local.replica.status().leader;
+        let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
+        // Before anything is sent to the leader, which may be stock etcd.
+        self.check_programs(local).await?;
+        match leader == local.id() {
+            true => self.finish_as_leader(local).await?,
+            false => self.call(leader, FINISH, FINISH_WITHIN).await?,
+        }
+        let deadline = Instant::now() + CATCH_UP_WITHIN;
+        while local.replica.reader().is_compatible() && Instant::now() < deadline {
+            sleep(RETRY_AFTER).await;
+        }
+        Ok(())
+    }
+
+    async fn finish_as_leader(&self, local: &Local) -> Result<(), Status> {
+        let replica = &local.replica;
+        let later = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
+        replica.linearize().await.map_err(|why| later(&why))?;
+        if !replica.reader().is_compatible() {
+            return Ok(());
+        }
+        let members = replica.reader().membership();
+        let others = self.check_programs(local).await?;
+        self.compare_stores(local, &others).await?;
+        self.compare_states(&others).await?;
+        // One at a time, so that a failure leaves most members their way back.
+        for member in &others {
+            self.call(MemberId(member.id), CLOSE, CLOSE_WITHIN).await?;
+        }
+        close(local).await?;
+        let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
+        finished.map(drop).map_err(|why| later(&why))
+    }
+
+    /// Checks that all other members run kat, and returns them.
+    async fn check_programs(&self, local: &Local) -> Result<Vec<Member>, Status> {
+        let mut others = local.replica.reader().members();
+        others.retain(|member| member.id != local.id().0);
+        let answers = join_all(others.iter().map(|member| self.version(&member.peer_ur_ls))).await;
+        for (member, answer) in others.iter().zip(answers) {
+            match answer.map(Program::from) {
+                Ok(Program::Stock(version)) => {
+                    return Err(prevents(member, &format!("runs stock etcd {version}")));
+                }
+                Ok(Program::Compatible | Program::Finished) => {}
+                Err(why) => return Err(silent(member, &why)),
+            }
+        }
+        Ok(others)
+    }
+
+    async fn compare_stores(&self, local: &Local, others: &[Member]) -> Result<(), Status> {
+        let (cluster, reader) = (local.replica.identity().cluster, local.replica.reader().clone());
+        let own = run_blocking(move || reader.hash_kv(0)).await?;
+        let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
+        let deadline = Instant::now() + CATCH_UP_WITHIN;
+        let compare = async |member: &Member| loop {
+            let why = match self.hash_kv(cluster, &member.peer_ur_ls, own.revision).await {
+                Ok(theirs) if theirs.compact_revision != own.compact_revision => {
+                    Status::unavailable("a compaction ran meanwhile")
+                }
+                Ok(theirs) if theirs.hash == own.hash => return Ok(()),
+                Ok(_) => {
+                    let revision = own.revision;
+                    return Err(prevents(
+                        member,
+                        &format!("has other keys at revision {revision}"),
+                    ));
+                }
+                Err(why) => why,
+            };
+            if Instant::now() >= deadline {
+                let (id, why) = (MemberId(member.id), why.message());
+                return Err(Status::unavailable(format!("cannot compare with member {id}: {why}")));
+            }
+            sleep(RETRY_AFTER).await;
+        };
+        join_all(others.iter().map(compare)).await.into_iter().collect::<Result<(), Status>>()?;
+        local.metrics.migration.equal_revision.set(own.revision);
+        Ok(())
+    }
+
+    /// Compares what HashKV omits.
+    async fn compare_states(&self, others: &[Member]) -> Result<(), Status> {
+        let answers = join_all(others.iter().map(|member| self.compare_state(member))).await;
+        for (member, answer) in others.iter().zip(answers) {
+            let difference = answer.map_err(|why| {
+                let (id, why) = (MemberId(member.id), why.message());
+                Status::unavailable(format!("cannot compare with member {id}: {why}"))
+            })?;
+            if let Some(difference) = difference {
+                return Err(prevents(member, &format!("differs from the leader in {difference}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls [`FINISH`] or [`CLOSE`] of a member.
+    async fn call(&self, to: MemberId, path: &'static str, limit: Duration) -> Result<(), Status> {
+        let answer = self.post_own(to, path, limit).await?;
+        match answer.status {
+            StatusCode::NO_CONTENT => Ok(()),
+            StatusCode::UNPROCESSABLE_ENTITY => Err(Status::failed_precondition(answer.text())),
+            _ => Err(Status::unavailable(format!("member {to}: {}", answer.text()))),
+        }
+    }
+
+    /// Calls a route that only kat serves, and only to members.
+    pub(super) async fn post_own(
+        &self,
+        to: MemberId,
+        path: &'static str,
+        limit: Duration,
+    ) -> Result<Answer, Status> {
+        let failed = |why: &dyn std::fmt::Display| {
+            Status::unavailable(format!("member {to} does not answer: {why}"))
+        };
+        let local = self.attached().map_err(|Refused(_, why)| failed(&why))?;
+        let url = self.urls(to)?.into_iter().next().unwrap_or_default();
+        let asking = self.runtime().spawn(async move {
+            local.client.ask_long(&url, path, local.post(JSON), Body::empty(), limit).await
+        });
+        let answer = AbortOnDropHandle::new(asking).await.map_err(|why| failed(&why))?;
+        answer.map_err(|why| failed(&why))
+    }
+}
+
+/// Lists members by whether their way back is open; `None` for one that has not answered.
+fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
+    let group = |(title, is_open): (&str, Option<bool>)| {
+        let those = members.iter().filter(|(_, answer)| *answer == is_open);
+        let names: Vec<_> =
+            those.map(|(it, _)| format!("{} ({})", MemberId(it.id), it.name)).collect();
+        (!names.is_empty()).then(|| format!("{title}: {}.", names.join(", ")))
+    };
+    let groups = [
+        ("Can still go back to etcd", Some(true)),
+        ("Can no longer go back", Some(false)),
+        ("No answer on the way back", None),
+    ];
+    groups.into_iter().filter_map(group).collect::<Vec<_>>().join(" ")
+}
+
+/// Serves [`FINISH`].
+pub(super) async fn serve_finish(
+    State(transport): State<Transport>,
+) -> Result<StatusCode, Refused> {
+    let local = transport.attached()?;
+    respond(match local.replica.status().is_leader {
+        true => transport.finish_as_leader(&local).await,
+        false => Err(Status::unavailable("leader changed")),
+    })
+}
+
+/// Serves [`CLOSE`].
+pub(super) async fn serve_close(State(transport): State<Transport>) -> Result<StatusCode, Refused> {
+    respond(close(&*transport.attached()?).await)
+}
+
+/// Serves [`WAY_BACK`].
+pub(super) async fn serve_way_back(State(transport): State<Transport>) -> Result<String, Refused> {
+    Ok((!transport.attached()?.replica.is_way_back_closed()).to_string())
+}
+
+async fn close(local: &Local) -> Result<(), Status> {
+    let replica = local.replica.clone();
+    let closed = run_blocking(move || replica.close_way_back()).await?;
+    closed.map_err(|why| Status::unavailable(why.to_string()))
+}
+
+fn respond(outcome: Result<(), Status>) -> Result<StatusCode, Refused> {
+    let Err(why) = outcome else { return Ok(StatusCode::NO_CONTENT) };
+    let status = match why.code() {
+        Code::FailedPrecondition => StatusCode::UNPROCESSABLE_ENTITY,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Err(Refused(status, why.message().to_owned().into()))
+}
+
+fn prevents(member: &Member, fact: &str) -> Status {
+    Status::failed_precondition(format!("member {} ({}) {fact}", MemberId(member.id), member.name))
+}
+
+fn silent(member: &Member, why: &Status) -> Status {
+    prevents(member, &format!("does not answer: {}", why.message()))
+}

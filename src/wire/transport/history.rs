@@ -1,0 +1,114 @@
+//! Keeps members apart that have the ids of one cluster, but not its history.
+//!
+//! Each request and response names the sender's [`History`]. Members with different histories
+//! exchange no raft messages. A member exits once so many voters differ from it that its own
+//! history cannot have a quorum. Only responses from the members' peer URLs count for that: a
+//! request may come from a stranger.
+//!
+//! A member that names no history is accepted: earlier releases did not record one.
+
+use std::collections::BTreeMap;
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use parking_lot::Mutex;
+
+use super::identity;
+use kat_core::replica::{History, Replica};
+use kat_proto::ids::MemberId;
+
+const HEADER: HeaderName = HeaderName::from_static("x-kat-history");
+
+/// The reason for refusing a member with another history.
+pub(crate) const OTHER_HISTORY: &str =
+    "the members have the same cluster ID, but not the same history";
+
+/// The members that answered with another history when they were last asked.
+#[derive(Default)]
+pub(crate) struct Differing(Mutex<BTreeMap<MemberId, History>>);
+
+/// Adds the history of this member to a request or a response.
+pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
+    if let Some(History { revision, checksum, run }) = replica.history() {
+        let value = HeaderValue::try_from(format!("{revision} {checksum:x} {run:x}"));
+        headers.insert(HEADER, value.expect("digits are legal"));
+    }
+}
+
+fn parse(headers: &HeaderMap) -> Option<History> {
+    let mut words = identity::text(headers, &HEADER)?.split(' ');
+    let mut next = |radix| u64::from_str_radix(words.next()?, radix).ok();
+    Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })
+}
+
+fn sender(headers: &HeaderMap) -> Option<MemberId> {
+    identity::text(headers, &identity::FROM).and_then(identity::member_id)
+}
+
+/// Checks a request from this cluster. A new member takes the history of its leader.
+pub(crate) async fn check_request(
+    replica: &Replica,
+    headers: &HeaderMap,
+) -> Result<(), &'static str> {
+    let Some(theirs) = parse(headers) else { return Ok(()) };
+    let is_news = match replica.history() {
+        Some(own) if own.conflicts_with(theirs) => return Err(OTHER_HISTORY),
+        Some(own) => own.run == 0 && theirs.run != 0,
+        None => replica.reader().members().is_empty(),
+    };
+    if is_news && sender(headers).is_some_and(|id| replica.status().leader == Some(id)) {
+        let replica = replica.clone();
+        tokio::task::spawn_blocking(move || replica.adopt_history(theirs)).await.ok();
+    }
+    Ok(())
+}
+
+impl Differing {
+    /// Checks a response from the peer URL of a member, and remembers the result.
+    pub(crate) fn check_response(
+        &self,
+        replica: &Replica,
+        member: MemberId,
+        headers: &HeaderMap,
+    ) -> Result<(), &'static str> {
+        let cluster = replica.identity().cluster.to_string();
+        let is_member = sender(headers) == Some(member)
+            && identity::text(headers, &identity::CLUSTER) == Some(&cluster);
+        let Some(own) = replica.history().filter(|_| is_member) else { return Ok(()) };
+        let Some(theirs) = parse(headers).filter(|theirs| own.conflicts_with(*theirs)) else {
+            self.0.lock().remove(&member);
+            return Ok(());
+        };
+        if self.0.lock().insert(member, theirs) != Some(theirs) {
+            let text = format!("member {member} began with {theirs}, and this one with {own}");
+            tracing::error!(event = "history_differs", "{text}: neither replicates the other");
+        }
+        Err(OTHER_HISTORY)
+    }
+
+    /// Describes the difference, if the voters that may share this member's history are no quorum.
+    pub(crate) fn outvote(&self, replica: &Replica) -> Option<String> {
+        let differing = self.0.lock().clone();
+        let (own, voters) = (replica.history()?, replica.reader().voters());
+        let others: Vec<_> = differing
+            .iter()
+            .filter(|(member, _)| voters.contains(member))
+            .map(|(member, theirs)| format!("member {member} with {theirs}"))
+            .collect();
+        let is_outvoted = !others.is_empty() && voters.len() - others.len() <= voters.len() / 2;
+        is_outvoted.then(|| format!("this member began with {own}; {}", others.join("; ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_header_names_no_history() {
+        let read = |text| parse(&HeaderMap::from_iter([(HEADER, HeaderValue::from_static(text))]));
+        assert_eq!(read("12 ff a"), Some(History { revision: 12, checksum: 255, run: 10 }));
+        for text in ["", "12", "12 ff", "-1 ff 0", "12  3", "x y z", "99999999999999999999 0 0"] {
+            assert_eq!(read(text), None, "{text}");
+        }
+    }
+}

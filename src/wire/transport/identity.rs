@@ -1,0 +1,192 @@
+//! The headers by which members know one another. They are etcd's.
+//!
+//! Every request says which cluster, member and version it comes from, and where that
+//! member can be reached. What only members of kat say to one another has headers that
+//! begin with `X-Kat-`, which others ignore.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::net::version::{ETCD_VERSION, KAT};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
+
+/// The id of the sender's cluster.
+pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+/// The id of the sender.
+pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
+/// The id of the member that a stream is for.
+pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
+/// The peer URLs of the sender, with commas between them.
+pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+/// The sender's version.
+pub(super) const VERSION: HeaderName = HeaderName::from_static("x-server-version");
+/// The oldest version that the sender works with.
+const OLDEST: HeaderName = HeaderName::from_static("x-min-cluster-version");
+
+/// The [`Process`] that sends.
+pub(super) const PROCESS: HeaderName = HeaderName::from_static("x-kat-process");
+
+/// The last entry of the log that a list of members includes.
+pub(super) const APPLIED: HeaderName = HeaderName::from_static("x-kat-applied");
+
+/// About how many bytes the snapshot in a request has. The exact size is known at its end.
+pub(super) const STORE_BYTES: HeaderName = HeaderName::from_static("x-kat-store-bytes");
+
+/// In a refusal: the sender's cluster, if that of the refusing member was made of it by
+/// `kat-agent recover`, without the sender.
+pub(super) const RECOVERED: HeaderName = HeaderName::from_static("x-kat-recovered-from");
+
+/// The oldest version that this one works with; etcd's.
+const OLDEST_VERSION: &str = "3.0.0";
+
+/// The version of this kat.
+pub(super) const KAT_VERSION: HeaderValue = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
+
+/// The reasons for refusing a request; other members compare the texts.
+pub(super) const OTHER_VERSION: &str = "incompatible version";
+pub(super) const OTHER_CLUSTER: &str = "cluster ID mismatch";
+pub(super) const OTHER_MEMBER: &str = "to field mismatch";
+
+/// Which process runs a member, and how far its log goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Process {
+    /// A random number, another one at each start.
+    pub(super) number: u64,
+    /// The term that it is in.
+    pub(super) term: Term,
+    /// The last entry of its log.
+    pub(super) last: LogIndex,
+}
+
+impl Process {
+    /// The process as a header.
+    pub(super) fn header(self) -> HeaderValue {
+        let Process { number, term, last } = self;
+        HeaderValue::try_from(format!("{number:x} {term} {last}")).expect("digits are legal")
+    }
+}
+
+/// The process that sends these headers, if it says so.
+pub(super) fn process(headers: &HeaderMap) -> Option<Process> {
+    let mut words = text(headers, &PROCESS)?.split(' ');
+    let number = u64::from_str_radix(words.next()?, 16).ok()?;
+    let mut next = || words.next()?.parse().ok();
+    Some(Process { number, term: Term(next()?), last: LogIndex(next()?) })
+}
+
+/// The same, if it runs this member.
+pub(super) fn process_of(headers: &HeaderMap, id: MemberId) -> Option<Process> {
+    let from = text(headers, &FROM).and_then(member_id);
+    process(headers).filter(|_| from == Some(id))
+}
+
+/// An id as a header.
+pub(super) fn hex(id: u64) -> HeaderValue {
+    HeaderValue::try_from(format!("{id:x}")).expect("digits are legal")
+}
+
+/// The headers of a request from a member.
+pub(super) fn headers(cluster: ClusterId, from: MemberId, peer_urls: &[String]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert(CLUSTER, hex(cluster.0));
+    headers.insert(FROM, hex(from.0));
+    headers.insert(VERSION, HeaderValue::from_static(ETCD_VERSION));
+    headers.insert(OLDEST, HeaderValue::from_static(OLDEST_VERSION));
+    headers.insert(KAT, KAT_VERSION);
+    if let Ok(urls) = HeaderValue::try_from(peer_urls.join(",")) {
+        headers.insert(PEER_URLS, urls);
+    }
+    headers
+}
+
+/// Checks that a request comes from a member of this cluster with a version that works
+/// with this one. Stock etcd logs these reasons.
+pub(super) fn check(headers: &HeaderMap, cluster: ClusterId) -> Result<(), &'static str> {
+    let version = |name: &HeaderName| text(headers, name).and_then(minor_version);
+    let (ours, oldest) = (minor_version(ETCD_VERSION), minor_version(OLDEST_VERSION));
+    let is_known = version(&VERSION).is_some_and(|theirs| Some(theirs) >= oldest)
+        && version(&OLDEST).is_some_and(|oldest| Some(oldest) <= ours);
+    if !is_known {
+        return Err(OTHER_VERSION);
+    }
+    if member_id(text(headers, &CLUSTER).unwrap_or_default()) != Some(MemberId(cluster.0)) {
+        return Err(OTHER_CLUSTER);
+    }
+    Ok(())
+}
+
+/// Tells whether a response comes from a member of another cluster.
+pub(super) fn names_other_cluster(headers: &HeaderMap, own: ClusterId) -> bool {
+    text(headers, &CLUSTER).and_then(member_id).is_some_and(|theirs| theirs.0 != own.0)
+}
+
+/// The sender of a request and its peer URLs.
+pub(super) fn sender(headers: &HeaderMap) -> Option<(MemberId, Vec<String>)> {
+    let from = member_id(text(headers, &FROM)?)?;
+    let urls = text(headers, &PEER_URLS)?.split(',').map(str::to_owned).collect();
+    Some((from, urls))
+}
+
+/// A header as text.
+pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+    headers.get(name).and_then(|value| value.to_str().ok())
+}
+
+/// Reads an id.
+pub(super) fn member_id(text: &str) -> Option<MemberId> {
+    u64::from_str_radix(text, 16).ok().filter(|id| *id != 0).map(MemberId)
+}
+
+/// The first two numbers of a version.
+fn minor_version(text: &str) -> Option<(u64, u64)> {
+    let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(name: HeaderName, value: &'static str) -> HeaderMap {
+        let mut headers = headers(ClusterId(0xca7), MemberId(1), &["http://a:1".to_owned()]);
+        headers.insert(name, HeaderValue::from_static(value));
+        headers
+    }
+
+    #[test]
+    fn members_of_other_clusters_and_old_versions_are_refused() {
+        let check = |name, value| check(&with(name, value), ClusterId(0xca7));
+        assert_eq!(check(FROM, "1"), Ok(()));
+        for version in ["3.0.0", "3.5.24", "3.9.1", "4.0.0-alpha.0"] {
+            assert_eq!(check(VERSION, version), Ok(()), "{version}");
+        }
+        for version in ["2.3.8", "", "3", "x.y.z", "-3.5.0"] {
+            assert_eq!(check(VERSION, version), Err(OTHER_VERSION), "{version}");
+        }
+        assert_eq!(check(OLDEST, "3.7.9"), Ok(()));
+        assert_eq!(check(OLDEST, "3.8.0"), Err(OTHER_VERSION));
+        for cluster in ["ca8", "", "0", "nonsense", "ca7ca7ca7ca7ca7ca7"] {
+            assert_eq!(check(CLUSTER, cluster), Err(OTHER_CLUSTER), "{cluster}");
+        }
+    }
+
+    #[test]
+    fn a_process_is_read_as_it_was_written() {
+        let process = Process { number: u64::MAX, term: Term(7), last: LogIndex(u64::MAX) };
+        let mut headers = with(FROM, "a");
+        headers.insert(PROCESS, process.header());
+        assert_eq!(process_of(&headers, MemberId(10)), Some(process));
+        assert_eq!(process_of(&headers, MemberId(11)), None);
+        for nonsense in ["", "1", "1 2", "1 2 -3", "x 2 3"] {
+            assert_eq!(super::process(&with(PROCESS, nonsense)), None, "{nonsense}");
+        }
+    }
+
+    #[test]
+    fn the_sender_says_where_it_can_be_reached() {
+        let found = sender(&with(PEER_URLS, "http://a:1,https://b:2"));
+        let urls = ["http://a:1", "https://b:2"].map(str::to_owned).to_vec();
+        assert_eq!(found, Some((MemberId(1), urls)));
+        assert_eq!(sender(&with(FROM, "0")), None);
+        assert_eq!(sender(&HeaderMap::new()), None);
+    }
+}

@@ -1,0 +1,150 @@
+//! Receives the messages of another member: this member opens both streams, and opens them
+//! again when they end, or when its certificates have changed.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use http::{Method, Response, StatusCode};
+
+use super::activity::Activity;
+use super::codec::{Channel, Decoder};
+use super::identity;
+use super::input::Input;
+use super::known::{Exclusion, Known, runs_kat};
+use super::local::Local;
+use super::outgoing::SILENCE_MAX;
+use super::refused::UNKNOWN_SENDER;
+use super::stock;
+use super::urls::Urls;
+use kat_proto::ids::MemberId;
+
+/// The pause before a stream is opened again; etcd's number.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The largest text of a refusal.
+const REFUSAL_BYTES_MAX: usize = 4 << 10;
+
+/// The member that sends, and how it is reached.
+#[derive(Clone)]
+pub(super) struct Sender {
+    pub(super) id: MemberId,
+    pub(super) urls: Arc<Urls>,
+    pub(super) activity: Arc<Activity>,
+    pub(super) known: Arc<Known>,
+}
+
+/// Receives the messages of a channel for ever.
+pub(super) async fn receive(local: Arc<Local>, sender: Sender, channel: Channel) {
+    let mut has_worked = false;
+    loop {
+        let began = Instant::now();
+        let ended = receive_once(&local, &sender, channel, &mut has_worked).await;
+        if let Err(why) = ended {
+            if why.kind() == io::ErrorKind::ConnectionRefused && std::mem::take(&mut has_worked) {
+                local.replica.gone(sender.id);
+            }
+            if why.kind() != io::ErrorKind::UnexpectedEof {
+                sender.activity.failed(&why.to_string());
+            }
+        }
+        // After a stream that has worked, the next attempt is made at once: if the member's
+        // process has ended, the system that it ran on refuses the connection.
+        if began.elapsed() < RETRY_AFTER {
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+}
+
+async fn receive_once(
+    local: &Local,
+    sender: &Sender,
+    channel: Channel,
+    has_worked: &mut bool,
+) -> io::Result<()> {
+    let Some(url) = sender.urls.used() else {
+        return Err(io::Error::other("the member has no peer URLs"));
+    };
+    let mut is_replaced = local.client.is_replaced();
+    let mut body = open(local, sender, &url, channel).await.inspect_err(|_why| {
+        sender.urls.failed(&url);
+    })?;
+    sender.activity.connected();
+    sender.activity.log_stream("reader", channel);
+    *has_worked = true;
+    loop {
+        let mut reading = pin!(read(local, sender, channel, body));
+        tokio::select! {
+            ended = &mut reading => return ended,
+            () = async { drop(is_replaced.wait_for(|it| *it).await) } => {}
+        }
+        // The sender ends the old stream when the new one opens, after the messages that it has
+        // written there.
+        let next = local.client.is_replaced();
+        let rest = tokio::time::timeout(SILENCE_MAX, reading);
+        let (opened, _ended) = tokio::join!(open(local, sender, &url, channel), rest);
+        (body, is_replaced) = (opened?, next);
+    }
+}
+
+/// Passes the messages of a stream on, until it ends.
+async fn read(local: &Local, sender: &Sender, channel: Channel, body: Body) -> io::Result<()> {
+    let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
+    let input = Input::new(body, SILENCE_MAX);
+    let mut messages = Decoder::new(channel, input, sender.id, local.id());
+    loop {
+        let (message, bytes) = messages.next().await?;
+        received.inc_by(bytes as u64);
+        sender.known.heard(&message);
+        if let Err(why) = local.receive(message, bytes).await {
+            tracing::debug!("peer-id" = sender.id.to_string(), why, "dropped a message");
+        }
+    }
+}
+
+/// Opens a stream of messages for this member.
+async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::Result<Body> {
+    let path = format!("/raft/stream/{}/{}", channel.name(), local.id());
+    let request = local.request(Method::GET).header(identity::TO, identity::hex(from.id.0));
+    let has_served = local.has_served(from.id);
+    let response = local.client.send(url, &path, request, Body::empty(), SILENCE_MAX).await;
+    let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
+    let headers = response.headers();
+    let checked = if local.is_stock(headers) {
+        stock::check_headers(headers).inspect(|()| from.known.set_stock(stock::release(headers)))
+    } else if runs_kat(&local.client, headers, url).await {
+        let process = identity::process_of(headers, from.id);
+        let compared = local.differing.check_response(&local.replica, from.id, headers);
+        compared.and_then(|()| from.known.accept(process, has_served).map_err(Exclusion::reason))
+    } else {
+        return Err(io::Error::other(format!("{url} does not run kat")));
+    };
+    if identity::names_other_cluster(headers, local.replica.identity().cluster) {
+        from.activity.other_cluster();
+    }
+    checked.map_err(|why| io::Error::other(format!("{url}: {why}")))?;
+    if response.status() == StatusCode::OK {
+        return Ok(response.into_body());
+    }
+    let refusal = refusal(local, url, response).await;
+    Err(io::Error::other(format!("{url} refuses a stream: {refusal}")))
+}
+
+/// Why another member refuses a request of this one.
+async fn refusal(local: &Local, url: &str, response: Response<Body>) -> String {
+    let (head, body) = response.into_parts();
+    let text = tokio::time::timeout(SILENCE_MAX, axum::body::to_bytes(body, REFUSAL_BYTES_MAX));
+    let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text).trim_end().to_owned();
+    local.check_refusal(url, head.status, &head.headers, &text);
+    let cause = match text.as_str() {
+        UNKNOWN_SENDER => {
+            " (its list of members lacks this one; if that lasts, it cannot resolve or reach the \
+             peer URL of the raft leader: see its log)"
+        }
+        _ => "",
+    };
+    format!("{}: {text}{cause}", head.status.as_u16())
+}

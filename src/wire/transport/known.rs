@@ -1,0 +1,311 @@
+//! [`Known`]: what this member knows of another one, and how it detects a copy of that member.
+//!
+//! A data directory that was copied, or put back from a backup, has the id of its member, but
+//! not the votes and log entries that the member has promised to keep since. A raft leader that
+//! counts on it can lose writes that were acknowledged to clients. Two rules find it, whenever a
+//! member is run by another process than before:
+//!
+//! 1. While a process answers at the member's peer URL, that process is the member.
+//! 2. The process has what the member has promised to this one, and no empty log if the member
+//!    has served clients.
+//!
+//! A promise counts if it comes on a stream that this member has opened to the other one's peer
+//! URL. Members send on it whenever there is one, and post their messages until then. A stranger
+//! can post one in the name of a member, which would then be refused for what it never promised.
+//! So of posted messages only an acknowledgement counts that raft counts too, and that names the
+//! member's process.
+//!
+//! The original follows both rules after every restart, and after its copy has ended: it is
+//! never refused. A count of its starts would not do. The copy of a running member counts one
+//! more than the original, and so does a backup that was made while the member ran.
+//!
+//! These rules do not find a copy elsewhere that has all promises, and starts while the original is
+//! down. What it acknowledges counts, although the original does not have it.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{HeaderMap, Method};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::identity::{self, Process};
+use super::local::Local;
+use super::urls::Urls;
+use crate::net::client::{Client, request};
+use kat_core::replica::{GENESIS, Status};
+use kat_core::store::stock::Release;
+use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// How long the process at a peer URL may take to answer. Then there is none. The member whose
+/// request waits for it gives up after five seconds, and asks again.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// Why other members do not work with a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Exclusion {
+    /// The member was removed from the cluster.
+    Removed,
+    /// Another process runs the member.
+    Copied,
+    /// The data directory is an old one, or a new one.
+    Outdated,
+}
+
+impl Exclusion {
+    /// Why, as members tell one another.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Exclusion::Removed => super::local::REMOVED,
+            Exclusion::Copied => {
+                "another process runs the member, and answers at its peer URL: the refused one has \
+                 a copy of the data directory"
+            }
+            Exclusion::Outdated => {
+                "the data directory is not the last one of the member: it lacks votes or log \
+                 entries that the cluster counts on"
+            }
+        }
+    }
+
+    /// What the operator of a drop-in etcd has to do.
+    pub fn fix(self) -> &'static str {
+        match self {
+            Exclusion::Removed => {
+                "keep the data directory. If the cluster runs, add the member again, and start it \
+                 with a new directory; if this is the last copy of the data, start it with \
+                 --force-new-cluster"
+            }
+            Exclusion::Copied => {
+                "do not start the copy again; for one more member, add it to the cluster, and \
+                 start it with an empty data directory"
+            }
+            Exclusion::Outdated => {
+                "start the member with its last data directory; if that is lost and the others \
+                 have a quorum, remove the member from the cluster, add it again, and start it \
+                 with a new directory. To go back to a snapshot, stop and restore all members"
+            }
+        }
+    }
+
+    /// The one that a member has given as the reason of a refusal.
+    pub(super) fn parse(reason: &str) -> Option<Exclusion> {
+        [Exclusion::Copied, Exclusion::Outdated].into_iter().find(|why| why.reason() == reason)
+    }
+}
+
+/// What is known of a member.
+#[derive(Default)]
+pub(super) struct Known(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    is_kat: bool,
+    /// Whether stock etcd has answered at its peer URL, and kat has not since.
+    is_stock: bool,
+    /// The release with which stock etcd has last answered.
+    release: Option<Release>,
+    /// The number of the process that runs it.
+    process: Option<u64>,
+    /// The last place in the log up to which it has acknowledged entries, or the last term in
+    /// which it has voted. It told so after it had written that to disk.
+    promised: (Term, LogIndex),
+}
+
+impl Known {
+    /// Whether the member is known to run kat. Stock etcd must not get an entry of kat.
+    pub(super) fn is_kat(&self) -> bool {
+        self.0.lock().is_kat
+    }
+
+    /// Remembers that the member runs kat, which its requests showed before it was in the list.
+    pub(super) fn set_kat(&self) {
+        let mut state = self.0.lock();
+        (state.is_kat, state.is_stock) = (true, false);
+    }
+
+    /// Whether the member is known to run stock etcd.
+    pub(super) fn is_stock(&self) -> bool {
+        self.0.lock().is_stock
+    }
+
+    /// Remembers that stock etcd answers at the member's peer URL: it may have been swapped back.
+    pub(super) fn set_stock(&self, release: Option<Release>) {
+        let mut state = self.0.lock();
+        (state.is_kat, state.is_stock) = (false, true);
+        state.release = release;
+    }
+
+    /// The release of the member, if it is known to run stock etcd.
+    pub(super) fn stock_release(&self) -> Option<Release> {
+        let state = self.0.lock();
+        state.release.filter(|_| state.is_stock)
+    }
+
+    /// Remembers what the member promises with a message on a stream.
+    pub(super) fn heard(&self, message: &Message) {
+        let index = match message.r#type() {
+            MessageType::MsgAppendResponse if !message.reject => message.index,
+            MessageType::MsgRequestVoteResponse if !message.reject => 0,
+            _ => return,
+        };
+        let mut state = self.0.lock();
+        state.promised = state.promised.max((Term(message.term), LogIndex(index)));
+    }
+
+    /// Remembers what the member promises with a message that a process has posted. `own` is the
+    /// status of this member.
+    pub(super) fn heard_posted(&self, message: &Message, process: Process, own: &Status) {
+        let is_counted = message.r#type() == MessageType::MsgAppendResponse
+            && own.is_leader
+            && Term(message.term) == own.term
+            && LogIndex(message.index) <= own.last;
+        if is_counted && self.is(process) {
+            self.heard(message);
+        }
+    }
+
+    /// What the member has promised: a process that has less is not taken for it.
+    pub(super) fn promised(&self) -> (Term, LogIndex) {
+        self.0.lock().promised
+    }
+
+    fn is(&self, process: Process) -> bool {
+        self.0.lock().process == Some(process.number)
+    }
+
+    /// Takes a process for the member from now on. Versions of kat that do not name their
+    /// process are not checked. `has_served` tells whether the member had served clients when the
+    /// process said what its log has.
+    pub(super) fn accept(
+        &self,
+        process: Option<Process>,
+        has_served: bool,
+    ) -> Result<(), Exclusion> {
+        if let Some(process) = process.filter(|process| !self.is(*process)) {
+            // A restored log has one entry for each member, but no election has raised its term.
+            let is_empty = process.last <= GENESIS.0 || process.term <= GENESIS.1;
+            let is_behind = (process.term, process.last) < self.promised();
+            if is_behind || is_empty && has_served {
+                return Err(Exclusion::Outdated);
+            }
+            self.0.lock().process = Some(process.number);
+        }
+        self.set_kat();
+        Ok(())
+    }
+}
+
+/// Whether the member with these headers runs kat, and not stock etcd. During an upgrade from a
+/// version without such a header, the route `/version` at its peer URL says so.
+pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
+    if crate::net::version::is_kat(headers) {
+        return true;
+    }
+    let head = request(Method::GET);
+    let answer = client.ask(url, "/version", head, Body::empty(), ANSWER_WITHIN).await;
+    let versions = answer.ok().and_then(|it| serde_json::from_slice::<Value>(&it.body).ok());
+    versions.is_some_and(|versions| versions["katformat"].is_u64())
+}
+
+/// Checks that a request of a member comes from the process that runs it.
+pub(super) async fn admit(
+    local: &Local,
+    id: MemberId,
+    (known, urls): (&Known, &Urls),
+    process: Option<Process>,
+) -> Result<(), Exclusion> {
+    let new = process.filter(|process| !known.is(*process));
+    // A founder may begin to serve while this member waits for the answer below.
+    let has_served = new.is_some() && local.has_served(id);
+    if let Some(process) = new
+        && let Some(answering) = at_peer_url(local, id, urls).await
+        && answering.number != process.number
+    {
+        return Err(Exclusion::Copied);
+    }
+    known.accept(process, has_served)
+}
+
+/// The process that answers as a member at its peer URL, if there is one.
+async fn at_peer_url(local: &Local, id: MemberId, urls: &Urls) -> Option<Process> {
+    let (url, head) = (urls.used()?, request(Method::GET));
+    let answer = local.client.ask(&url, "/raft/probing", head, Body::empty(), ANSWER_WITHIN).await;
+    identity::process_of(&answer.ok()?.headers, id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn process(number: u64, term: u64, last: u64) -> Option<Process> {
+        Some(Process { number, term: Term(term), last: LogIndex(last) })
+    }
+
+    fn message(kind: MessageType, term: u64, index: u64, reject: bool) -> Message {
+        Message { r#type: kind.into(), term, index, reject, ..Message::default() }
+    }
+
+    #[test]
+    fn a_new_process_has_what_the_member_has_promised() {
+        use MessageType::{MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse};
+        let (known, outdated) = (Known::default(), Err(Exclusion::Outdated));
+        let accept = |process| known.accept(process, true);
+        assert_eq!(accept(process(1, 2, 10)), Ok(()));
+        known.heard(&message(MsgAppendResponse, 2, 20, false));
+        known.heard(&message(MsgAppendResponse, 2, 15, false));
+        assert_eq!(accept(process(1, 2, 10)), Ok(()), "a late request of the same process");
+        assert_eq!(accept(process(2, 2, 19)), outdated);
+        assert_eq!(accept(process(2, 2, 20)), Ok(()));
+        assert_eq!(accept(process(1, 2, 20)), Ok(()), "the first one goes on");
+        // No promises: a refusal, and the vote of an election that has not begun.
+        known.heard(&message(MsgAppendResponse, 2, 30, true));
+        known.heard(&message(MsgRequestPreVoteResponse, 3, 0, false));
+        assert_eq!(accept(process(3, 2, 20)), Ok(()));
+        known.heard(&message(MsgRequestVoteResponse, 3, 0, false));
+        assert_eq!(accept(process(4, 2, 90)), outdated, "it may vote a second time");
+        // A later raft leader has replaced entries.
+        assert_eq!(accept(process(4, 3, 12)), Ok(()));
+    }
+
+    #[test]
+    fn a_posted_message_is_no_promise_unless_the_raft_leader_counts_on_it() {
+        use MessageType::{MsgAppendResponse, MsgRequestVoteResponse};
+        let is_promise = |kind, (term, index), number, is_leader| {
+            let known = Known::default();
+            known.accept(process(1, 2, 10), true).unwrap();
+            let own = Status { term: Term(2), last: LogIndex(20), is_leader, ..Status::default() };
+            let sender = process(number, 2, 10).unwrap();
+            known.heard_posted(&message(kind, term, index, false), sender, &own);
+            known.promised() != Known::default().promised()
+        };
+        assert!(is_promise(MsgAppendResponse, (2, 20), 1, true));
+        assert!(!is_promise(MsgAppendResponse, (2, 20), 7, true), "another process");
+        assert!(!is_promise(MsgAppendResponse, (2, 20), 1, false), "this member does not lead");
+        assert!(!is_promise(MsgRequestVoteResponse, (2, 0), 1, true));
+        for place in [(2, 21), (1, 20), (3, 20)] {
+            assert!(!is_promise(MsgAppendResponse, place, 1, true), "{place:?}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_has_served_has_no_empty_log() {
+        let accept = |last, has_served| Known::default().accept(process(1, 9, last), has_served);
+        assert_eq!(accept(0, false), Ok(()));
+        assert_eq!(accept(1, true), Err(Exclusion::Outdated));
+        assert_eq!(accept(2, true), Ok(()));
+        let restored = Known::default().accept(process(1, 1, 3), true);
+        assert_eq!(restored, Err(Exclusion::Outdated));
+    }
+
+    #[test]
+    fn members_understand_why_they_are_refused() {
+        for why in [Exclusion::Copied, Exclusion::Outdated] {
+            assert_eq!(Exclusion::parse(why.reason()), Some(why));
+        }
+        assert_eq!(Exclusion::parse("another reason"), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! The routes `/leases` and `/leases/internal`: the raft leader keeps the clock of leases, and
+//! renews or reads them for the clients of other members.
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use http::StatusCode;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::raft_routes::read;
+use super::refused::Refused;
+use super::transport::Transport;
+use crate::net::blocking::run_blocking;
+use crate::net::respond::respond;
+use kat_core::replica::{Failure, Unavailable};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::LeaseId;
+
+/// The largest request; etcd's number.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// Lists of keys that are made at a time; further requests wait. A lease may have any number
+/// of keys.
+static LISTS: Semaphore = Semaphore::const_new(2);
+
+/// The type of requests and responses.
+pub(super) const PROTOBUF: &str = "application/protobuf";
+
+/// `leasepb.LeaseInternalRequest`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct InternalRequest {
+    #[prost(message, optional, tag = "1")]
+    pub(super) time_to_live: Option<pb::LeaseTimeToLiveRequest>,
+}
+
+/// `leasepb.LeaseInternalResponse`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct InternalResponse {
+    #[prost(message, optional, tag = "1")]
+    pub(super) time_to_live: Option<pb::LeaseTimeToLiveResponse>,
+}
+
+/// Renews a lease.
+pub(super) async fn renew(
+    State(transport): State<Transport>,
+    request: Request,
+) -> Result<Response, Refused> {
+    let replica = &transport.attached()?.replica;
+    let pb::LeaseKeepAliveRequest { id } = decode(request).await?;
+    let ttl = replica.keep_alive_for_other(LeaseId(id)).await;
+    let ttl = ttl.map_err(|failure| refused(&failure, StatusCode::BAD_REQUEST))?;
+    if ttl <= 0 {
+        return Err(not_found());
+    }
+    Ok(encode(&pb::LeaseKeepAliveResponse { header: None, id, ttl }))
+}
+
+/// Says how long a lease has left, and which keys it has. Only members of earlier versions ask
+/// for the keys.
+pub(super) async fn time_to_live(
+    State(transport): State<Transport>,
+    request: Request,
+) -> Result<Response, Refused> {
+    let replica = &transport.attached()?.replica;
+    let InternalRequest { time_to_live } = decode(request).await?;
+    let pb::LeaseTimeToLiveRequest { id, keys } = time_to_live.unwrap_or_default();
+    let remaining = replica.time_to_live(LeaseId(id)).await;
+    let remaining =
+        remaining.map_err(|failure| refused(&failure, StatusCode::INTERNAL_SERVER_ERROR))?;
+    let remaining = remaining.ok_or_else(not_found)?;
+    let mut response = pb::LeaseTimeToLiveResponse {
+        header: Some(pb::ResponseHeader::default()),
+        id,
+        ttl: i64::try_from(remaining.left.as_secs()).unwrap_or(i64::MAX),
+        granted_ttl: remaining.granted,
+        keys: Vec::new(),
+    };
+    if !keys {
+        return Ok(encode(&InternalResponse { time_to_live: Some(response) }));
+    }
+    // On another thread: this one also carries the messages of raft.
+    let _turn = LISTS.acquire().await;
+    let reader = replica.reader().clone();
+    let list = move || {
+        response.keys = reader.lease(LeaseId(id))?.keys;
+        Some(encode(&InternalResponse { time_to_live: Some(response) }))
+    };
+    let listed = run_blocking(list).await;
+    let failed =
+        |why: Status| Refused(StatusCode::INTERNAL_SERVER_ERROR, why.message().to_owned().into());
+    listed.map_err(failed)?.ok_or_else(not_found)
+}
+
+async fn decode<M: Message + Default>(request: Request) -> Result<M, Refused> {
+    let bytes = read(request.into_body(), REQUEST_BYTES_MAX).await?;
+    M::decode(bytes).map_err(|_why| Refused::bad("error unmarshalling request"))
+}
+
+fn encode(message: &impl Message) -> Response {
+    respond(StatusCode::OK, PROTOBUF, message.encode_to_vec())
+}
+
+fn not_found() -> Refused {
+    Refused::new(StatusCode::NOT_FOUND, "lease not found")
+}
+
+/// Other members try again, perhaps with another leader.
+fn refused(failure: &Failure, otherwise: StatusCode) -> Refused {
+    match failure {
+        Failure::Unavailable(Unavailable::TimedOut) => Refused::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "waiting for node to catch up its applied index has timed out",
+        ),
+        Failure::Unavailable(Unavailable::NoLeader | Unavailable::LeaderChanged) => {
+            Refused::new(otherwise, "not a primary lessor")
+        }
+        other => Refused(otherwise, other.to_string().into()),
+    }
+}

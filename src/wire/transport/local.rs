@@ -1,0 +1,188 @@
+//! [`Local`]: this member, as its connections to others use it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use http::request::Builder;
+use http::{HeaderMap, HeaderName, Method, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+
+use super::history::{self, Differing};
+use super::identity::{self, Process};
+use super::known::Exclusion;
+use super::metrics::Metrics;
+use super::refused::{FailureLog, RefusalLog};
+use super::snapshot::arrivals::Arrivals;
+use crate::net::client::{Client, request};
+use crate::net::version::is_kat;
+use kat_core::replica::{Replica, Status};
+use kat_proto::ids::MemberId;
+use kat_proto::kat::peer::Message;
+
+/// This member.
+pub(super) struct Local {
+    pub(super) replica: Replica,
+    /// The number of this process, which a copy of the member does not have.
+    pub(super) number: u64,
+    pub(super) client: Arc<Client>,
+    pub(super) metrics: Arc<Metrics>,
+    /// Set when another member says that this process must end.
+    pub(super) excluded: watch::Sender<Option<Exclusion>>,
+    /// Set once it was logged that the cluster was recovered without this member.
+    pub(super) is_recovery_logged: AtomicBool,
+    /// The URLs to which members were last found to have moved.
+    pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
+    /// Messages that were lost on their way to members which the list does not have yet.
+    pub(super) unanswered: FailureLog,
+    pub(super) refusals: RefusalLog,
+    /// The same for processes that must end. They ask only once or twice.
+    pub(super) exclusions: RefusalLog,
+    /// Members that began with other data than this one.
+    pub(super) differing: Differing,
+    /// Snapshots that arrive.
+    pub(super) arrivals: Arrivals,
+    /// Places for messages that come one by one.
+    pub(super) bodies: Semaphore,
+    /// A place for a checksum of the store.
+    pub(super) hashes: Semaphore,
+    /// Places for questions to unknown senders, whether they run kat.
+    pub(super) lookups: Semaphore,
+}
+
+/// Why a message is not taken; etcd's texts.
+pub(super) const FROM_REMOVED: &str = "cannot process message from removed member";
+const TO_OTHER: &str = "cannot process message to mismatch member";
+
+/// What other members say when this one was removed.
+pub(super) const REMOVED: &str = "removed member";
+
+impl Local {
+    /// The id of this member.
+    pub(super) fn id(&self) -> MemberId {
+        self.replica.identity().member
+    }
+
+    /// Tells whether the sender of these headers is stock etcd, in a cluster that may have it.
+    pub(super) fn is_stock(&self, headers: &HeaderMap) -> bool {
+        !is_kat(headers) && self.replica.reader().is_compatible()
+    }
+
+    /// This process, and its log as it is now.
+    pub(super) fn process(&self) -> Process {
+        let Status { term, last, .. } = self.replica.status();
+        Process { number: self.number, term, last }
+    }
+
+    /// Whether a member has served clients: it publishes their URLs once it does.
+    pub(super) fn has_served(&self, id: MemberId) -> bool {
+        let members = self.replica.reader().members();
+        members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
+    }
+
+    /// A request to another member, which says where it comes from.
+    pub(super) fn request(&self, method: Method) -> Builder {
+        let mut request = request(method);
+        if let Some(headers) = request.headers_mut() {
+            headers.extend(self.headers());
+        }
+        request
+    }
+
+    fn headers(&self) -> HeaderMap {
+        let identity = self.replica.identity();
+        let mut members = self.replica.reader().members().into_iter();
+        let own = members.find(|member| member.id == identity.member.0);
+        let urls = own.map(|own| own.peer_ur_ls).unwrap_or_default();
+        let mut headers = identity::headers(identity.cluster, identity.member, &urls);
+        headers.insert(identity::PROCESS, self.process().header());
+        history::announce(&self.replica, &mut headers);
+        headers
+    }
+
+    /// Checks that a message is for this member, and from one that was not removed.
+    pub(super) fn check(&self, message: &Message) -> Result<(), &'static str> {
+        if self.replica.reader().was_removed(MemberId(message.from)) {
+            return Err(FROM_REMOVED);
+        }
+        if message.to == self.id().0 { Ok(()) } else { Err(TO_OTHER) }
+    }
+
+    /// Hands a message of another member to raft, once there is room for it.
+    pub(super) async fn receive(&self, message: Message, bytes: usize) -> Result<(), &'static str> {
+        self.check(&message)?;
+        self.replica.receive(message, bytes).await;
+        Ok(())
+    }
+
+    /// Messages to a member were lost, or may have been.
+    pub(super) fn lost(&self, member: MemberId) {
+        self.metrics.sent_failures.with_label_values(&[member.to_string()]).inc();
+        self.replica.unreachable(member);
+    }
+
+    /// Looks whether another member says that this one was removed from the cluster, that this
+    /// process has no right to run it, or that the other one is a cluster of its own now.
+    pub(super) fn check_refusal(
+        &self,
+        url: &str,
+        status: StatusCode,
+        headers: &HeaderMap,
+        text: &str,
+    ) {
+        if !self.believes(url) {
+            return;
+        }
+        let names_ours = |header: &HeaderName| {
+            let cluster = identity::text(headers, header);
+            cluster == Some(&self.replica.identity().cluster.to_string())
+        };
+        let is_ours = names_ours(&identity::CLUSTER);
+        // This member goes on: the operator may have recovered the wrong node while the others
+        // have a quorum.
+        if names_ours(&identity::RECOVERED) && !self.is_recovery_logged.swap(true, Relaxed) {
+            let event = "recovered_without";
+            let hint = "if this cluster has lost its quorum, move the data directory away and join";
+            tracing::error!(event, hint, "a member was made a cluster of its own by recover");
+        }
+        let is_said = status == StatusCode::GONE && text == REMOVED
+            || status == StatusCode::FORBIDDEN && text.contains(FROM_REMOVED);
+        let why = match Exclusion::parse(text) {
+            Some(why) if status == StatusCode::CONFLICT => Some(why),
+            _ => is_said.then_some(Exclusion::Removed),
+        };
+        if let Some(why) = why.filter(|_| is_ours) {
+            self.exclude(why);
+        }
+    }
+
+    /// Whether the server at a URL may end this member: one in its list of members. An unknown
+    /// sender has named its URL itself, and may be a stranger. Only a new learner, which has no
+    /// list yet, has to believe it.
+    fn believes(&self, url: &str) -> bool {
+        let members = self.replica.reader().members();
+        let relocated = self.relocated.lock();
+        let moved = members.iter().filter_map(|it| relocated.get(&MemberId(it.id))).flatten();
+        let mut urls = members.iter().flat_map(|it| &it.peer_ur_ls).chain(moved);
+        members.is_empty() || urls.any(|one| one == url)
+    }
+
+    /// Ends this member. The first reason counts.
+    fn exclude(&self, why: Exclusion) {
+        let is_first = self.excluded.send_if_modified(|known| {
+            let is_first = known.is_none();
+            known.get_or_insert(why);
+            is_first
+        });
+        if is_first {
+            tracing::warn!(reason = why.reason(), "another member refuses this one");
+        }
+    }
+
+    /// Posts a message of raft or a snapshot.
+    pub(super) fn post(&self, content_type: &'static str) -> Builder {
+        self.request(Method::POST).header(http::header::CONTENT_TYPE, content_type)
+    }
+}

@@ -1,0 +1,203 @@
+//! [`Metrics`]: what this member counts of its connections to others, under etcd's names.
+
+use std::time::Instant;
+
+use prometheus::core::{Collector as _, MetricVec, MetricVecBuilder};
+use prometheus::proto::{LabelPair, MetricFamily};
+use prometheus::{
+    HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry, exponential_buckets,
+};
+
+use kat_core::replica::families::{counters, gauges, histograms};
+
+/// The counters. Their labels are ids of members.
+pub(crate) struct Metrics {
+    registry: Registry,
+    /// Bytes of messages sent.
+    pub(super) sent_bytes: IntCounterVec,
+    /// Bytes of messages received.
+    pub(super) received_bytes: IntCounterVec,
+    /// Messages and connections that were lost.
+    pub(super) sent_failures: IntCounterVec,
+    /// Messages that could not be read.
+    pub(super) received_failures: IntCounterVec,
+    /// How long other members take to answer.
+    pub(super) round_trips: HistogramVec,
+    /// Which members are connected. Label `Local` is this member.
+    pub(super) active: IntGaugeVec,
+    /// Connections that ended.
+    pub(super) disconnected: IntCounterVec,
+    /// Snapshots for other members.
+    pub(super) sent_snapshots: Snapshots,
+    /// Snapshots of other members.
+    pub(super) received_snapshots: Snapshots,
+    pub(super) migration: Migration,
+}
+
+/// The state of a migration from etcd.
+pub(super) struct Migration {
+    pub(super) compatible: IntGauge,
+    pub(super) stock_members: IntGauge,
+    pub(super) equal_revision: IntGauge,
+    pub(super) differing_members: IntGauge,
+}
+
+/// Snapshots in one direction.
+pub(super) struct Snapshots {
+    succeeded: IntCounterVec,
+    failed: IntCounterVec,
+    running: IntGaugeVec,
+    seconds: HistogramVec,
+}
+
+/// Counts a snapshot that is under way; as failed, unless it succeeds.
+pub(super) struct Transfer<'a> {
+    counts: &'a Snapshots,
+    member: String,
+    running: IntGauge,
+    begin: Instant,
+    has_succeeded: bool,
+}
+
+impl Metrics {
+    /// Registers all.
+    pub(super) fn new() -> Metrics {
+        let registry = Registry::new();
+        let on = &registry;
+        let name = |name: &str| format!("etcd_network_{name}");
+        let count = |of: &str, help, label| counters(on, &name(of), help, &[label]);
+        let pair = ["Local", "Remote"];
+        let buckets = exponential_buckets(0.0001, 2.0, 16).expect("the bounds rise");
+        Metrics {
+            sent_bytes: count("peer_sent_bytes_total", "Bytes sent to members.", "To"),
+            received_bytes: count(
+                "peer_received_bytes_total",
+                "Bytes received from members.",
+                "From",
+            ),
+            sent_failures: count("peer_sent_failures_total", "Failures to send.", "To"),
+            received_failures: count(
+                "peer_received_failures_total",
+                "Failures to receive.",
+                "From",
+            ),
+            round_trips: histograms(
+                on,
+                &name("peer_round_trip_time_seconds"),
+                "Round-trip time to a member.",
+                buckets,
+                &["To"],
+            ),
+            active: gauges(on, &name("active_peers"), "Members that are connected.", &pair),
+            disconnected: counters(
+                on,
+                &name("disconnected_peers_total"),
+                "Times that a member was disconnected.",
+                &pair,
+            ),
+            sent_snapshots: Snapshots::new(on, "send", "To"),
+            received_snapshots: Snapshots::new(on, "receive", "From"),
+            migration: Migration::new(on),
+            registry,
+        }
+    }
+
+    /// Removes the series of members that are not in the list. Each replacement of a member brings
+    /// a new id, so they would add up for as long as the process runs.
+    pub(super) fn retain(&self, is_listed: &dyn Fn(&str) -> bool) {
+        let Metrics { sent_bytes, received_bytes, sent_failures, received_failures, .. } = self;
+        for family in [sent_bytes, received_bytes, sent_failures, received_failures] {
+            retain(family, is_listed);
+        }
+        retain(&self.disconnected, is_listed);
+        retain(&self.round_trips, is_listed);
+        for snapshots in [&self.sent_snapshots, &self.received_snapshots] {
+            retain(&snapshots.succeeded, is_listed);
+            retain(&snapshots.failed, is_listed);
+            retain(&snapshots.running, is_listed);
+            retain(&snapshots.seconds, is_listed);
+        }
+    }
+
+    /// The families that have a metric.
+    pub(super) fn gather(&self) -> Vec<MetricFamily> {
+        self.registry.gather()
+    }
+}
+
+/// Removes the series whose last label names no listed member.
+fn retain<T: MetricVecBuilder>(family: &MetricVec<T>, is_listed: &dyn Fn(&str) -> bool) {
+    for metric in family.collect().iter().flat_map(MetricFamily::get_metric) {
+        let values: Vec<_> = metric.get_label().iter().map(LabelPair::value).collect();
+        if values.last().is_some_and(|member| !is_listed(member)) {
+            family.remove_label_values(&values).ok();
+        }
+    }
+}
+
+impl Migration {
+    fn new(on: &Registry) -> Migration {
+        let gauge = |name: &str, help| {
+            let family = gauges(on, &format!("kat_migration_{name}"), help, &[]);
+            family.with_label_values::<&str>(&[])
+        };
+        Migration {
+            compatible: gauge("compatible", "1 until the migration from etcd is finished."),
+            stock_members: gauge("stock_members", "Other members that run stock etcd."),
+            equal_revision: gauge("equal_revision", "The last revision with an equal HashKV."),
+            differing_members: gauge(
+                "differing_members",
+                "Members with other members, leases or users.",
+            ),
+        }
+    }
+}
+
+impl Snapshots {
+    fn new(on: &Registry, verb: &str, label: &str) -> Snapshots {
+        let name = |rest: &str| format!("etcd_network_snapshot_{verb}_{rest}");
+        let label = [label];
+        let buckets = exponential_buckets(0.1, 2.0, 10).expect("the bounds rise");
+        Snapshots {
+            succeeded: counters(on, &name("success"), "Snapshots that arrived.", &label),
+            failed: counters(on, &name("failures"), "Snapshot transfers that failed.", &label),
+            running: gauges(on, &name("inflights_total"), "Snapshots under way.", &label),
+            seconds: histograms(
+                on,
+                &name("total_duration_seconds"),
+                "Duration of a snapshot transfer.",
+                buckets,
+                &label,
+            ),
+        }
+    }
+
+    /// Begins to count a snapshot to or from a member.
+    pub(super) fn begin(&self, member: &str) -> Transfer<'_> {
+        let member = member.to_owned();
+        let running = self.running.with_label_values(&[&member]);
+        running.inc();
+        Transfer { counts: self, member, running, begin: Instant::now(), has_succeeded: false }
+    }
+}
+
+impl Transfer<'_> {
+    /// Counts it as a success.
+    pub(super) fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        let (counts, label) = (self.counts, [&self.member]);
+        self.running.dec();
+        if self.has_succeeded {
+            counts.succeeded.with_label_values(&label).inc();
+            let seconds = self.begin.elapsed().as_secs_f64();
+            counts.seconds.with_label_values(&label).observe(seconds);
+        } else {
+            counts.failed.with_label_values(&label).inc();
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The peer transport: connections between the members of a cluster, in the format of etcd's
+//! peer protocol.
+//!
+//! ```text
+//!   driver ── Transport ── Peer ─┬ appends, proposals ─ Queue ─ Outgoing ──▶ its stream
+//!                                ├ other messages ───── Queue ─ Outgoing ──▶ its stream
+//!                                └ without a stream ─── Queue ─ posts.rs ──▶ POST /raft
+//!   driver ◀── Replica::receive ──── incoming.rs ◀── two streams, which this member opens
+//! ```
+//!
+//! A stream is an HTTP response that stays open: the receiver requests it, and the sender writes
+//! messages to its body. Each pair of members has four streams.
+//!
+//! `routes.rs` serves the peer port, with `raft_routes.rs`, `lease_routes.rs` and
+//! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
+//! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
+//! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
+//! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
+//! of both programs equal.
+//!
+//! - The transport never blocks the driver on another member. Without a connection or queue
+//!   space it drops the message and reports that to raft.
+//! - Every queue is bounded in bytes.
+//! - A message is never sent twice: it may hold a proposal, which the store would apply again.
+//! - Peer URLs come from the current member list, unless the member has moved (`relocation.rs`).
+
+mod activity;
+mod agreement;
+mod calls;
+mod codec;
+mod finish;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
+mod history;
+mod identity;
+mod incoming;
+mod input;
+mod known;
+mod lease_routes;
+mod local;
+mod members;
+mod metrics;
+mod outgoing;
+mod peer;
+mod posts;
+mod probe;
+mod queue;
+mod raft_routes;
+mod refused;
+mod relocation;
+mod removal;
+mod roles;
+mod routes;
+mod snapshot;
+mod stock;
+mod survey;
+#[cfg(test)]
+mod tests;
+#[expect(clippy::module_inception, reason = "the folder is about this type")]
+mod transport;
+mod urls;
+mod version_route;
+
+pub use self::calls::{MemberList, Versions};
+pub use self::known::Exclusion;
+pub(crate) use self::members::encode as encode_members;
+pub use self::roles::overwrites_role;
+pub use self::routes::OPEN_TO_REVOKED;
+pub use self::stock::{Program, check_stock_version};
+pub use self::transport::{Transport, TransportOptions};
+pub(crate) use self::version_route::version as version_response;

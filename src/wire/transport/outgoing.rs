@@ -1,0 +1,90 @@
+//! [`Outgoing`]: the messages to another member, as the body of a response. The response
+//! ends when the connection does.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body, Frame};
+use prometheus::IntCounter;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use super::codec::{Channel, Encoder};
+use super::local::Local;
+use super::queue::Taker;
+use super::stock::has_own_entries;
+use kat_proto::ids::MemberId;
+
+/// How long a member may send nothing before the connection counts as dead; etcd's number.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// How many bytes are written at once, but for a larger message. Several such pieces leave
+/// in one call to the system.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The messages to a member on one connection.
+pub(super) struct Outgoing {
+    local: Arc<Local>,
+    to: MemberId,
+    /// Whether stock etcd has opened the connection.
+    is_stock: bool,
+    messages: Taker,
+    encoder: Encoder,
+    heartbeats: Interval,
+    sent_bytes: IntCounter,
+}
+
+impl Outgoing {
+    /// Takes the messages of a queue. It must be called inside a tokio runtime.
+    pub(super) fn new(
+        local: Arc<Local>,
+        to: MemberId,
+        channel: Channel,
+        is_stock: bool,
+        messages: Taker,
+    ) -> Outgoing {
+        let mut heartbeats = interval(SILENCE_MAX / 3);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let sent_bytes = local.metrics.sent_bytes.with_label_values(&[to.to_string()]);
+        let encoder = Encoder::new(channel);
+        Outgoing { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
+    }
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let mut piece = BytesMut::new();
+        match self.messages.poll_take(cx, PIECE_BYTES) {
+            Poll::Ready(Some(messages))
+                if self.is_stock && messages.iter().any(has_own_entries) =>
+            {
+                return Poll::Ready(None);
+            }
+            Poll::Ready(Some(messages)) => {
+                messages.iter().for_each(|message| self.encoder.write(message, &mut piece));
+            }
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Pending => {
+                ready!(self.heartbeats.poll_tick(cx));
+                self.encoder.write_heartbeat(&mut piece);
+            }
+        }
+        self.sent_bytes.inc_by(piece.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(piece.freeze()))))
+    }
+}
+
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        self.local.lost(self.to);
+    }
+}

@@ -1,0 +1,78 @@
+//! Measures how long another member takes to answer, and compares the clocks.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use http::{Method, StatusCode};
+use jiff::Timestamp;
+use serde::Deserialize;
+
+use super::local::Local;
+use super::outgoing::SILENCE_MAX;
+use super::urls::Urls;
+use kat_proto::ids::MemberId;
+
+/// How often a member is asked; etcd's number.
+const PROBE_EVERY: Duration = Duration::from_secs(4);
+
+/// How far clocks may be apart; etcd's number. Certificates and the logs of several members
+/// need clocks that agree, raft does not.
+const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
+
+/// What a member answers.
+#[derive(Deserialize)]
+struct Health {
+    #[serde(rename = "OK")]
+    is_ok: bool,
+    #[serde(rename = "Now")]
+    now: String,
+}
+
+/// Asks a member again and again.
+pub(super) async fn probe(local: Arc<Local>, id: MemberId, urls: Arc<Urls>) {
+    let id = id.to_string();
+    let seconds = local.metrics.round_trips.with_label_values(&[&id]);
+    let mut was_apart = false;
+    loop {
+        match probe_once(&local, &urls).await {
+            Ok((round_trip, drift)) => {
+                seconds.observe(round_trip.as_secs_f64());
+                let is_apart = drift > CLOCK_DRIFT_MAX;
+                if is_apart && !was_apart {
+                    let (drift, rtt) = (format!("{drift:.1?}"), format!("{round_trip:.1?}"));
+                    tracing::warn!(
+                        "remote-peer-id" = id,
+                        "clock-drift" = drift,
+                        rtt,
+                        "prober found high clock drift"
+                    );
+                }
+                was_apart = is_apart;
+            }
+            Err(error) => {
+                tracing::debug!("remote-peer-id" = id, %error, "a member does not answer");
+            }
+        }
+        tokio::time::sleep(PROBE_EVERY).await;
+    }
+}
+
+/// How long the member takes, and how far its clock is from this one.
+async fn probe_once(local: &Local, urls: &Urls) -> io::Result<(Duration, Duration)> {
+    let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+    let begin = Instant::now();
+    let request = local.request(Method::GET);
+    let answer = local.client.ask(&url, "/raft/probing", request, Body::empty(), SILENCE_MAX);
+    let answer = answer.await?;
+    let round_trip = begin.elapsed();
+    let health: Health = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;
+    if answer.status != StatusCode::OK || !health.is_ok {
+        return Err(io::Error::other("it is unhealthy"));
+    }
+    // Its clock was read about half way.
+    let here = Timestamp::now() - round_trip / 2;
+    let there: Timestamp = health.now.parse().map_err(io::Error::other)?;
+    Ok((round_trip, here.duration_since(there).unsigned_abs()))
+}

@@ -1,0 +1,174 @@
+//! The routes below `/raft`, on which other members send messages of raft, and receive them.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use http::{HeaderMap, Method, StatusCode};
+use hyper::body::Body as _;
+use prost::Message as _;
+
+use super::codec::{Channel, ENTRY_BYTES};
+use super::history;
+use super::identity;
+use super::local::{Local, REMOVED};
+use super::posts::POST_BYTES_MAX;
+use super::refused::{Refused, UNKNOWN_SENDER};
+use super::stock;
+use super::transport::{Transport, UNKNOWN};
+use crate::net::respond::{JSON, respond};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId};
+use kat_proto::kat::peer::{Message, MessageType, Snapshot};
+
+/// How long a member may take to send the body of a request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Messages of at most so many bytes need no place among those that are received one by one:
+/// votes never wait behind large messages, or behind clients that send theirs slowly.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+/// The most entries in a posted message. An append has a megabyte, and eight bytes or more for
+/// each entry; a stranger can send millions of empty ones.
+const ENTRIES_MAX: usize = 1 << 17;
+
+/// Refuses a request that does not come from a member of this cluster, or from its copy.
+pub(super) async fn admit(
+    State(transport): State<Transport>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Ok(local) = transport.attached() else { return next.run(request).await };
+    let headers = request.headers().clone();
+    let is_stock = local.is_stock(&headers);
+    let checked = match identity::check(&headers, local.replica.identity().cluster) {
+        Ok(()) if is_stock => stock::check_headers(&headers),
+        Ok(()) if !transport.runs_kat(&local, &headers).await => Err(identity::OTHER_VERSION),
+        Ok(()) => history::check_request(&local.replica, &headers).await,
+        refused => refused,
+    };
+    if let Err(why) = checked {
+        let refused = Refused::new(StatusCode::PRECONDITION_FAILED, why);
+        local.refusals.add(&refused, &headers);
+        let mut response = refused.into_response();
+        let theirs = identity::text(&headers, &identity::CLUSTER).and_then(identity::member_id);
+        if let Some(MemberId(id)) = theirs.filter(|id| local.replica.was_cluster(ClusterId(id.0))) {
+            response.headers_mut().insert(identity::RECOVERED, identity::hex(id));
+        }
+        return response;
+    }
+    // Stock etcd does not name its process.
+    if !is_stock && let Err(why) = transport.recognise(&local, &headers).await {
+        let told = format!("{}; {}", why.reason(), why.fix());
+        local.exclusions.add(&Refused(StatusCode::CONFLICT, told.into()), &headers);
+        return Refused::new(StatusCode::CONFLICT, why.reason()).into_response();
+    }
+    transport.learn(&headers);
+    let mut response = next.run(request).await;
+    // Stock etcd takes any 403 for its removal from the cluster, and exits.
+    if is_stock && response.status() == StatusCode::FORBIDDEN {
+        let sender = identity::text(&headers, &identity::FROM).and_then(identity::member_id);
+        if !sender.is_some_and(|sender| local.replica.reader().was_removed(sender)) {
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+    }
+    response
+}
+
+/// Receives one message.
+pub(super) async fn message(
+    State(transport): State<Transport>,
+    request: Request,
+) -> Result<Response, Refused> {
+    let local = transport.attached()?;
+    let (head, body) = request.into_parts();
+    let received = async {
+        let is_small = body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let place = async { if is_small { None } else { Some(local.bodies.acquire().await) } };
+        let _place = tokio::time::timeout(BODY_TIMEOUT, place).await.map_err(|_elapsed| {
+            Refused::new(StatusCode::SERVICE_UNAVAILABLE, "too many messages at once")
+        })?;
+        let bytes = read(body, POST_BYTES_MAX).await?;
+        let size = bytes.len();
+        let message = Message::decode(bytes);
+        let mut message =
+            message.map_err(|_why| Refused::bad("error unmarshalling raft message"))?;
+        // etcd 3.5 puts an empty one into every message.
+        let is_empty = |it: &Snapshot| it.metadata.as_ref().is_some_and(|place| place.index == 0);
+        message.snapshot.take_if(|it| local.is_stock(&head.headers) && is_empty(it));
+        if message.entries.len() > ENTRIES_MAX || message.snapshot.is_some() {
+            return Err(Refused::bad("the message has too many entries, or a snapshot"));
+        }
+        check_heartbeat(&local, &message)?;
+        Ok((message, size))
+    };
+    let (message, bytes) = received.await.inspect_err(|refused| {
+        local.refusals.add(refused, &head.headers);
+        local.metrics.received_failures.with_label_values(&[UNKNOWN]).inc();
+    })?;
+    let name = transport.name(MemberId(message.from));
+    local.metrics.received_bytes.with_label_values(&[name]).inc_by(bytes as u64);
+    transport.heard_posted(&local, &head.headers, &message);
+    let weight = bytes as u64 + ENTRY_BYTES * message.entries.len() as u64;
+    Ok(match local.receive(message, usize::try_from(weight).unwrap_or(usize::MAX)).await {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(why) => {
+            respond(StatusCode::FORBIDDEN, JSON, serde_json::json!({ "message": why }).to_string())
+        }
+    })
+}
+
+/// Refuses a heartbeat that commits entries which the log lacks. On a stream that this member has
+/// opened to the raft leader, such a heartbeat means that the disk has lost entries, and it ends
+/// the process. This one may come from a stranger.
+fn check_heartbeat(local: &Local, message: &Message) -> Result<(), Refused> {
+    let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
+    if is_heartbeat && LogIndex(message.commit) > local.replica.status().last {
+        return Err(Refused::bad("the heartbeat commits entries that this member does not have"));
+    }
+    Ok(())
+}
+
+/// Reads a body that has at most so many bytes.
+pub(super) async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Refused> {
+    let bytes = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, bytes_max)).await;
+    let bytes = bytes.map_err(|_elapsed| Refused::bad("error reading body"))?;
+    bytes.map_err(|_why| Refused::bad("error reading body"))
+}
+
+/// Sends messages to the member that asks for them, until the connection ends.
+pub(super) async fn stream(
+    State(transport): State<Transport>,
+    Path((channel, from)): Path<(String, String)>,
+    method: Method,
+    headers: HeaderMap,
+) -> Result<Response, Refused> {
+    if method != Method::GET {
+        return Err(Refused::new(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
+    }
+    let local = transport.attached()?;
+    let connect = || {
+        let channels = [Channel::Messages, Channel::Appends];
+        let channel = channels.into_iter().find(|one| one.name() == channel);
+        let channel = channel.ok_or_else(|| not_found("invalid path"))?;
+        let from = identity::member_id(&from).ok_or_else(|| not_found("invalid from"))?;
+        if local.replica.reader().was_removed(from) {
+            return Err(Refused::new(StatusCode::GONE, REMOVED));
+        }
+        let to = identity::text(&headers, &identity::TO).and_then(identity::member_id);
+        if to != Some(local.id()) {
+            return Err(Refused::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_MEMBER));
+        }
+        let is_stock = local.is_stock(&headers);
+        transport.connect(from, channel, is_stock).ok_or_else(|| not_found(UNKNOWN_SENDER))
+    };
+    let messages = connect().inspect_err(|refused| local.refusals.add(refused, &headers))?;
+    Ok(Response::new(Body::new(messages)))
+}
+
+fn not_found(text: &'static str) -> Refused {
+    Refused(StatusCode::NOT_FOUND, Cow::Borrowed(text))
+}

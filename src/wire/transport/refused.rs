@@ -1,0 +1,103 @@
+//! [`Refused`]: the answer to a request that makes no sense or comes from the wrong member,
+//! and its line in the log; and the line for an answer that cannot be sent.
+
+use std::borrow::Cow;
+use std::io;
+use std::time::{Duration, Instant};
+
+use axum::response::{IntoResponse, Response};
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+
+use super::identity;
+use crate::net::respond::refuse;
+use kat_proto::ids::MemberId;
+
+/// How often refused requests are logged: their senders repeat them ten times a second.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// etcd's refusal of a stream for a member that is not in the list.
+pub(super) const UNKNOWN_SENDER: &str = "error sender not found";
+
+/// An error, as other members expect it.
+#[derive(Debug)]
+pub(super) struct Refused(pub(super) StatusCode, pub(super) Cow<'static, str>);
+
+impl Refused {
+    /// An error with a fixed text.
+    pub(super) fn new(status: StatusCode, text: &'static str) -> Refused {
+        Refused(status, Cow::Borrowed(text))
+    }
+
+    /// A request that makes no sense.
+    pub(super) fn bad(text: &'static str) -> Refused {
+        Refused::new(StatusCode::BAD_REQUEST, text)
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        refuse(self.0, &self.1)
+    }
+}
+
+/// Logs refused requests, but not each.
+#[derive(Default)]
+pub(super) struct RefusalLog(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    last: Option<Instant>,
+    unlogged: u64,
+}
+
+impl RefusalLog {
+    /// Logs a refused request, unless another one was logged just before.
+    pub(super) fn add(&self, refused: &Refused, headers: &HeaderMap) {
+        let mut state = self.0.lock();
+        if state.last.is_some_and(|last| last.elapsed() < LOG_EVERY) {
+            state.unlogged += 1;
+            return;
+        }
+        let State { unlogged, .. } =
+            std::mem::replace(&mut *state, State { last: Some(Instant::now()), unlogged: 0 });
+        drop(state);
+        let header = |name| identity::text(headers, name).unwrap_or_default().to_owned();
+        let text = match &*refused.1 {
+            // etcd's line, which the entry point of Bitnami's image waits for.
+            identity::OTHER_MEMBER => "ignored streaming request; ID mismatch",
+            _ => "refused a request on the peer port",
+        };
+        tracing::warn!(
+            "remote-peer-server-name" = header(&identity::FROM),
+            "remote-peer-server-version" = header(&identity::VERSION),
+            "remote-peer-kat-version" = header(&crate::net::version::KAT),
+            "remote-peer-cluster-id" = header(&identity::CLUSTER),
+            error = &*refused.1,
+            unlogged,
+            "{text}"
+        );
+    }
+}
+
+/// Logs that a member which is not in the list cannot be answered, but not each time.
+///
+/// A new member gets the list only after the raft leader has its answers. Until then it opens no
+/// stream whose failure would be logged, and refuses those of the others.
+#[derive(Default)]
+pub(super) struct FailureLog(Mutex<Option<Instant>>);
+
+impl FailureLog {
+    /// Logs a failure, unless another one was logged just before.
+    pub(super) fn add(&self, member: MemberId, error: &io::Error) {
+        let mut last = self.0.lock();
+        if last.is_some_and(|last| last.elapsed() < LOG_EVERY) {
+            return;
+        }
+        *last = Some(Instant::now());
+        drop(last);
+        let hint = "this machine must resolve and reach the peer URLs of all members";
+        let text = "cannot answer a member: this one cannot join or catch up without that";
+        tracing::warn!(event = "peer_unreachable", "peer-id" = %member, %error, hint, "{text}");
+    }
+}

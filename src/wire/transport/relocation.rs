@@ -1,0 +1,109 @@
+//! Reaches a member at other URLs than those in the list of members.
+//!
+//! The list changes only through the log, and a member that has moved may be needed for the
+//! quorum that changes it, or may need a snapshot first. So the program that runs a member can
+//! name other URLs. They are used, in memory only, if the member answers there and no longer at
+//! its previous ones. The second condition keeps a copy of a data directory from taking the place
+//! of the running original (`known.rs`).
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::header::CONTENT_TYPE;
+use http::request::Builder;
+use http::{Method, StatusCode};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::identity::{CLUSTER, FROM, member_id, text};
+use super::transport::Transport;
+use crate::net::client::{Answer, request};
+use crate::net::respond::JSON;
+use kat_proto::ids::MemberId;
+
+/// How long a member may take to answer a probe. After that it counts as absent from the URL.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout of a request whose handler probes the sender.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(8);
+
+impl Transport {
+    /// Returns the URLs at which this member dials another one; none if it is not in the list.
+    #[doc(hidden)]
+    pub fn dialled_urls(&self, member: MemberId) -> Vec<String> {
+        self.urls(member).unwrap_or_default()
+    }
+
+    /// Posts JSON to a URL. Returns the member of this cluster that answers there, and its
+    /// response unless it refuses the request or does not have the route.
+    ///
+    /// # Errors
+    /// No member of this cluster answers there.
+    #[doc(hidden)]
+    pub async fn contact(
+        &self,
+        url: &str,
+        path: &'static str,
+        json: Vec<u8>,
+    ) -> io::Result<(MemberId, Option<Bytes>)> {
+        // The routes of the program that runs a member do not name it in their responses.
+        let member = self.probe(url).await?;
+        let head = request(Method::POST).header(CONTENT_TYPE, JSON);
+        let answer = self.exchange(url, path, (head, json.into()), CONTACT_TIMEOUT).await.ok();
+        Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
+    }
+
+    /// Dials a member at these URLs from now on if it has moved there, until its row in the list
+    /// changes. Returns whether this member reaches it; `None` if it is not in the list.
+    #[doc(hidden)]
+    pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
+        let dialled = self.urls_of(member)?;
+        let old = dialled.all();
+        if urls.iter().all(|url| old.contains(url)) {
+            return Some(self.active_since(member).is_some() || self.answers(member, &old).await);
+        }
+        let (at_old, at_new) = tokio::join!(self.answers(member, &old), self.answers(member, urls));
+        if at_new && !at_old && dialled.relocate(&old, urls) {
+            self.attached().ok()?.relocated.lock().insert(member, urls.to_vec());
+            let (event, old, new) = ("peer_moved", old.join(","), urls.join(","));
+            tracing::info!(event, "peer-id" = member.to_string(), old, new, "a member has moved");
+        }
+        Some(at_old || at_new)
+    }
+
+    /// Tells whether a member answers at one of these URLs.
+    async fn answers(&self, member: MemberId, urls: &[String]) -> bool {
+        let found = join_all(urls.iter().map(|url| self.probe(url))).await;
+        found.into_iter().flatten().any(|found| found == member)
+    }
+
+    /// Returns the member of this cluster that answers at a URL.
+    async fn probe(&self, url: &str) -> io::Result<MemberId> {
+        let local = self.attached().map_err(|_not_ready| io::Error::other("this member stops"))?;
+        let probe = (request(Method::GET), Body::empty());
+        let answer = self.exchange(url, "/raft/probing", probe, PROBE_TIMEOUT).await?;
+        let cluster = text(&answer.headers, &CLUSTER).and_then(member_id);
+        match cluster.zip(text(&answer.headers, &FROM).and_then(member_id)) {
+            Some((cluster, member)) if cluster.0 == local.replica.identity().cluster.0 => {
+                Ok(member)
+            }
+            Some(_) => Err(io::Error::other("a member of another cluster answers")),
+            None => Err(io::Error::other("it is not the peer port of a running member")),
+        }
+    }
+
+    async fn exchange(
+        &self,
+        url: &str,
+        path: &'static str,
+        (head, body): (Builder, Body),
+        timeout: Duration,
+    ) -> io::Result<Answer> {
+        let (client, url) = (self.client(), url.to_owned());
+        // The connection goes into the pool, so it must belong to the runtime of the transport.
+        let asking = async move { client.ask(&url, path, head, body, timeout).await };
+        AbortOnDropHandle::new(self.runtime().spawn(asking)).await.map_err(io::Error::other)?
+    }
+}

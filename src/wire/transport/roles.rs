@@ -1,0 +1,197 @@
+//! Keeps the voters of kat and of stock members equal across changes of members.
+//!
+//! Each member checks a change against its own list when it applies it, and the list of a stock
+//! member can be wrong (`store/stock/votes.rs`). Above all, older releases list a learner as a voter
+//! once its URLs are updated, and then reject the promotion that kat accepts.
+//!
+//! The same fault is the cure: an update that names the member a learner corrects those lists, and
+//! changes nothing in kat or in newer releases. If a promotion was faster, a second one follows,
+//! which only the members that have rejected the first accept.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::stock::Program;
+use super::transport::Transport;
+use kat_core::replica::{Failure, Replica};
+use kat_core::store::stock::Release;
+use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
+
+/// How long a stock member has to list its members, and the cluster to take a correction.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const CORRECT_WITHIN: Duration = Duration::from_secs(20);
+
+/// Tells whether a release of etcd lists a member with the role that its last update names.
+pub fn overwrites_role(version: &str) -> bool {
+    Release::parse(version).is_some_and(Release::overwrites_role)
+}
+
+/// The list of a stock member.
+struct StockList {
+    owner: MemberId,
+    overwrites_role: bool,
+    members: Vec<Member>,
+}
+
+impl StockList {
+    fn has_voter(&self, id: MemberId) -> bool {
+        self.members.iter().any(|member| member.id == id.0 && !member.is_learner)
+    }
+}
+
+impl Transport {
+    /// Makes sure that the stock members that answer will decide on a change as kat does.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` if one would reject it; the text has the cure.
+    pub(crate) async fn prepare_change(&self, request: &Request) -> Result<(), Status> {
+        let Some(replica) = self.compatible_replica() else { return Ok(()) };
+        match request {
+            Request::MemberPromote(MemberPromote { member }) => {
+                self.prepare_promotion(&replica, MemberId(*member)).await
+            }
+            Request::MemberAdd(MemberAdd { member: Some(member), .. }) => {
+                self.check_urls(&replica, &member.peer_ur_ls).await
+            }
+            Request::MemberUpdate(update) => self.check_urls(&replica, &update.peer_urls).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Corrects the lists of older stock members, in which an update has made a learner a voter.
+    ///
+    /// # Errors
+    /// The cluster takes no changes now.
+    #[doc(hidden)]
+    pub async fn correct_roles(&self) -> Result<(), Status> {
+        let Some(replica) = self.compatible_replica() else { return Ok(()) };
+        let mut lists = self.stock_lists(&replica).await?;
+        lists.retain(|list| list.overwrites_role);
+        let (reader, mut wrong) = (replica.reader(), replica.reader().mislisted_members());
+        wrong.extend(reader.membership().learners);
+        wrong.sort();
+        wrong.dedup();
+        for id in wrong {
+            let is_known = reader.mislisted_members().contains(&id);
+            if lists.iter().any(|list| is_known || reader.is_learner(id) && list.has_voter(id)) {
+                relist(&replica, id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn compatible_replica(&self) -> Option<Replica> {
+        Some(self.attached().ok()?.replica.clone()).filter(|it| it.reader().is_compatible())
+    }
+
+    async fn prepare_promotion(&self, replica: &Replica, id: MemberId) -> Result<(), Status> {
+        let mut lists = self.stock_lists(replica).await?;
+        if !replica.reader().is_learner(id) {
+            return Ok(());
+        }
+        lists.retain(|list| list.has_voter(id));
+        if let Some(StockList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role) {
+            return Err(Status::failed_precondition(format!(
+                "kat: member {owner} runs stock etcd, lists learner {id} as a voter, and would \
+                 reject its promotion: start kat on that member first, or replace the learner"
+            )));
+        }
+        if !lists.is_empty() || replica.reader().mislisted_members().contains(&id) {
+            relist(replica, id).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the URL of a member that only stock members list.
+    async fn check_urls(&self, replica: &Replica, urls: &[String]) -> Result<(), Status> {
+        let (lists, reader) = (self.stock_lists(replica).await?, replica.reader());
+        let own = reader.members();
+        let is_leftover = |it: &&Member| {
+            own.iter().all(|member| member.id != it.id) && !reader.was_removed(MemberId(it.id))
+        };
+        for StockList { owner, members, .. } in &lists {
+            let mut leftovers = members.iter().filter(is_leftover);
+            if let Some(holder) =
+                leftovers.find(|it| it.peer_ur_ls.iter().any(|it| urls.contains(it)))
+            {
+                let id = MemberId(holder.id);
+                return Err(Status::failed_precondition(format!(
+                    "kat: member {owner} runs stock etcd, and lists a leftover with this peer \
+                     URL: run `etcdctl member remove {id}` through that member first"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the lists of the connected stock members. This member has then applied all changes
+    /// that they include.
+    async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockList>, Status> {
+        let ask = async |member: Member| {
+            let owner = MemberId(member.id);
+            self.active_since(owner).filter(|_| self.runs_stock(owner))?;
+            let answer = timeout(ANSWER_WITHIN, self.members_and_program(&member.peer_ur_ls)).await;
+            let (list, Program::Stock(version)) = answer.ok()?.ok()? else { return None };
+            let overwrites_role = overwrites_role(&version);
+            Some(StockList { owner, overwrites_role, members: list.members })
+        };
+        let lists = join_all(replica.reader().members().into_iter().map(ask)).await;
+        let lists: Vec<_> = lists.into_iter().flatten().collect();
+        if !lists.is_empty() {
+            replica.linearize().await.map_err(|why| Status::unavailable(why.to_string()))?;
+        }
+        Ok(lists)
+    }
+}
+
+/// Lists a member as a learner again, and repeats its promotion if it has had one.
+async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
+    let mut requested = replica.reader().requested_urls(id);
+    let members = replica.reader().members();
+    let Some(member) = members.into_iter().find(|it| it.id == id.0) else { return Ok(()) };
+    let (event, text) = ("migration_role_corrected", "an update has listed a learner as a voter");
+    tracing::warn!(event, member = id.to_string(), "{text} in older releases of etcd");
+    let mut peer_urls = member.peer_ur_ls;
+    loop {
+        change(replica, Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls })).await?;
+        if replica.reader().voters().contains(&id) {
+            change(replica, Request::MemberPromote(MemberPromote { member: id.0 })).await?;
+        }
+        // A client's next update may have come first, and the correction has then undone it.
+        let newest = replica.reader().requested_urls(id);
+        let Some(urls) = newest.filter(|urls| Some(urls) != requested.as_ref()) else {
+            return Ok(());
+        };
+        requested = Some(urls.clone());
+        peer_urls = urls;
+    }
+}
+
+/// Puts a change into the log. kat itself may reject it.
+async fn change(replica: &Replica, request: Request) -> Result<(), Status> {
+    let caller = Caller::default();
+    match timeout(CORRECT_WITHIN, replica.change_members(&caller, request)).await {
+        Ok(Ok(_) | Err(Failure::Rejected(_))) => Ok(()),
+        Ok(Err(why)) => Err(Status::unavailable(why.to_string())),
+        Err(_elapsed) => {
+            Err(Status::unavailable("the role of a learner was not corrected in time"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_older_releases_overwrite_the_role() {
+        assert!(["3.5.16", "3.5.30", "3.6.0-rc.1", "3.6.11"].into_iter().all(overwrites_role));
+        assert!(!["3.5.31", "3.6.12", "3.7.0", ""].into_iter().any(overwrites_role));
+    }
+}

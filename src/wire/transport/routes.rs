@@ -1,0 +1,171 @@
+//! The routes for other members, as etcd serves them on its peer port.
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{any, get, post};
+use http::{HeaderMap, HeaderValue, StatusCode};
+use jiff::Timestamp;
+use serde_json::json;
+use tower::ServiceExt as _;
+
+use super::agreement;
+use super::calls::{Hash, HashHeader, HashRequest};
+use super::finish;
+use super::history;
+use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
+use super::lease_routes::{renew, time_to_live};
+use super::local::REMOVED;
+use super::members::encode;
+use super::raft_routes::{admit, message, read, stream};
+use super::refused::Refused;
+use super::snapshot::receive::snapshot;
+use super::transport::Transport;
+use super::version_route::version;
+use crate::net::blocking::run_blocking;
+use crate::net::respond::{JSON, not_found, respond};
+use crate::net::tls::Revoked;
+use crate::net::version::ETCD_VERSION;
+use kat_core::refusals;
+use kat_core::replica::Identity;
+use kat_core::store::FORMAT;
+
+/// The largest request for a checksum.
+const HASH_REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// The paths that a caller with a revoked certificate may ask: a node of a replaced cluster learns
+/// there that it must stop. Their handler checks for [`Revoked`] itself.
+pub const OPEN_TO_REVOKED: &str = "/kat/position/";
+
+type Page = Result<Response, Refused>;
+
+impl Transport {
+    /// The routes for other members.
+    pub(crate) fn routes(&self) -> Router {
+        let of_raft = Router::new()
+            .route("/raft", post(message))
+            .route("/raft/snapshot", post(snapshot))
+            .route("/raft/stream/{channel}/{from}", any(stream))
+            .route(finish::FINISH, post(finish::serve_finish))
+            .route(finish::CLOSE, post(finish::serve_close))
+            .route(finish::WAY_BACK, post(finish::serve_way_back))
+            .route(agreement::SUMMARY, post(agreement::serve_summary))
+            .layer(middleware::from_fn_with_state(self.clone(), admit));
+        Router::new()
+            .route("/raft/probing", any(probe))
+            .route("/members", get(members))
+            .route("/members/hashkv", get(hash))
+            .route("/leases", post(renew))
+            .route("/leases/internal", post(time_to_live))
+            .route("/version", get(versions))
+            .route("/downgrade/enabled", get(is_downgrading))
+            .merge(of_raft)
+            .fallback(async || not_found())
+            .layer(middleware::from_fn_with_state(self.clone(), introduce))
+            .with_state(self.clone())
+    }
+
+    /// Keeps requests that are marked as [`Revoked`] from the routes of a router.
+    pub(crate) fn refuse_revoked(&self, routes: Router) -> Router {
+        let refusals = Router::new()
+            .fallback(refuse)
+            .layer(middleware::from_fn_with_state(self.clone(), introduce))
+            .with_state(self.clone());
+        routes.layer(middleware::from_fn_with_state(refusals, divert))
+    }
+}
+
+async fn divert(State(refusals): State<Router>, request: Request, next: Next) -> Response {
+    let is_revoked = request.extensions().get::<Revoked>().is_some();
+    if !is_revoked || request.uri().path().starts_with(OPEN_TO_REVOKED) {
+        return next.run(request).await;
+    }
+    let Ok(response) = refusals.oneshot(request).await;
+    response
+}
+
+/// A member that was down during its removal learns of it here, and deletes its keys.
+async fn refuse(State(transport): State<Transport>, headers: HeaderMap) -> Refused {
+    let sender = identity::text(&headers, &FROM).and_then(identity::member_id);
+    match (transport.attached(), sender) {
+        (Ok(local), Some(sender)) if local.replica.reader().was_removed(sender) => {
+            Refused::new(StatusCode::GONE, REMOVED)
+        }
+        _ => Refused::new(StatusCode::FORBIDDEN, "the certificate is revoked"),
+    }
+}
+
+/// Says in every response which member of which cluster this is, and which version.
+async fn introduce(State(transport): State<Transport>, request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    if let Ok(local) = transport.attached() {
+        let Identity { cluster, member } = local.replica.identity();
+        response.headers_mut().insert(CLUSTER, identity::hex(cluster.0));
+        response.headers_mut().insert(FROM, identity::hex(member.0));
+        response.headers_mut().insert(PROCESS, local.process().header());
+        history::announce(&local.replica, response.headers_mut());
+    }
+    response.headers_mut().insert(VERSION, HeaderValue::from_static(ETCD_VERSION));
+    response.headers_mut().insert(crate::net::version::KAT, identity::KAT_VERSION);
+    response
+}
+
+/// Tells the time, so that other members can measure the way here, and compare clocks.
+async fn probe() -> Response {
+    let body = json!({ "OK": true, "Now": Timestamp::now().to_string() });
+    respond(StatusCode::OK, JSON, body.to_string())
+}
+
+async fn versions(State(transport): State<Transport>) -> Page {
+    Ok(version(transport.attached()?.replica.reader(), Some(FORMAT)))
+}
+
+/// Stock etcd asks this before it joins a cluster of a newer version.
+async fn is_downgrading(State(transport): State<Transport>) -> Page {
+    let is_downgrading = transport.attached()?.replica.reader().downgrade().is_some();
+    Ok(respond(StatusCode::OK, "text/plain", is_downgrading.to_string()))
+}
+
+async fn members(State(transport): State<Transport>) -> Page {
+    let local = transport.attached()?;
+    let reader = local.replica.reader();
+    // It is read first, so that the list includes at least this entry.
+    let applied = reader.applied();
+    let mut response = respond(StatusCode::OK, JSON, encode(&reader.members()));
+    response.headers_mut().insert(APPLIED, applied.0.into());
+    Ok(response)
+}
+
+/// The checksum of the store, with which members find out whether theirs are alike.
+async fn hash(State(transport): State<Transport>, request: Request) -> Page {
+    let local = transport.attached()?;
+    let cluster = identity::text(request.headers(), &CLUSTER).filter(|id| !id.is_empty());
+    if cluster.is_some_and(|id| id != local.replica.identity().cluster.to_string()) {
+        return Err(Refused::new(StatusCode::PRECONDITION_FAILED, identity::OTHER_CLUSTER));
+    }
+    let body = read(request.into_body(), HASH_REQUEST_BYTES_MAX).await?;
+    let HashRequest { revision } = serde_json::from_slice(&body)
+        .map_err(|_why| Refused::bad("error unmarshalling request"))?;
+    // It reads the whole store: one after the other.
+    let _turn = local.hashes.acquire().await;
+    let reader = local.replica.reader().clone();
+    let hashed = run_blocking(move || reader.hash_kv(revision)).await;
+    let hashed = hashed.map_err(|why| failed(why.message()))?;
+    let hashed = hashed.map_err(|why| {
+        let text = refusals::Refusal::from(&why).text().trim_start_matches("etcdserver: ");
+        Refused::bad(text)
+    })?;
+    let response = Hash {
+        header: HashHeader { revision: local.replica.reader().revision() },
+        hash: hashed.hash,
+        compact_revision: hashed.compact_revision,
+        hash_revision: hashed.revision,
+    };
+    let json = serde_json::to_string(&response).map_err(|why| failed(&why.to_string()))?;
+    Ok(respond(StatusCode::OK, JSON, json))
+}
+
+fn failed(why: &str) -> Refused {
+    Refused(StatusCode::INTERNAL_SERVER_ERROR, why.to_owned().into())
+}

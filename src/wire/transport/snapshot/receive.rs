@@ -1,0 +1,277 @@
+//! Receives the store of a raft leader, when this member is too far behind for the log.
+//!
+//! A thread imports the store while it arrives. One arrives at a time. A newer raft leader does
+//! not wait for the snapshot of an older one.
+//!
+//! In a compatible cluster a snapshot is a database of etcd, of unknown size. Its reader seeks, so
+//! it is written to a file first.
+//!
+//! A snapshot is refused before anything is written if the disk has no room for it, or if the
+//! sender is not the raft leader that this member knows. `failures.rs` limits the transfers of a
+//! snapshot that cannot be used.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use bytes::{Buf as _, Bytes};
+use http::{HeaderMap, StatusCode};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::room;
+use crate::transport::codec::take_message;
+use crate::transport::identity::STORE_BYTES;
+use crate::transport::input::Input;
+use crate::transport::local::Local;
+use crate::transport::refused::Refused;
+use crate::transport::transport::Transport;
+use kat_core::replica::stock::SNAP_BYTES_MAX;
+use kat_core::replica::{Received, Replica, Status};
+use kat_proto::ids::{MemberId, Term};
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// The largest message in front of a store of kat. That of etcd also holds the v2 store.
+const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+
+/// How long the raft leader may send nothing: its disk may be slow.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Pieces that wait for the import; then the connection waits.
+const PIECES_MAX: usize = 8;
+
+/// After so many bytes the disk is asked again how much space it has: other programs use it, too.
+const ROOM_CHECK_EVERY: u64 = 8 << 20;
+
+/// How often a transport is looked at until it is attached.
+const ATTACHED_EVERY: Duration = Duration::from_millis(200);
+
+impl Transport {
+    /// Waits until this learner has given up on the snapshots of its leader, and returns why.
+    #[doc(hidden)]
+    pub async fn gave_up_on_snapshots(&self) -> String {
+        let failures = loop {
+            if let Ok(local) = self.attached() {
+                break Arc::clone(&local.arrivals.failures);
+            }
+            sleep(ATTACHED_EVERY).await;
+        };
+        failures.given_up().await
+    }
+
+    /// Sets the function that is called when the disk lacks space for a snapshot, with the bytes
+    /// that have to be free. It may block. The transport must be attached.
+    #[doc(hidden)]
+    pub fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
+        if let Ok(local) = self.attached() {
+            local.arrivals.room.free_space.get_or_init(|| Arc::new(free_space));
+        }
+    }
+
+    /// Tells whether a snapshot is arriving, which needs the free space of the disk.
+    #[doc(hidden)]
+    pub fn is_receiving_snapshot(&self) -> bool {
+        self.attached().is_ok_and(|local| local.arrivals.room.is_claimed())
+    }
+
+    /// Returns the size of the largest snapshot that fits into this much free space.
+    #[doc(hidden)]
+    pub fn largest_snapshot(free: u64) -> u64 {
+        room::largest(free)
+    }
+}
+
+/// Receives a snapshot, and answers when the store is in place.
+pub(crate) async fn snapshot(
+    State(transport): State<Transport>,
+    request: Request,
+) -> Result<Response, Refused> {
+    let local = transport.attached()?;
+    let (head, body) = request.into_parts();
+    let log = |refused: &Refused| local.refusals.add(refused, &head.headers);
+    let is_etcd = local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES);
+    let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
+    let mut input = Input::new(body, SILENCE_MAX);
+    let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
+    local.arrivals.failures.admit(message.term, Instant::now()).inspect_err(log)?;
+    let (term, sender) = (message.term, transport.name(MemberId(message.from)));
+    let transfer = local.metrics.received_snapshots.begin(&sender);
+    let busy = || {
+        let text = "the member is stopping, or a newer snapshot is arriving";
+        Refused::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    };
+    let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
+    // Only now: the snapshot before has given its space back.
+    let room = &local.arrivals.room;
+    let _claim = room.claim();
+    let fits = room.ensure(size, 0, || local.replica.reader().free_bytes());
+    end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
+    let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
+    let index = place.map_or(0, |place| place.index);
+    let (out, pieces) = mpsc::channel(PIECES_MAX);
+    let download =
+        Download { local: Arc::clone(&local), sender: sender.clone(), index, size, is_etcd };
+    // The connection may end at any time, but a store that has arrived is used.
+    let installer = download.clone();
+    let installing = transport.runtime().spawn(async move {
+        let installed = installer.install(message, Joiner { pieces, piece: Bytes::new() }).await;
+        drop(turn);
+        installed
+    });
+    let received = end.run_until_cancelled(download.receive(input, out)).await;
+    let count = |why: &io::Error| {
+        let reader = local.replica.reader();
+        let is_voter = reader.voters().contains(&local.id());
+        local.arrivals.failures.add(term, &why.to_string(), is_voter, Instant::now());
+    };
+    received.ok_or_else(busy)?.map_err(|why| {
+        // The next transfer of a declared size is refused before it begins.
+        if is_etcd && why.kind() == io::ErrorKind::StorageFull {
+            count(&why);
+        }
+        failed("save KV snapshot", &why)
+    })?;
+    let installed = installing.await.map_err(|why| failed("process raft message", &why))?;
+    installed.inspect_err(count).map_err(|why| failed("process raft message", &why))?;
+    local.arrivals.failures.clear();
+    transfer.succeed();
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// About how many bytes the store has, which every raft leader declares.
+fn declared_size(headers: &HeaderMap) -> Result<u64, Refused> {
+    let size = headers.get(STORE_BYTES).and_then(|size| size.to_str().ok()?.parse().ok());
+    size.ok_or(Refused::bad(
+        "the sender does not declare the size of its store: upgrade the sender, or move leadership",
+    ))
+}
+
+/// The message in front of the store.
+async fn read_message(local: &Local, input: &mut Input, is_etcd: bool) -> Result<Message, Refused> {
+    let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+    let read = take_message::<Message>(input, bytes_max).await;
+    let (message, _) = read.map_err(|why| {
+        let text = format!("failed to decode raft message ({why})");
+        Refused(StatusCode::BAD_REQUEST, text.into())
+    })?;
+    if message.r#type() != MessageType::MsgSnapshot {
+        return Err(Refused::bad("wrong raft message type"));
+    }
+    let forbidden = |why| Refused::new(StatusCode::FORBIDDEN, why);
+    local.check(&message).map_err(forbidden)?;
+    // A member that was just started may not have heard of the leader yet, which tries again.
+    let Status { leader, term, .. } = local.replica.status();
+    if (leader, term) != (Some(MemberId(message.from)), Term(message.term)) {
+        return Err(forbidden("the sender is not the raft leader that this member knows"));
+    }
+    Ok(message)
+}
+
+fn failed(what: &str, why: &dyn std::fmt::Display) -> Refused {
+    tracing::warn!(error = %why, "failed to {what}");
+    Refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
+}
+
+/// A store that arrives.
+#[derive(Clone)]
+struct Download {
+    local: Arc<Local>,
+    sender: String,
+    index: u64,
+    /// The bytes that the sender has declared, which may be wrong.
+    size: u64,
+    /// Whether it is a database of etcd.
+    is_etcd: bool,
+}
+
+impl Download {
+    /// Passes the store on to the import, until one of them ends.
+    async fn receive(&self, mut input: Input, out: mpsc::Sender<Bytes>) -> io::Result<()> {
+        let Download { local, sender, index, size, .. } = self;
+        tracing::info!(
+            "remote-snapshot-sender-id" = sender,
+            "incoming-snapshot-index" = index,
+            "receiving database snapshot"
+        );
+        let (mut bytes, mut checked) = (0, 0);
+        while let Some(piece) = input.next().await? {
+            bytes += piece.len() as u64;
+            if bytes - checked >= ROOM_CHECK_EVERY {
+                checked = bytes;
+                let free = || local.replica.reader().free_bytes();
+                let fits = local.arrivals.room.ensure(*size, bytes, free).await;
+                fits.map_err(|Refused(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
+            }
+            local.arrivals.set_progress(bytes, *size);
+            if out.send(piece).await.is_err() {
+                // The import has failed, and tells why.
+                return Ok(());
+            }
+        }
+        local.arrivals.set_progress(bytes, bytes);
+        local.metrics.received_bytes.with_label_values(&[sender]).inc_by(bytes);
+        Ok(())
+    }
+
+    /// Hands the store to the replica, and returns when it is in use, or was not needed.
+    async fn install(&self, message: Message, stream: Joiner) -> io::Result<()> {
+        let Download { local, sender, index, .. } = self;
+        let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
+        let import = move || match is_etcd {
+            true => import_database(&replica, message, stream),
+            false => replica.import(message, stream).map_err(io::Error::other),
+        };
+        let received = tokio::task::spawn_blocking(import).await??;
+        tracing::info!(
+            "remote-snapshot-sender-id" = sender,
+            "incoming-snapshot-index" = index,
+            "incoming-snapshot-size-bytes" = local.arrivals.progress().0,
+            "received and saved database snapshot"
+        );
+        let decision = local.replica.install(received).await;
+        let decision = decision.map_err(|_dropped| io::Error::other("the member is stopping"))?;
+        if let Err(refused) = decision {
+            tracing::info!("the received snapshot is not needed: this member has its entries");
+            let replica = local.replica.clone();
+            tokio::task::spawn_blocking(move || replica.discard(*refused)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Writes a database of etcd to a file, and imports it if the disk has room for both.
+fn import_database(
+    replica: &Replica,
+    message: Message,
+    mut stream: Joiner,
+) -> io::Result<Received> {
+    replica.check_v2_keys(&message).map_err(io::Error::other)?;
+    let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
+    let bytes = io::copy(&mut stream, &mut file)?;
+    let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+    if bytes > room::largest(replica.reader().free_bytes()) {
+        let text = format!("a database of {} MiB needs twice as much free space", bytes >> 20);
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    replica.import_etcd(message, file).map_err(io::Error::other)
+}
+
+/// Joins the pieces of a store, for a thread that may block.
+struct Joiner {
+    pieces: mpsc::Receiver<Bytes>,
+    piece: Bytes,
+}
+
+impl io::Read for Joiner {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            let Some(piece) = self.pieces.blocking_recv() else { return Ok(0) };
+            self.piece = piece;
+        }
+        let bytes = buffer.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut buffer[..bytes]);
+        Ok(bytes)
+    }
+}

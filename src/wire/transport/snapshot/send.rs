@@ -1,0 +1,294 @@
+//! Sends the store to a member that is too far behind for the log.
+//!
+//! A thread writes the store into a short queue, from which the request takes it: nothing is
+//! written to disk, and writes to the store go on. In a compatible cluster it is always written as
+//! etcd's database, which both programs read: the receiver may be swapped at any time.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt as _;
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::transport::codec::put;
+use crate::transport::identity::STORE_BYTES;
+use crate::transport::local::Local;
+use crate::transport::urls::Urls;
+use kat_core::store::Reader;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::peer::Message;
+
+/// The size of a piece of the store.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// Pieces that wait for the connection; then the thread waits.
+const PIECES_MAX: usize = 4;
+
+/// The pause behind an upload that fails. It doubles with each further one, up to the second value.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+
+/// Keeps apart the uploads to one member that fail. A member without room for the store refuses it
+/// again and again, and a log without room ends each upload with a newer one.
+#[derive(Clone, Default)]
+pub(crate) struct Pace(Arc<tokio::sync::Mutex<Option<Pause>>>);
+
+#[derive(Clone, Copy)]
+struct Pause {
+    length: Duration,
+    end: Instant,
+}
+
+/// An upload. If it has not succeeded when it is dropped, a pause begins.
+struct Attempt {
+    pause: OwnedMutexGuard<Option<Pause>>,
+    has_succeeded: bool,
+}
+
+impl Pace {
+    /// Begins an upload when the one before has ended. If that one has left a pause, waits for its
+    /// end and returns `None`.
+    async fn begin(&self) -> Option<Attempt> {
+        let pause = Arc::clone(&self.0).lock_owned().await;
+        if let Some(Pause { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
+            tokio::time::sleep_until(end.into()).await;
+            return None;
+        }
+        Some(Attempt { pause, has_succeeded: false })
+    }
+}
+
+impl Attempt {
+    fn succeed(mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        let length = self.pause.map_or(PAUSE_MIN, |before| (before.length * 2).min(PAUSE_MAX));
+        *self.pause = (!self.has_succeeded).then(|| Pause { length, end: Instant::now() + length });
+    }
+}
+
+/// The newest upload to a member. raft knows of no other.
+#[derive(Default)]
+pub(crate) struct Newest(Mutex<CancellationToken>);
+
+impl Newest {
+    /// Ends the upload before, and returns what ends the next one.
+    pub(crate) fn begin(&self) -> CancellationToken {
+        let next = CancellationToken::new();
+        std::mem::replace(&mut *self.0.lock(), next.clone()).cancel();
+        next
+    }
+}
+
+/// Tells raft what came of a snapshot, however the task ends. Of one that a newer one has ended
+/// it tells nothing: raft would take it for the failure of the newer one, and send a third.
+struct Outcome<R: Fn(bool)> {
+    report: R,
+    replaced: CancellationToken,
+    has_arrived: bool,
+}
+
+impl<R: Fn(bool)> Outcome<R> {
+    fn succeed(mut self) {
+        self.has_arrived = true;
+    }
+}
+
+impl<R: Fn(bool)> Drop for Outcome<R> {
+    fn drop(&mut self) {
+        if !self.replaced.is_cancelled() {
+            (self.report)(self.has_arrived);
+        }
+    }
+}
+
+/// Sends the store, with the message of raft that it belongs to, until a newer upload to the
+/// member begins.
+pub(crate) fn send(
+    local: Arc<Local>,
+    to: MemberId,
+    urls: Arc<Urls>,
+    message: Message,
+    replaced: CancellationToken,
+    pace: Pace,
+) -> impl Future<Output = ()> + Send + 'static {
+    let raft = Arc::clone(&local);
+    let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
+    // Made before the task runs: it may be stopped before.
+    let outcome = Outcome { report, replaced: replaced.clone(), has_arrived: false };
+    let sending = async move {
+        // After a pause raft asks again, for a newer place in the log.
+        let Some(attempt) = pace.begin().await else { return };
+        let member = to.to_string();
+        let transfer = local.metrics.sent_snapshots.begin(&member);
+        let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
+        let index = place.map_or(0, |place| place.index);
+        match upload(&local, &urls, &message, &member).await {
+            Ok(bytes) => {
+                attempt.succeed();
+                outcome.succeed();
+                transfer.succeed();
+                local.metrics.sent_bytes.with_label_values(&[&member]).inc_by(bytes);
+                tracing::info!(
+                    "snapshot-index" = index,
+                    "remote-peer-id" = member,
+                    bytes,
+                    "sent database snapshot"
+                );
+            }
+            Err(error) => {
+                local.lost(to);
+                tracing::warn!(
+                    "snapshot-index" = index,
+                    "remote-peer-id" = member,
+                    %error,
+                    "failed to send database snapshot"
+                );
+            }
+        }
+    };
+    async move { replaced.run_until_cancelled(sending).await.unwrap_or(()) }
+}
+
+/// Sends the message and the store behind it; returns the bytes that were sent.
+async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> io::Result<u64> {
+    let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+    let reader = local.replica.reader().clone();
+    let bytes = reader.sizes().in_use;
+    tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
+    let (out, mut pieces) = mpsc::channel(PIECES_MAX);
+    let (message, is_compatible) = (message.clone(), reader.is_compatible());
+    // The thread ends with the request.
+    let writing = tokio::task::spawn_blocking(move || {
+        let mut splitter = Splitter { out, piece: BytesMut::new(), bytes: 0 };
+        let written = write(&reader, message, is_compatible, &mut splitter);
+        if let Some(error) = written.as_ref().err().filter(|_| !splitter.out.is_closed()) {
+            tracing::error!(%error, "cannot read the store for a snapshot");
+            // etcd would take a body that just ends for a whole database.
+            splitter.out.blocking_send(Err(error.kind().into())).ok();
+        }
+        written.map(|()| splitter.bytes)
+    });
+    // Counting the pages of a database takes long, and etcd hangs up after 5 s of silence.
+    let first = futures::stream::iter(pieces.recv().await);
+    let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
+    let mut request = local.post("application/octet-stream");
+    if !is_compatible {
+        request = request.header(STORE_BYTES, bytes);
+    }
+    // It answers when the store is in place. The kernel notices a member that is gone.
+    let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;
+    let answer = answer.inspect_err(|_why| urls.failed(&url))?;
+    if answer.status == StatusCode::NO_CONTENT {
+        return writing.await?;
+    }
+    urls.failed(&url);
+    let text = answer.text();
+    local.check_refusal(&url, answer.status, &answer.headers, &text);
+    Err(io::Error::other(format!("{url} refuses it: {}: {text}", answer.status.as_u16())))
+}
+
+/// Writes the message, and the store after it.
+fn write(
+    reader: &Reader,
+    mut message: Message,
+    as_etcd: bool,
+    splitter: &mut Splitter,
+) -> io::Result<()> {
+    if !as_etcd {
+        put(&message, &mut splitter.piece);
+        return reader.write_stream(splitter);
+    }
+    // etcd takes the position and the members from the message, and the rest from the database.
+    let written = reader.export_for_etcd(|view| {
+        message.snapshot = Some(view.raft_snapshot());
+        put(&message, &mut splitter.piece);
+        splitter
+    });
+    written?.flush()
+}
+
+/// Splits the store into pieces.
+struct Splitter {
+    out: mpsc::Sender<io::Result<Bytes>>,
+    piece: BytesMut,
+    /// The bytes of all pieces before.
+    bytes: u64,
+}
+
+impl Write for Splitter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.piece.len() >= PIECE_BYTES {
+            self.flush()?;
+            self.piece.reserve(PIECE_BYTES);
+        }
+        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.piece.is_empty() {
+            return Ok(());
+        }
+        let piece = self.piece.split().freeze();
+        self.bytes += piece.len() as u64;
+        self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_pause_behind_failed_uploads_grows_until_one_succeeds() {
+        let pace = Pace::default();
+        let mut pauses = Vec::new();
+        for _ in 0..5 {
+            let attempt = pace.begin().await.unwrap();
+            assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for it");
+            drop(attempt);
+            let mut pause = pace.0.lock().await;
+            let pause = pause.as_mut().unwrap();
+            pauses.push(pause.length.as_secs());
+            pause.end = Instant::now();
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 8]);
+        drop(pace.begin().await.unwrap());
+        assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for the pause");
+        pace.0.lock().await.as_mut().unwrap().end = Instant::now();
+        pace.begin().await.unwrap().succeed();
+        assert!(pace.0.lock().await.is_none());
+    }
+
+    #[test]
+    fn raft_hears_of_the_newest_upload_alone() {
+        let (newest, reports) = (Newest::default(), Mutex::new(Vec::new()));
+        let begin = |number| {
+            let reports = &reports;
+            let report = move |has_arrived| reports.lock().push((number, has_arrived));
+            Outcome { report, replaced: newest.begin(), has_arrived: false }
+        };
+        let (first, second) = (begin(1), begin(2));
+        assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled());
+        drop(first);
+        assert_eq!(*reports.lock(), []);
+        drop(second);
+        begin(3).succeed();
+        assert_eq!(*reports.lock(), [(2, false), (3, true)]);
+    }
+}

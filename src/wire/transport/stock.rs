@@ -1,0 +1,118 @@
+//! The rules for members that run stock etcd.
+//!
+//! They are admitted only while the cluster is compatible (`store/stock/`). No entry of kat may
+//! reach one: 3.5 skips it without an error, and later versions crash.
+
+use http::HeaderMap;
+
+use super::identity::{self, OTHER_VERSION};
+use kat_core::store::stock::{Release, is_etcd_entry};
+use kat_proto::kat::peer::{EntryType, Message, MessageType};
+
+/// The oldest release that kat mixes with, and the first that it does not know.
+const OLDEST: Release = Release([3, 5, 16]);
+const TOO_NEW: Release = Release([3, 8, 0]);
+
+/// The program of a member, as its `/version` shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// Stock etcd of this version.
+    Stock(String),
+    /// kat, in a cluster that may have stock members.
+    Compatible,
+    /// kat, in a cluster that it has created, or whose migration is finished.
+    Finished,
+}
+
+impl Program {
+    /// Returns the release, if this is stock etcd.
+    pub fn stock_release(&self) -> Option<Release> {
+        match self {
+            Program::Stock(version) => Release::parse(version),
+            Program::Compatible | Program::Finished => None,
+        }
+    }
+}
+
+/// Checks that kat can be in one cluster with stock etcd of a version.
+///
+/// # Errors
+/// The text says which versions it can.
+pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
+    let refusal = format!("etcd {version} is not supported beside kat");
+    let Some(release) = Release::parse(version).filter(|it| (OLDEST..TOO_NEW).contains(it)) else {
+        return Err(format!("{refusal}, only {OLDEST} to 3.7"));
+    };
+    // kat would have to skip the same checks to get the same results.
+    let first = release.first_with_all_auth_checks();
+    if is_auth_on && release < first {
+        return Err(format!("{refusal} while authentication is on: install {first} or later"));
+    }
+    Ok(())
+}
+
+/// Returns the release in a request or a response of a stock member.
+pub(super) fn release(headers: &HeaderMap) -> Option<Release> {
+    identity::text(headers, &identity::VERSION).and_then(Release::parse)
+}
+
+/// Checks the version in a request or a response of a stock member. Authentication is not
+/// considered: enabling it must not split a running cluster.
+pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
+    let version = identity::text(headers, &identity::VERSION).unwrap_or_default();
+    check_stock_version(version, false).or(Err(OTHER_VERSION))
+}
+
+/// Tells whether a message has an entry that only kat reads.
+pub(super) fn has_own_entries(message: &Message) -> bool {
+    matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose)
+        && message.entries.iter().any(|entry| match entry.r#type() {
+            EntryType::Normal => !entry.data.is_empty() && !is_etcd_entry(&entry.data),
+            EntryType::ConfChange => false,
+            EntryType::ConfChangeV2 => true,
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_core::store::begin_entry;
+    use kat_proto::kat::peer::Entry;
+
+    #[test]
+    fn authentication_needs_newer_releases() {
+        for (version, without, with) in [
+            ("3.4.37", false, false),
+            ("3.5.15", false, false),
+            ("3.5.16", true, false),
+            ("3.5.35", true, false),
+            ("3.5.36", true, true),
+            ("3.6.10", true, false),
+            ("3.6.11", true, true),
+            ("3.7.0-rc.1", true, true),
+            ("3.8.0-alpha.0", false, false),
+            ("3.7", false, false),
+            ("", false, false),
+        ] {
+            let is_ok = |is_auth_on| check_stock_version(version, is_auth_on).is_ok();
+            assert_eq!((is_ok(false), is_ok(true)), (without, with), "{version}");
+        }
+    }
+
+    #[test]
+    fn an_entry_of_kat_is_found_among_those_of_etcd() {
+        let append = |entries: &[(EntryType, &[u8])]| {
+            let entry = |(kind, data): &(EntryType, &[u8])| Entry {
+                r#type: (*kind).into(),
+                data: data.to_vec().into(),
+                ..Entry::default()
+            };
+            let (r#type, entries) = (MessageType::MsgAppend.into(), entries.iter().map(entry));
+            has_own_entries(&Message { r#type, entries: entries.collect(), ..Message::default() })
+        };
+        let (empty, put) = ((EntryType::Normal, &b""[..]), (EntryType::Normal, &b"\x22\x00"[..]));
+        assert!(!append(&[empty, put, (EntryType::ConfChange, b"\x08\x01")]));
+        assert!(append(&[put, (EntryType::Normal, &begin_entry())]));
+        assert!(append(&[put, (EntryType::ConfChangeV2, b"")]));
+    }
+}

@@ -1,0 +1,69 @@
+//! Requests that find out which process serves a peer URL.
+//!
+//! They go to the URL whatever member answers there, and return the cause of a failure with its
+//! kind: `kat-agent status` reports both to the operator.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::identity::{APPLIED, CLUSTER, FROM, member_id, text};
+use super::transport::Transport;
+use crate::net::client::{Answer, request};
+use kat_core::replica::Identity;
+use kat_proto::ids::{ClusterId, LogIndex};
+
+impl Transport {
+    /// Returns the member that serves a peer URL, and its applied index.
+    ///
+    /// # Errors
+    /// Nothing answers within `limit`. The kind is `ResourceBusy` if the member is starting or
+    /// stopping.
+    #[doc(hidden)]
+    pub async fn identify(&self, url: &str, limit: Duration) -> io::Result<(Identity, LogIndex)> {
+        let Answer { status, headers, .. } = self.survey(url, "/members", limit).await?;
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "it is starting or stopping"));
+        }
+        let id = |name| text(&headers, name).and_then(member_id);
+        let (Some(cluster), Some(member)) = (id(&CLUSTER), id(&FROM)) else {
+            let text = format!("the server there is not a member ({status})");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        };
+        let applied = text(&headers, &APPLIED).and_then(|index| index.parse().ok());
+        let identity = Identity { cluster: ClusterId(cluster.0), member };
+        Ok((identity, LogIndex(applied.unwrap_or_default())))
+    }
+
+    /// Reads a route of the process that serves a peer URL; `None` if it has no such route.
+    ///
+    /// # Errors
+    /// Nothing answers within `limit`, or the request is refused.
+    #[doc(hidden)]
+    pub async fn read_route(
+        &self,
+        url: &str,
+        path: &str,
+        limit: Duration,
+    ) -> io::Result<Option<Bytes>> {
+        let answer = self.survey(url, path, limit).await?;
+        match answer.status {
+            StatusCode::OK => Ok(Some(answer.body)),
+            StatusCode::NOT_FOUND => Ok(None),
+            status => Err(io::Error::other(format!("it refuses: {status}: {}", answer.text()))),
+        }
+    }
+
+    async fn survey(&self, url: &str, path: &str, limit: Duration) -> io::Result<Answer> {
+        let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
+        // Pooled connections must belong to the runtime of the transport, not to the caller's.
+        let asking = self.runtime().spawn(async move {
+            client.ask_long(&url, &path, request(Method::GET), Body::empty(), limit).await
+        });
+        AbortOnDropHandle::new(asking).await.map_err(io::Error::other)?
+    }
+}

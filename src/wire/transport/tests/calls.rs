@@ -1,0 +1,82 @@
+//! What members ask one another.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tonic::Code;
+
+use super::nodes::{found, leader, propose, put, start, stop, until};
+use kat_core::refusals;
+use kat_core::store::Request;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_raft_leader_renews_the_leases_of_other_members() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let (leader, follower) = (nodes[leads].id(), &nodes[(leads + 1) % 3]);
+    let grant = pb::LeaseGrantRequest { id: 7, ttl: 100 };
+    propose(&follower.replica, &Request::LeaseGrant(grant)).await;
+    let key = pb::PutRequest { key: "key".into(), lease: 7, ..pb::PutRequest::default() };
+    propose(&follower.replica, &Request::Put(key)).await;
+    let ask = &follower.transport;
+    assert_eq!(ask.renew_lease(leader, LeaseId(7)).await.unwrap(), 100);
+    assert_eq!(ask.renew_lease(leader, LeaseId(8)).await.unwrap(), 0);
+    let left = ask.lease_time_to_live(leader, LeaseId(7), true).await.unwrap().unwrap();
+    assert!((90..=100).contains(&left.ttl), "{left:?}");
+    assert_eq!((left.id, left.granted_ttl, left.keys), (7, 100, vec!["key".into()]));
+    assert_eq!(ask.lease_time_to_live(leader, LeaseId(8), true).await.unwrap(), None);
+    let other = nodes[(leads + 2) % 3].id();
+    let refused = ask.renew_lease(other, LeaseId(7)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    let refused = ask.lease_time_to_live(other, LeaseId(7), true).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    assert!(ask.renew_lease(MemberId(99), LeaseId(7)).await.is_err(), "no such member");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_whose_client_does_not_read_hold_up_no_others() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let (leader, follower) = (nodes[leads].id(), &nodes[(leads + 1) % 3].transport);
+    let renew = || Box::pin(follower.renew_lease(leader, LeaseId(7)));
+    let mut unread: Vec<_> = (0..100).map(|_| renew()).collect();
+    unread.retain_mut(|renewal| renewal.now_or_never().is_none());
+    let ttl = tokio::time::timeout(Duration::from_secs(60), renew()).await.unwrap();
+    assert_eq!(ttl.unwrap(), 0);
+    drop(unread);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_tell_their_cluster_and_their_checksums() {
+    let (machines, members) = found(3).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    put(&nodes[0].replica, "key", 10).await;
+    let ask = &nodes[0].transport;
+    // The first URL does not answer, the second one does.
+    let urls = ["http://127.0.0.1:1".to_owned(), members[1].peer_ur_ls[0].clone()];
+    let listed = ask.members(&urls).await.unwrap();
+    let cluster = nodes[0].replica.identity().cluster;
+    assert_eq!((listed.cluster, listed.members), (cluster, members));
+    assert!(listed.applied > LogIndex(0) && listed.applied <= nodes[1].replica.reader().applied());
+    assert_eq!(ask.version(&urls).await.unwrap().server, crate::net::version::ETCD_VERSION);
+    assert_eq!(ask.members(&urls[..1]).await.unwrap_err().code(), Code::Unavailable);
+
+    let revision = nodes[0].replica.reader().revision();
+    let behind = || nodes.iter().any(|node| node.replica.reader().revision() < revision);
+    until("the same on all", || !behind()).await;
+    let own = nodes[0].replica.reader().hash_kv(revision).unwrap();
+    let found = ask.hash_kv(cluster, &urls, revision).await.unwrap();
+    assert_eq!((found.hash, found.hash_revision), (own.hash, revision));
+    let future = ask.hash_kv(cluster, &urls, revision + 1).await.unwrap_err();
+    assert_eq!(future.message(), refusals::FUTURE_REVISION.text());
+    let refused = ask.hash_kv(ClusterId(7), &urls, revision).await.unwrap_err();
+    assert!(refused.message().contains("cluster ID mismatch"), "{refused}");
+    stop(nodes).await;
+}

@@ -1,0 +1,399 @@
+//! Requests that do not come from a member, or make no sense.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::body::Body;
+use axum::routing::{MethodRouter, get, post};
+use bytes::BytesMut;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use http::{HeaderMap, Method, StatusCode};
+use prost::Message as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::nodes::{
+    Machine, Node, PATIENCE, found, found_with, has, leader, put, start, stop, until,
+};
+use crate::net::client::{Client, request};
+use crate::net::tls::{Authority, ClientTls, TlsOptions};
+use crate::transport::transport::LOOKUPS_MAX;
+use crate::transport::{Exclusion, codec, identity};
+use kat_core::replica::Peers as _;
+use kat_core::store::{Caller, Request};
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::kat::log::MemberRemove;
+use kat_proto::kat::peer::{Entry, Message, MessageType, Snapshot};
+
+/// Sends a request to a route of a member as this member of this cluster, and returns the
+/// status and the text.
+async fn ask(
+    node: &Node,
+    method: Method,
+    path: &str,
+    (cluster, from): (ClusterId, u64),
+    body: impl Into<Body>,
+) -> (StatusCode, String) {
+    let mut head = request(method).header(identity::TO, identity::hex(node.id().0));
+    head.headers_mut().unwrap().extend(identity::headers(cluster, MemberId(from), &[]));
+    let url = format!("http://{}", node.address);
+    let answer =
+        Client::new(None, None).ask(&url, path, head, body.into(), PATIENCE).await.unwrap();
+    (answer.status, answer.text())
+}
+
+/// Posts a message to a member with these headers, and returns the status and the text.
+async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode, String) {
+    let mut head = request(Method::POST);
+    head.headers_mut().unwrap().extend(headers);
+    let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+    let answer = client.ask(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
+    (answer.status, answer.text())
+}
+
+/// The headers of a member with this URL, which do not say that it runs kat.
+fn unnamed(to: &Node, from: u64, url: &str) -> HeaderMap {
+    let cluster = to.replica.identity().cluster;
+    let mut headers = identity::headers(cluster, MemberId(from), &[url.to_owned()]);
+    headers.remove(crate::net::version::KAT);
+    headers
+}
+
+/// What a member of kat tells at `/version`, as far as others look at it.
+const KAT_VERSIONS: &str = r#"{"katformat":1}"#;
+
+/// Serves a route until the second value is dropped; the first one is the URL.
+async fn serve(path: &str, page: MethodRouter) -> (String, AbortOnDropHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let routes = Router::new().route(path, page);
+    let serving = tokio::spawn(async { axum::serve(listener, routes).await.unwrap() });
+    (url, AbortOnDropHandle::new(serving))
+}
+
+fn heartbeat(from: u64, to: u64) -> Vec<u8> {
+    let kind = MessageType::MsgHeartbeat as i32;
+    Message { r#type: kind, from, to, ..Message::default() }.encode_to_vec()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_make_no_sense_are_refused() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    let (node, ours) = (&nodes[0], nodes[0].replica.identity().cluster);
+    let (get, post) = (Method::GET, Method::POST);
+    let mismatch = (StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned());
+    for path in ["/raft/stream/message/2", "/raft/stream/msgapp/2"] {
+        let found = ask(node, get.clone(), path, (ClusterId(1), 2), "").await;
+        assert_eq!(found, mismatch, "{path}");
+    }
+    for path in ["/raft", "/raft/snapshot"] {
+        let found = ask(node, post.clone(), path, (ClusterId(1), 2), heartbeat(2, 1)).await;
+        assert_eq!(found, mismatch, "{path}");
+        let found = ask(node, post.clone(), path, (ours, 2), vec![0xff; 100]).await;
+        assert_eq!(found.0, StatusCode::BAD_REQUEST, "{path}: {}", found.1);
+    }
+    let (status, text) = ask(node, post.clone(), "/raft", (ours, 2), heartbeat(2, 3)).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{text}");
+    let large = vec![0; 5 << 20];
+    let (status, text) = ask(node, post.clone(), "/raft", (ours, 2), large).await;
+    assert_eq!((status, &text[..]), (StatusCode::BAD_REQUEST, "error reading body"));
+    for (path, status) in [
+        ("/raft/stream/message/nonsense", StatusCode::NOT_FOUND),
+        ("/raft/stream/nonsense/2", StatusCode::NOT_FOUND),
+        ("/raft/stream/message/99", StatusCode::NOT_FOUND),
+        ("/nonsense", StatusCode::NOT_FOUND),
+        ("/leases", StatusCode::METHOD_NOT_ALLOWED),
+    ] {
+        assert_eq!(ask(node, get.clone(), path, (ours, 2), "").await.0, status, "{path}");
+    }
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stock_etcd_is_forbidden_only_after_its_removal() {
+    let (machines, _) = found(3).await;
+    let nodes = start(machines.into_iter().map(Machine::compatible).collect()).await;
+    let at = leader(&nodes).await;
+    let (node, from) = (&nodes[at], nodes[(at + 1) % 3].id().0);
+    let stock = unnamed(node, from, "");
+    let (status, text) = send(node, stock.clone(), heartbeat(from, 99)).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
+    // A snapshot of a member that does not lead.
+    let (r#type, to) = (MessageType::MsgSnapshot.into(), node.id().0);
+    let (mut body, mut head) = (BytesMut::new(), request(Method::POST));
+    codec::put(&Message { r#type, from, to, term: 1, ..Message::default() }, &mut body);
+    head.headers_mut().unwrap().extend(stock.clone());
+    let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+    let answer = client.ask(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE).await;
+    assert_eq!(answer.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
+    let remove = Request::MemberRemove(MemberRemove { member: from });
+    node.replica.change_members(&Caller::default(), remove).await.unwrap();
+    assert_eq!(send(node, stock, heartbeat(from, to)).await.0, StatusCode::FORBIDDEN);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    // It leads itself, so its own id stands for that of the leader.
+    let (node, ours) = (&nodes[0], nodes[0].replica.identity().cluster);
+    let term = node.replica.status().term.0;
+    let snapshot = |from: u64, term: u64| {
+        let kind = MessageType::MsgSnapshot as i32;
+        let mut body = BytesMut::new();
+        codec::put(&Message { r#type: kind, from, to: 1, term, ..Message::default() }, &mut body);
+        body.extend_from_slice(b"no store");
+        body.freeze()
+    };
+    let send = async |size: u64, body: Body| {
+        let mut head = request(Method::POST).header(identity::STORE_BYTES, size);
+        head.headers_mut().unwrap().extend(identity::headers(ours, MemberId(1), &[]));
+        let url = format!("http://{}", node.address);
+        let client = Client::new(None, None);
+        let answer = client.ask(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
+        (answer.status, answer.text())
+    };
+    let (status, text) = send(8, snapshot(1, term).into()).await;
+    assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{text}");
+    assert!(text.contains("it is not a stream of rows"), "{text}");
+    for (from, term) in [(2, term), (1, term + 1), (1, u64::MAX)] {
+        let (status, text) = send(8, snapshot(from, term).into()).await;
+        assert_eq!(status, StatusCode::FORBIDDEN, "{from} in term {term}: {text}");
+    }
+    let (status, text) = send(u64::MAX, snapshot(1, term).into()).await;
+    assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE, "{text}");
+    let (status, text) =
+        ask(node, Method::POST, "/raft/snapshot", (ours, 1), snapshot(1, term)).await;
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("upgrade the sender"), "{text}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_ends_with_its_connection_and_with_the_member() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    let (node, imports) = (&nodes[0], &nodes[0].replica.counters().imports);
+    let (kind, term) = (MessageType::MsgSnapshot as i32, node.replica.status().term.0);
+    let mut body = BytesMut::new();
+    codec::put(&Message { r#type: kind, from: 1, to: 1, term, ..Message::default() }, &mut body);
+    let begin = async || {
+        let line = "POST /raft/snapshot HTTP/1.1\r\nContent-Length: 999\r\nX-Kat-Store-Bytes: 999";
+        let mut connection = open_request(node, 1, line).await;
+        connection.write_all(&body).await.unwrap();
+        until("the import begins", || imports.get() == 1).await;
+        connection
+    };
+    drop(begin().await);
+    until("the import ends with the connection", || imports.get() == 0).await;
+    let _silent = begin().await;
+    node.transport.refuse_snapshots().await;
+    assert_eq!(imports.get(), 0);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sender_that_does_not_run_kat_is_refused() {
+    let (machines, members) = found(2).await;
+    let nodes = start(machines).await;
+    let ask = async |from: u64, url: &str| {
+        send(&nodes[0], unnamed(&nodes[0], from, url), heartbeat(from, 1)).await
+    };
+    let refused = (StatusCode::PRECONDITION_FAILED, "incompatible version".to_owned());
+    assert_eq!(ask(9, "http://127.0.0.1:1").await, refused);
+    let long = format!("{KAT_VERSIONS}{}", " ".repeat(1 << 20));
+    let (url, _server) = serve("/version", get(async || long)).await;
+    assert_eq!(ask(9, &url).await, refused);
+    // An older version of kat, which says it elsewhere.
+    assert_eq!(ask(9, &members[1].peer_ur_ls[0]).await.0, StatusCode::NO_CONTENT);
+    // The same as a learner with an empty store, which does not know its URLs.
+    assert_eq!(ask(2, "").await.0, StatusCode::NO_CONTENT);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let (asked, end) = (Arc::new(AtomicUsize::default()), CancellationToken::new());
+    let (count, wait) = (Arc::clone(&asked), end.clone());
+    let version = get(move || async move {
+        count.fetch_add(1, Ordering::Relaxed);
+        wait.cancelled().await;
+        KAT_VERSIONS
+    });
+    let (url, _server) = serve("/version", version).await;
+    let sending = |_| send(&nodes[0], unnamed(&nodes[0], 9, &url), heartbeat(9, 1));
+    let mut answers: FuturesUnordered<_> = (0..LOOKUPS_MAX + 4).map(sending).collect();
+    for _ in 0..4 {
+        assert_eq!(answers.next().await.unwrap().0, StatusCode::PRECONDITION_FAILED);
+    }
+    end.cancel();
+    answers.collect::<Vec<_>>().await;
+    assert!(asked.load(Ordering::Relaxed) <= LOOKUPS_MAX, "{asked:?}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stranger_cannot_end_a_member() {
+    let (machines, _) = found(2).await;
+    let nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let (leader, node) = (&nodes[leads], &nodes[1 - leads]);
+    let (ours, term) = (node.replica.identity().cluster, node.replica.status().term.0);
+    let beat = async |from: u64, url: &str, term: u64, commit: u64| {
+        let (kind, to) = (MessageType::MsgHeartbeat.into(), node.id().0);
+        let message = Message { r#type: kind, from, to, term, commit, ..Message::default() };
+        let headers = identity::headers(ours, MemberId(from), &[url.to_owned()]);
+        send(node, headers, message.encode_to_vec()).await
+    };
+    let (status, text) = beat(leader.id().0, "", term, 1 << 63).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST, "{text}");
+    // The member replies to a raft leader of an earlier term, at the URL that the sender names.
+    let (reply, mut replies) = mpsc::unbounded_channel();
+    let refusal = post(move || async move {
+        reply.send(()).unwrap();
+        let headers = [(identity::CLUSTER, identity::hex(ours.0))];
+        (StatusCode::CONFLICT, headers, Exclusion::Copied.reason())
+    });
+    let (url, _server) = serve("/raft", refusal).await;
+    let two_replies = async {
+        // The second one leaves after the member has read the answer to the first.
+        for _ in 0..2 {
+            while replies.try_recv().is_err() {
+                assert_eq!(beat(9, &url, 1, 0).await.0, StatusCode::NO_CONTENT);
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, two_replies).await.unwrap();
+    assert_eq!(node.transport.excluded().now_or_never(), None);
+    put(&leader.replica, "key", 1).await;
+    until("the member goes on", || has(&node.replica, "key")).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_takes_far_more_memory_than_bytes_is_refused() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let headers = identity::headers(nodes[0].replica.identity().cluster, MemberId(2), &[]);
+    let (kind, to) = (MessageType::MsgAppend.into(), nodes[0].id().0);
+    let head = Message { r#type: kind, from: 2, to, term: 1, ..Message::default() };
+    let entries = Message { entries: vec![Entry::default(); 200_000], ..head.clone() };
+    let snapshot = Message { snapshot: Some(Snapshot::default()), ..head };
+    for message in [entries, snapshot] {
+        let (status, text) = send(&nodes[0], headers.clone(), message.encode_to_vec()).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{text}");
+    }
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_member_is_told_so() {
+    let (mut machines, _) = found(3).await;
+    // It is away when it is removed, so its log never says so.
+    let away = machines.pop().unwrap();
+    let mut nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let remove = Request::MemberRemove(MemberRemove { member: 3 });
+    nodes[leads].replica.change_members(&Caller::default(), remove).await.unwrap();
+    until("removed", || nodes.iter().all(|node| node.replica.reader().was_removed(MemberId(3))))
+        .await;
+    let ours = nodes[0].replica.identity().cluster;
+    let stream = ask(&nodes[0], Method::GET, "/raft/stream/message/3", (ours, 3), "").await;
+    assert_eq!(stream, (StatusCode::GONE, "removed member".to_owned()));
+    let removed = away.start().await;
+    let why = tokio::time::timeout(PATIENCE, removed.transport.excluded()).await.unwrap();
+    assert_eq!(why, Exclusion::Removed);
+    nodes.push(removed);
+    stop(nodes).await;
+}
+
+/// Sends the head of a request as a member, and nothing more.
+async fn open_request(node: &Node, from: u64, line: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(&node.address).await.unwrap();
+    let cluster = node.replica.identity().cluster;
+    let mut request = format!("{line}\r\nHost: a\r\n");
+    let mut headers = identity::headers(cluster, MemberId(from), &[]);
+    headers.insert(identity::TO, identity::hex(node.id().0));
+    for (name, value) in &headers {
+        request += &format!("{name}: {}\r\n", value.to_str().unwrap());
+    }
+    stream.write_all((request + "\r\n").as_bytes()).await.unwrap();
+    stream
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_messages_do_not_wait_for_slow_clients() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let line = "POST /raft HTTP/1.1\r\nContent-Length: 4000000";
+    let slow = futures::future::join_all((0..40).map(|_| open_request(&nodes[0], 2, line))).await;
+    let (begin, ours) = (Instant::now(), nodes[0].replica.identity().cluster);
+    let (status, text) = ask(&nodes[0], Method::POST, "/raft", (ours, 2), heartbeat(2, 1)).await;
+    assert_eq!(status, StatusCode::NO_CONTENT, "{text}");
+    assert!(begin.elapsed() < Duration::from_secs(8), "{:?}", begin.elapsed());
+    drop(slow);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_reads_nothing_delays_no_other() {
+    let (mut machines, _) = found(3).await;
+    let silent = machines.pop().unwrap();
+    let nodes = start(machines).await;
+    let leads = leader(&nodes).await;
+    let (leader, follower) = (&nodes[leads], &nodes[1 - leads]);
+    let append = |bytes: usize| {
+        let entries = vec![Entry { data: vec![0; bytes].into(), ..Entry::default() }];
+        let kind = MessageType::MsgAppend as i32;
+        Message { r#type: kind, from: leader.id().0, to: 3, entries, ..Message::default() }
+    };
+    let stream = open_request(leader, 3, "GET /raft/stream/msgapp/3 HTTP/1.1").await;
+    // Without the stream, this one is too large.
+    until("connected", || leader.transport.send(append(5 << 20))).await;
+    let taken = (0..200).take_while(|_| leader.transport.send(append(1 << 20))).count();
+    assert!(taken < 100, "{taken} MiB wait");
+    let begin = Instant::now();
+    put(&leader.replica, "key", 1 << 20).await;
+    until("replicated", || has(&follower.replica, "key")).await;
+    assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
+    // Then small messages are sent one by one again.
+    until("the connection ends", || leader.transport.send(append(1))).await;
+    drop((stream, silent));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_without_a_certificate_is_no_member() {
+    let authority = Authority::new();
+    let member = |id: u64| Some(authority.member(&id.to_string(), "127.0.0.1"));
+    let (machines, members) = found_with(1, member).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    // It trusts all servers, and has a certificate of another CA.
+    let others = Authority::new();
+    let stranger = others.member("stranger", "127.0.0.1");
+    let stranger = ClientTls::new(&TlsOptions { trusts_all: true, ..stranger }).unwrap();
+    let member = ClientTls::new(&authority.member("other", "127.0.0.1")).unwrap();
+    let secure = members[0].peer_ur_ls[0].clone();
+    let plain = secure.replace("https", "http");
+    for (url, tls, is_admitted) in
+        [(&secure, Some(member), true), (&secure, Some(stranger), false), (&plain, None, false)]
+    {
+        let get = request(Method::GET);
+        let found = Client::new(tls, None).ask(url, "/members", get, Body::empty(), PATIENCE).await;
+        assert_eq!(found.is_ok(), is_admitted, "{url}");
+    }
+    stop(nodes).await;
+}

@@ -1,0 +1,488 @@
+//! [`Transport`]: the connections to the other members of the cluster.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use http::{HeaderMap, StatusCode};
+use parking_lot::RwLock;
+use prometheus::proto::MetricFamily;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+use super::codec::Channel;
+use super::history::Differing;
+use super::identity;
+use super::known::{self, Exclusion, Known};
+use super::local::Local;
+use super::metrics::Metrics;
+use super::outgoing::Outgoing;
+use super::peer::{Peer, Tasks};
+use super::posts;
+use super::queue::Queue;
+use super::refused::{FailureLog, RefusalLog, Refused};
+use super::snapshot::arrivals::Arrivals;
+use super::stock::has_own_entries;
+use super::urls::Urls;
+use crate::net::client::Client;
+use crate::net::tls::ClientTls;
+use kat_core::refusals;
+use kat_core::replica::{Peers, Replica};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::kat::peer::{Message, MessageType};
+
+/// How long the tasks may take to end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a reconnection waits for the streams. Those that are late go on by themselves.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Members that are not in the list here and that may get answers. This member is behind,
+/// and a few have joined since.
+const CORRESPONDENTS_MAX: usize = 8;
+
+/// Messages that are received one by one at a time; further requests wait.
+const BODIES_MAX: usize = 16;
+
+/// Unknown senders that are asked at a time whether they run kat. Further ones are refused, and
+/// try again.
+pub(super) const LOOKUPS_MAX: usize = 16;
+
+/// The name of other senders in metrics.
+pub(super) const UNKNOWN: &str = "unknown";
+
+/// What the connections need besides the replica.
+#[derive(Clone, Debug)]
+pub struct TransportOptions {
+    /// For members with `https` URLs; without it, they cannot be reached.
+    pub tls: Option<ClientTls>,
+    /// The address that connections come from; without it, the system chooses one.
+    pub local: Option<IpAddr>,
+}
+
+/// The connections to the other members; a clone is the same.
+///
+/// - It is made before the replica, which sends through it, and gets the replica with
+///   [`Transport::attach`]. Until then messages are lost.
+/// - It has a thread of its own: heartbeats wait for turns of the driver, and for no client.
+#[derive(Clone)]
+pub struct Transport {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    client: Arc<Client>,
+    metrics: Arc<Metrics>,
+    excluded: watch::Sender<Option<Exclusion>>,
+    tasks: Tasks,
+    members: RwLock<Option<Members>>,
+    _runtime: OwnRuntime,
+}
+
+struct Members {
+    local: Arc<Local>,
+    peers: BTreeMap<MemberId, Peer>,
+    /// Members that sent something and that the list here does not have yet.
+    correspondents: VecDeque<(MemberId, Arc<Queue>)>,
+}
+
+impl Members {
+    /// Whether messages to a member have a way already.
+    fn knows(&self, id: MemberId) -> bool {
+        id == self.local.id()
+            || self.peers.contains_key(&id)
+            || self.correspondents.iter().any(|(known, _)| *known == id)
+    }
+}
+
+/// A runtime that may be dropped by its own tasks.
+struct OwnRuntime(Option<Runtime>);
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Transport {
+    /// Starts the thread of the connections.
+    ///
+    /// # Errors
+    /// The system refuses a thread.
+    pub fn new(options: TransportOptions) -> io::Result<Transport> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("kat-peers")
+            .enable_all()
+            .build()?;
+        let tasks = Tasks {
+            runtime: runtime.handle().clone(),
+            running: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        };
+        let shared = Shared {
+            client: Arc::new(Client::new(options.tls, options.local)),
+            metrics: Arc::new(Metrics::new()),
+            excluded: watch::Sender::new(None),
+            tasks,
+            members: RwLock::default(),
+            _runtime: OwnRuntime(Some(runtime)),
+        };
+        Ok(Transport { shared: Arc::new(shared) })
+    }
+
+    /// Connects to the members that the replica knows, from now on.
+    pub fn attach(&self, replica: Replica) {
+        let shared = &self.shared;
+        let local = Arc::new(Local {
+            replica,
+            number: getrandom::u64().expect("the system has random numbers"),
+            client: Arc::clone(&shared.client),
+            metrics: Arc::clone(&shared.metrics),
+            excluded: shared.excluded.clone(),
+            is_recovery_logged: AtomicBool::new(false),
+            relocated: parking_lot::Mutex::default(),
+            unanswered: FailureLog::default(),
+            refusals: RefusalLog::default(),
+            exclusions: RefusalLog::default(),
+            differing: Differing::default(),
+            arrivals: Arrivals::new(),
+            bodies: Semaphore::new(BODIES_MAX),
+            hashes: Semaphore::new(1),
+            lookups: Semaphore::new(LOOKUPS_MAX),
+        });
+        let members = Members {
+            local: Arc::clone(&local),
+            peers: BTreeMap::new(),
+            correspondents: VecDeque::new(),
+        };
+        *shared.members.write() = Some(members);
+        let known = local.replica.reader().members();
+        self.update(&known);
+        let transport = self.clone();
+        shared.tasks.spawn(async move { transport.follow(&local.replica, known).await });
+    }
+
+    /// Follows the list of members until the replica stops.
+    async fn follow(&self, replica: &Replica, mut known: Vec<pb::Member>) {
+        while let Some(now) = replica.members_changed(&known).await {
+            self.update(&now);
+            known = now;
+        }
+    }
+
+    /// Connects to new members, and disconnects those that have left.
+    fn update(&self, list: &[pb::Member]) {
+        let mut members = self.shared.members.write();
+        let Some(Members { local, peers, correspondents }) = &mut *members else { return };
+        let is_listed = |id: MemberId| list.iter().any(|member| member.id == id.0);
+        peers.retain(|id, _| {
+            if !is_listed(*id) {
+                tracing::info!("removed-remote-peer-id" = id.to_string(), "removed member");
+            }
+            is_listed(*id)
+        });
+        local.relocated.lock().retain(|id, _| is_listed(*id));
+        let is_named =
+            |name: &str| name == UNKNOWN || identity::member_id(name).is_some_and(is_listed);
+        local.metrics.retain(&is_named);
+        for member in list.iter().filter(|member| member.id != local.id().0) {
+            let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
+            match peers.get(&id) {
+                Some(peer) => peer.urls().update(urls),
+                None => {
+                    let peer = id.to_string();
+                    tracing::info!("added-peer-id" = peer, ?urls, "added member");
+                    peers.insert(id, Peer::start(id, urls, local, &self.shared.tasks));
+                }
+            }
+        }
+        // A member that was a correspondent until now stays reachable, and keeps its messages: a
+        // new member proposes to the leader as soon as its snapshot has brought the list.
+        correspondents.retain(|(id, queue)| {
+            let Some(peer) = peers.get(id) else { return true };
+            if !local.replica.reader().is_compatible() {
+                peer.known().set_kat();
+            }
+            for message in queue.drain() {
+                peer.send(message);
+            }
+            false
+        });
+    }
+
+    /// The sender of a request, what is known of it, and its URLs, if it is in the list of members.
+    fn listed(&self, headers: &HeaderMap) -> Option<(MemberId, Arc<Known>, Arc<Urls>)> {
+        let id = identity::text(headers, &identity::FROM).and_then(identity::member_id)?;
+        let members = self.shared.members.read();
+        let peer = members.as_ref()?.peers.get(&id)?;
+        Some((id, Arc::clone(peer.known()), Arc::clone(peer.urls())))
+    }
+
+    /// Whether the sender of a request runs kat, and not stock etcd.
+    pub(super) async fn runs_kat(&self, local: &Local, headers: &HeaderMap) -> bool {
+        if let Some((_, known, urls)) = self.listed(headers) {
+            // A learner with an empty store does not know its own URLs.
+            let url = urls.used().unwrap_or_default();
+            return known.is_kat() || known::runs_kat(&local.client, headers, &url).await;
+        }
+        if crate::net::version::is_kat(headers) {
+            return true;
+        }
+        let Ok(_place) = local.lookups.try_acquire() else { return false };
+        let url = identity::sender(headers).and_then(|(_, urls)| urls.into_iter().next());
+        known::runs_kat(&local.client, headers, &url.unwrap_or_default()).await
+    }
+
+    /// Checks that a request comes from the process that runs its member, if the list has it.
+    pub(super) async fn recognise(
+        &self,
+        local: &Local,
+        headers: &HeaderMap,
+    ) -> Result<(), Exclusion> {
+        let Some((id, known, urls)) = self.listed(headers) else { return Ok(()) };
+        known::admit(local, id, (&known, &urls), identity::process(headers)).await
+    }
+
+    /// Remembers what the sender of a request promises with the message in it.
+    pub(super) fn heard_posted(&self, local: &Local, headers: &HeaderMap, message: &Message) {
+        if let Some((_, known, _)) = self.listed(headers)
+            && let Some(process) = identity::process_of(headers, MemberId(message.from))
+        {
+            known.heard_posted(message, process, &local.replica.status());
+        }
+    }
+
+    /// Remembers where the sender of a request can be reached, if the list of members does
+    /// not say it: this member may be behind, and raft has to answer.
+    pub(super) fn learn(&self, headers: &HeaderMap) {
+        let Some((id, urls)) = identity::sender(headers) else { return };
+        {
+            let members = self.shared.members.read();
+            let Some(members) = &*members else { return };
+            if members.knows(id) || members.local.replica.reader().was_removed(id) {
+                return;
+            }
+        }
+        let mut members = self.shared.members.write();
+        let Some(members) = members.as_mut().filter(|members| !members.knows(id)) else { return };
+        let Members { local, correspondents, .. } = members;
+        if correspondents.len() >= CORRESPONDENTS_MAX
+            && let Some((_, oldest)) = correspondents.pop_front()
+        {
+            oldest.close();
+        }
+        let queue = posts::queue();
+        let urls = Arc::new(urls.into());
+        let sending = posts::send(Arc::clone(local), id, urls, queue.connect());
+        self.shared.tasks.spawn(sending);
+        correspondents.push_back((id, queue));
+    }
+
+    /// Stops all connections, and gives the replica back.
+    pub async fn stop(&self) {
+        // The import of a store that is arriving closes its engine before the process ends.
+        tokio::time::timeout(STOP_TIMEOUT, self.refuse_snapshots()).await.ok();
+        let Tasks { running, stop, .. } = &self.shared.tasks;
+        stop.cancel();
+        running.close();
+        drop(self.shared.members.write().take());
+        if tokio::time::timeout(STOP_TIMEOUT, running.wait()).await.is_err() {
+            tracing::debug!("timed out closing the peer connections");
+        }
+    }
+
+    /// Returns when another member says that this one was removed from the cluster, of which its
+    /// own store may never hear, or that this process has no right to run it.
+    pub async fn excluded(&self) -> Exclusion {
+        let mut said = self.shared.excluded.subscribe();
+        match said.wait_for(Option::is_some).await.map(|why| *why) {
+            Ok(Some(why)) => why,
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Bytes of the last snapshot from the raft leader that have arrived, and about how many it
+    /// has; `None` if there was none.
+    pub fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        let members = self.shared.members.read();
+        let progress = members.as_ref()?.local.arrivals.progress();
+        Some(progress).filter(|(_, size)| *size > 0)
+    }
+
+    /// Takes no snapshots any more. When this returns, none is being put into use, so the files
+    /// of the member can be removed once it has stopped.
+    pub async fn refuse_snapshots(&self) {
+        if let Ok(local) = self.attached() {
+            local.arrivals.close().await;
+        }
+    }
+
+    /// The term and the index up to which a member has promised to keep votes and log entries, as
+    /// far as this process knows. A process of the member that has less is refused.
+    pub fn promised(&self, member: MemberId) -> (Term, LogIndex) {
+        let members = self.shared.members.read();
+        let peer = members.as_ref().and_then(|members| members.peers.get(&member));
+        peer.map(|peer| peer.known().promised()).unwrap_or_default()
+    }
+
+    /// Since when a member is connected; `None` if it is not.
+    pub fn active_since(&self, member: MemberId) -> Option<Instant> {
+        let members = self.shared.members.read();
+        members.as_ref()?.peers.get(&member)?.active_since()
+    }
+
+    /// Since when a member is no longer connected; `None` if it is, or never was.
+    pub fn lost_since(&self, member: MemberId) -> Option<Instant> {
+        let members = self.shared.members.read();
+        members.as_ref()?.peers.get(&member)?.lost()
+    }
+
+    /// Whether this member is sending its store to another one. A new member connects only after
+    /// it has the store, which tells it where the others are.
+    pub fn sends_store_to(&self, member: MemberId) -> bool {
+        let members = self.shared.members.read();
+        let peer = members.as_ref().and_then(|members| members.peers.get(&member));
+        peer.is_some_and(|peer| !peer.uploads().is_empty())
+    }
+
+    /// The messages of a channel, for a connection that a member has opened; `None` if it is
+    /// not in the list of members.
+    pub(super) fn connect(
+        &self,
+        member: MemberId,
+        channel: Channel,
+        is_stock: bool,
+    ) -> Option<Outgoing> {
+        let members = self.shared.members.read();
+        Some(members.as_ref()?.peers.get(&member)?.connect(channel, is_stock))
+    }
+
+    /// The name of a member in metrics. A sender may call itself anything, so only those in
+    /// the list have one.
+    pub(super) fn name(&self, member: MemberId) -> String {
+        let members = self.shared.members.read();
+        let is_listed = members.as_ref().is_some_and(|it| it.peers.contains_key(&member));
+        if is_listed { member.to_string() } else { UNKNOWN.to_owned() }
+    }
+
+    /// The peer URLs of a member, the one that works first.
+    ///
+    /// # Errors
+    /// It is not in the list.
+    pub(super) fn urls(&self, member: MemberId) -> Result<Vec<String>, Status> {
+        let members = self.shared.members.read();
+        let peer = members.as_ref().and_then(|members| members.peers.get(&member));
+        Ok(peer.ok_or(refusals::NO_LEADER)?.urls().all())
+    }
+
+    /// The URLs that the connections to a member share, if it is in the list.
+    pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<Urls>> {
+        let members = self.shared.members.read();
+        Some(Arc::clone(members.as_ref()?.peers.get(&member)?.urls()))
+    }
+
+    /// Replaces the connections that this member has opened, so that both sides show and verify
+    /// their present certificates. No message is lost.
+    #[doc(hidden)]
+    pub async fn reconnect(&self) {
+        tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
+    }
+
+    /// Sends requests to members, before it is attached too.
+    pub(super) fn client(&self) -> Arc<Client> {
+        Arc::clone(&self.shared.client)
+    }
+
+    /// This member, while it is attached.
+    pub(super) fn attached(&self) -> Result<Arc<Local>, Refused> {
+        let members = self.shared.members.read();
+        let local = members.as_ref().map(|members| Arc::clone(&members.local));
+        local.ok_or_else(|| Refused::new(StatusCode::SERVICE_UNAVAILABLE, "not ready"))
+    }
+
+    /// Runs the tasks of connections.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.shared.tasks.runtime
+    }
+
+    /// The metrics of the connections.
+    pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
+        let members = self.shared.members.read();
+        let migration = &self.shared.metrics.migration;
+        if let Some(Members { local, peers, .. }) = &*members {
+            migration.compatible.set(local.replica.reader().is_compatible().into());
+            let stock = peers.values().map(|peer| i64::from(peer.known().is_stock()));
+            migration.stock_members.set(stock.sum());
+        }
+        self.shared.metrics.gather()
+    }
+
+    /// Tells whether a member ran stock etcd when it last answered.
+    #[doc(hidden)]
+    pub fn runs_stock(&self, member: MemberId) -> bool {
+        let members = self.shared.members.read();
+        let peer = members.as_ref().and_then(|members| members.peers.get(&member));
+        peer.is_some_and(|peer| peer.known().is_stock())
+    }
+
+    /// Returns the oldest release among the stock members that are connected.
+    #[doc(hidden)]
+    pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {
+        let members = self.shared.members.read();
+        let peers = members.as_ref()?.peers.values();
+        let connected = peers.filter(|peer| peer.active_since().is_some());
+        connected.filter_map(|peer| peer.known().stock_release()).min()
+    }
+
+    /// Tells whether all other members ran kat when they last answered.
+    #[doc(hidden)]
+    pub fn all_run_kat(&self) -> bool {
+        let members = self.shared.members.read();
+        members.as_ref().is_some_and(|it| it.peers.values().all(|peer| peer.known().is_kat()))
+    }
+
+    /// Exports the last revision at which the other members had the same HashKV.
+    #[doc(hidden)]
+    pub fn set_equal_revision(&self, revision: i64) {
+        let gauge = &self.shared.metrics.migration.equal_revision;
+        gauge.set(revision.max(gauge.get()));
+    }
+}
+
+impl Peers for Transport {
+    fn send(&self, message: Message) -> bool {
+        let members = self.shared.members.read();
+        let Some(Members { local, peers, correspondents }) = &*members else { return false };
+        let suits_stock = || local.replica.reader().is_compatible() && !has_own_entries(&message);
+        let to = MemberId(message.to);
+        let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
+        match peers.get(&to) {
+            Some(peer) if !peer.known().is_kat() && !suits_stock() => false,
+            Some(peer) if is_snapshot => {
+                self.shared.tasks.spawn(peer.upload(message));
+                true
+            }
+            Some(peer) => peer.send(message),
+            None if is_snapshot => false,
+            None => {
+                let queue = correspondents.iter().find(|(id, _)| *id == to);
+                queue.is_some_and(|(_, queue)| queue.push(message).is_ok())
+            }
+        }
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.shared.tasks.spawn(task);
+    }
+}

@@ -1,0 +1,31 @@
+//! The response of `/version`, for clients and for other members.
+
+use axum::response::Response;
+use http::StatusCode;
+
+use crate::net::respond::{JSON, respond};
+use crate::net::version::ETCD_VERSION;
+use kat_core::store::Reader;
+
+/// Returns the versions of the server and the cluster. Other members also get the newest storage
+/// format that this one knows.
+///
+/// For them, the cluster version is unparsable on purpose, unless the cluster is compatible. Stock
+/// etcd reads it before it joins, and then refuses to start instead of crashing at the first entry.
+pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
+    let cluster = reader.cluster_version();
+    let storage = cluster.as_deref().unwrap_or("unknown");
+    let cluster = cluster.as_deref().unwrap_or("not_decided");
+    let (kat, format) = match format {
+        Some(format) => {
+            (if reader.is_compatible() { "" } else { "kat " }, format!(r#","katformat":{format}"#))
+        }
+        None => ("", String::new()),
+    };
+    let cluster = format!("{kat}{cluster}");
+    let server = ETCD_VERSION;
+    let body = format!(
+        r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"{format}}}"#
+    );
+    respond(StatusCode::OK, JSON, body)
+}
