@@ -23,6 +23,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layered, SubscriberExt as _};
 use tracing_subscriber::{Layer, Registry, reload};
 
+use super::filter::filter;
 use super::printable::{Printable, printable};
 use super::rotation::Rotating;
 use super::spool::Spool;
@@ -117,17 +118,6 @@ fn install(filter: Targets, lines: impl Layer<Filtered> + Send + Sync) {
 /// The subscriber no longer exists.
 pub fn change_level(level: &str) -> Result<(), reload::Error> {
     FILTER.get().map_or(Ok(()), |handle| handle.reload(filter(level)))
-}
-
-/// Parses a level, or a list such as `info,store=debug` with levels for modules of this
-/// crate. Events of other crates are shown from `warn` on.
-pub fn filter(level: &str) -> Targets {
-    level.split(',').fold(Targets::new().with_default(Level::WARN), |targets, part| {
-        let (module, level) = part.split_once('=').unwrap_or(("kat", part));
-        let prefix = if module.starts_with("kat") { "" } else { "kat::" };
-        let level = level.parse::<Level>().unwrap_or(Level::INFO);
-        targets.with_target(format!("{prefix}{module}"), level)
-    })
 }
 
 fn wants_colour() -> bool {
@@ -416,7 +406,7 @@ mod tests {
         });
         let line: Value = serde_json::from_str(&line).unwrap();
         assert_eq!((&line["level"], &line["error"]), (&"fatal".into(), &"bind".into()));
-        assert!(line["caller"].as_str().unwrap().starts_with("agent/log/lines.rs:"), "{line}");
+        assert!(line["caller"].as_str().unwrap().starts_with("server/log/lines.rs:"), "{line}");
         let ts = line["ts"].as_str().unwrap();
         assert!(ts.len() == 27 && ts.ends_with('Z'), "{ts}");
     }
@@ -454,30 +444,10 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_and_then_the_last_level_counts() {
-        for (list, target, most) in [
-            ("error", "kat::api", Level::ERROR),
-            ("error", "h2", Level::WARN),
-            ("trace", "kat::api", Level::TRACE),
-            ("store=debug", "kat::api", Level::WARN),
-            ("store=debug,info", "kat::store::apply", Level::DEBUG),
-            ("info,kat::store=debug", "kat::store", Level::DEBUG),
-            ("kat=debug", "kat::api", Level::DEBUG),
-            ("debug,store::apply=error,store=trace", "kat::store::apply", Level::ERROR),
-            ("store=debug,store=error", "kat::store", Level::ERROR),
-            ("info,h2=trace", "h2", Level::WARN),
-        ] {
-            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
-            let found = levels.into_iter().find(|level| filter(list).would_enable(target, level));
-            assert_eq!(found, Some(most), "{list}: {target}");
-        }
-    }
-
-    #[test]
     fn a_module_can_have_its_own_level() {
         let log = || {
-            tracing::debug!(target: "kat::agent", "hidden");
-            tracing::debug!(target: "kat::store::apply", "shown");
+            tracing::debug!(target: "kat_server", "hidden");
+            tracing::debug!(target: "kat_core::store::apply", "shown");
             tracing::info!(target: "h2", "another crate");
         };
         let text = lines(Form::Human(false), "info,store=debug", log);

@@ -1,16 +1,19 @@
 //! Log formats and log outputs.
 //!
+//! - `filter.rs` parses the level, also for single modules.
 //! - `lines.rs` formats events: as text, as JSON, in etcd's format, or for journald.
 //! - `printable.rs` escapes control characters in text that comes from clients.
 //! - `rotation.rs` rotates the log file at its size limit.
 //! - `spool.rs` writes on a thread for each output, so that a blocked output stops no member.
 
+mod filter;
 mod lines;
-pub mod printable;
+mod printable;
 mod rotation;
 mod spool;
 
-pub use lines::{FATAL, Form, Output, change_level, filter, start, write_to, write_to_journal};
+pub use filter::filter;
+pub use lines::{FATAL, Form, Output, change_level, start, write_to, write_to_journal};
 pub use printable::printable;
 pub(super) use rotation::{Rotating, Rotation};
 pub use spool::flush;

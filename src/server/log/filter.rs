@@ -1,0 +1,96 @@
+//! Parses the log level: one level, or a list such as `info,store=debug` with levels for modules.
+//!
+//! An operator names a module without its crate, or as a release with one crate has named it.
+
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+
+/// Names that are not the path of a module in its crate, and the target of each. A name stands
+/// before the longer ones that begin with it.
+const NAMES: &[(&str, &str)] = &[
+    ("agent", "kat_server"),
+    ("agent::admin", "kat_node::admin"),
+    ("agent::etcd", "kat_server::dropin"),
+    ("agent::node", "kat_node"),
+    ("agent::pki", "kat_node::pki"),
+    ("api::net", "kat_wire::api::listen"),
+    ("replica::checkpoints", "kat_core::replica::leases::checkpoints"),
+    ("replica::etcd", "kat_core::replica::stock"),
+    ("replica::lessor", "kat_core::replica::leases::lessor"),
+    ("store::etcd", "kat_core::store::stock"),
+    ("node", "kat_node"),
+    ("server", "kat_server"),
+];
+
+/// The crates in which any other name is looked up. `kat` has only the target `FATAL`.
+const CRATES: [&str; 5] = ["kat", "kat_core", "kat_wire", "kat_server", "kat_node"];
+
+/// Parses a level or a list. Events of other crates are shown from `warn` on.
+pub fn filter(level: &str) -> Targets {
+    let mut parts: Vec<_> = level
+        .split(',')
+        .map(|part| part.split_once('=').unwrap_or(("kat", part)))
+        .map(|(name, level)| (name.strip_prefix("kat::").unwrap_or(name), level))
+        .collect();
+    // Of two parts with the same target, the later one counts: it must be the more specific one.
+    parts.sort_by_key(|(name, _)| name.len());
+    let levels = parts.into_iter().flat_map(|(name, level)| {
+        let level = level.parse::<Level>().unwrap_or(Level::INFO);
+        targets(name).into_iter().map(move |target| (target, level))
+    });
+    Targets::new().with_default(Level::WARN).with_targets(levels)
+}
+
+/// The prefixes of the targets that a name means.
+fn targets(name: &str) -> Vec<String> {
+    if name.starts_with("kat") {
+        return vec![name.to_owned()];
+    }
+    let mut found: Vec<_> = CRATES.iter().map(|root| format!("{root}::{name}")).collect();
+    let around = NAMES.iter().rev().find_map(|(old, new)| Some((new, below(name, old)?)));
+    found.extend(around.map(|(new, rest)| format!("{new}{rest}")));
+    let inside = NAMES.iter().filter(|(old, _)| below(old, name).is_some());
+    found.extend(inside.map(|(_, new)| (*new).to_owned()));
+    found
+}
+
+/// The rest of a path that is in a module, or is the module.
+fn below<'a>(path: &'a str, module: &str) -> Option<&'a str> {
+    path.strip_prefix(module).filter(|rest| rest.is_empty() || rest.starts_with("::"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_specific_and_then_the_last_level_counts() {
+        for (list, target, most) in [
+            ("error", "kat_wire::api", Level::ERROR),
+            ("error", "h2", Level::WARN),
+            ("trace", "kat_wire::api", Level::TRACE),
+            ("store=debug", "kat_wire::api", Level::WARN),
+            ("store=debug,info", "kat_core::store::apply", Level::DEBUG),
+            ("info,kat::store=debug", "kat_core::store", Level::DEBUG),
+            ("info,kat_core::store=debug", "kat_core::store", Level::DEBUG),
+            ("kat=debug", "kat_wire::api", Level::DEBUG),
+            ("debug,store::apply=error,store=trace", "kat_core::store::apply", Level::ERROR),
+            ("store=debug,store=error", "kat_core::store", Level::ERROR),
+            ("info,h2=trace", "h2", Level::WARN),
+            ("info,agent=debug", module_path!(), Level::DEBUG),
+            ("info,agent::log=debug", module_path!(), Level::DEBUG),
+            ("info,log=debug", module_path!(), Level::DEBUG),
+            ("info,agent=debug", "kat_node::join", Level::DEBUG),
+            ("agent::node=error,agent=debug", "kat_node::join", Level::ERROR),
+            ("info,agent::node::join=debug", "kat_node::join::client", Level::DEBUG),
+            ("info,agent::node::join=debug", "kat_node::backup", Level::INFO),
+            ("info,agent::etcd=debug", "kat_server::dropin::serve", Level::DEBUG),
+            ("info,api::net=trace", "kat_wire::api::listen::connection", Level::TRACE),
+            ("info,cli=debug", "kat_node::cli::run", Level::DEBUG),
+        ] {
+            let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+            let found = levels.into_iter().find(|level| filter(list).would_enable(target, level));
+            assert_eq!(found, Some(most), "{list}: {target}");
+        }
+    }
+}
