@@ -416,7 +416,8 @@ fn scan_options(to: Option<&[u8]>) -> ReadOptions {
 }
 
 fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-    let families = options.families.iter();
+    // RocksDB always has the family `default`, whose own options would depend on its build.
+    let families = options.families.iter().chain(&["default"]);
     families.map(move |family| ColumnFamilyDescriptor::new(*family, family_options(options.wal)))
 }
 
@@ -426,6 +427,7 @@ fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
+    options.set_use_adaptive_mutex(false);
     options.set_atomic_flush(!wal);
     // What a power cut leaves was removed before (`wal.rs`, which relies on files
     // that are not recycled); what is bad now is refused.
@@ -448,6 +450,7 @@ fn family_options(wal: bool) -> rocksdb::Options {
     blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     let mut options = rocksdb::Options::default();
     options.set_block_based_table_factory(&blocks);
+    // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { STATE_MEMTABLE_BYTES });
     options.set_max_write_buffer_number(3);
