@@ -1,8 +1,11 @@
 //! [`Api`]: the API of one member, on any number of listeners, and its graceful stop.
+//!
+//! The futures that serve are boxed, so that they are compiled in this optimised crate, and once.
 
 use std::sync::Arc;
 
 use axum::Router;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
@@ -42,34 +45,50 @@ impl Api {
 
     /// Serves clients on a listener until `stop`. After that, unary calls that are open
     /// have a second to finish, and streams end.
-    pub async fn serve(&self, listener: Listener, stop: CancellationToken) {
-        let workers = match Workers::start() {
-            Ok(workers) => workers,
-            Err(error) => panic!("cannot start the threads of the API: {error}"),
-        };
-        workers.spawn_on_each(|| self.shared.services.member.replica.pulse(Part::Clients));
-        let (shared, config) = (&self.shared, listener.config.clone());
-        let spawn = |connections: &TaskTracker, accepted, slot, stop| {
-            let (shared, config) = (Arc::clone(shared), config.clone());
-            workers.spawn(connections, accepted, |accepted| {
-                handshake::serve(shared, accepted, slot, config, stop)
-            })
-        };
-        listener.accept_all(stop, &self.connections, spawn).await;
+    pub fn serve(&self, listener: Listener, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let workers = match Workers::start() {
+                Ok(workers) => workers,
+                Err(error) => panic!("cannot start the threads of the API: {error}"),
+            };
+            workers.spawn_on_each(|| self.shared.services.member.replica.pulse(Part::Clients));
+            let (shared, config) = (&self.shared, listener.config.clone());
+            let spawn = |connections: &TaskTracker, accepted, slot, stop| {
+                let (shared, config) = (Arc::clone(shared), config.clone());
+                workers.spawn(connections, accepted, |accepted| {
+                    handshake::serve(shared, accepted, slot, config, stop)
+                })
+            };
+            listener.accept_all(stop, &self.connections, spawn).await;
+        })
     }
 
     /// Serves only `/metrics`, `/health`, `/livez` and `/readyz` on a listener, and `more`
     /// routes. Hosts and origins are checked for all of them.
-    pub async fn serve_metrics(&self, listener: Listener, more: Router, stop: CancellationToken) {
-        let routes = router::probes(Arc::clone(&self.shared.services.member), more);
-        serve_pages(listener, routes, stop).await;
+    pub fn serve_metrics(
+        &self,
+        listener: Listener,
+        more: Router,
+        stop: CancellationToken,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let routes = router::probes(Arc::clone(&self.shared.services.member), more);
+            serve_pages(listener, routes, stop).await;
+        })
     }
 
     /// Serves other members on a listener, also with `more` routes.
-    pub async fn serve_peers(&self, listener: Listener, more: Router, stop: CancellationToken) {
-        let member = &self.shared.services.member;
-        let routes = router::for_members(Arc::clone(member), more);
-        serve_peers(listener, routes, member.peers.runtime(), stop).await;
+    pub fn serve_peers(
+        &self,
+        listener: Listener,
+        more: Router,
+        stop: CancellationToken,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let member = &self.shared.services.member;
+            let routes = router::for_members(Arc::clone(member), more);
+            serve_peers(listener, routes, member.peers.runtime(), stop).await;
+        })
     }
 
     /// Sets a gauge of the program that runs the member. It exists from the first call on.

@@ -57,6 +57,16 @@ pub(crate) fn read_except<R: Read + Seek>(
     skipped: &[&[u8]],
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
+    walk(&mut file, skipped, &mut take)
+}
+
+/// A file that can be read at any position.
+trait Source: Read + Seek {}
+
+impl<R: Read + Seek> Source for R {}
+
+/// Not generic, so that it is compiled here and not in a less optimised crate that calls it.
+fn walk(mut file: &mut dyn Source, skipped: &[&[u8]], take: &mut Take<'_>) -> io::Result<()> {
     let bytes = file.seek(SeekFrom::End(0))?;
     let meta = Meta::find(&mut file, bytes)?;
     if meta.pages > bytes / meta.page_bytes {
@@ -65,7 +75,7 @@ pub(crate) fn read_except<R: Read + Seek>(
     let pages = usize::try_from(meta.pages).ok().ok_or_else(|| bad("too many pages"))?;
     let met = vec![false; pages];
     let page_bytes = usize::try_from(meta.page_bytes).expect("it is at most PAGE_BYTES_MAX");
-    let mut walk = Walk { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut take };
+    let mut walk = Walk { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
     walk.met.iter_mut().take(2).for_each(|met| *met = true);
     walk.tree(meta.root, &mut Vec::new())
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -34,9 +35,15 @@ const STREAMS_MAX: u32 = 16;
 const CALLS_MAX: u32 = 4096;
 
 /// Serves routes on a listener until one second after `stop`.
-pub async fn serve_pages(listener: Listener, routes: axum::Router, stop: CancellationToken) {
-    let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
-    serve(listener, routes, stop, &ConnectionLimit::of_pages(), limits).await;
+pub fn serve_pages(
+    listener: Listener,
+    routes: axum::Router,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let limits = Limits { streams: STREAMS_MAX, idle: Some(IDLE_TIMEOUT) };
+        serve(listener, routes, stop, &ConnectionLimit::of_pages(), limits).await;
+    })
 }
 
 /// Serves routes for client calls, which have no time limit.

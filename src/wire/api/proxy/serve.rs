@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use axum::{Router, routing};
+use futures::future::BoxFuture;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use tokio_util::sync::CancellationToken;
@@ -41,34 +42,37 @@ pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: Cancellat
 }
 
 /// The same; with `advertised`, the member list names proxies instead of members.
-pub async fn serve_proxy_as(
+pub fn serve_proxy_as(
     listener: Listener,
     upstream: Upstream,
     advertised: Option<Advertised>,
     stop: CancellationToken,
-) {
-    let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
-    let advertised = advertised.map(Arc::new);
-    let mut routes = Router::new()
-        .route("/health", routing::get(health))
-        .route("/proxy/health", routing::get(health))
-        .fallback(forward);
-    if let Some(advertised) = advertised.clone() {
-        let list = move |request: Request| async move { advertised.list(request).await };
-        routes = routes.route(MEMBER_LIST, routing::post(list));
-    }
-    let serving = serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
-    let updating = async {
-        if let Some(every) = upstream.update_every {
-            stop.run_until_cancelled(update(&forwarder, every)).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
+        let advertised = advertised.map(Arc::new);
+        let mut routes = Router::new()
+            .route("/health", routing::get(health))
+            .route("/proxy/health", routing::get(health))
+            .fallback(forward);
+        if let Some(advertised) = advertised.clone() {
+            let list = move |request: Request| async move { advertised.list(request).await };
+            routes = routes.route(MEMBER_LIST, routing::post(list));
         }
-    };
-    let registering = async {
-        if let Some(advertised) = &advertised {
-            advertised.register(&forwarder, &stop).await;
-        }
-    };
-    tokio::join!(serving, updating, registering);
+        let serving =
+            serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
+        let updating = async {
+            if let Some(every) = upstream.update_every {
+                stop.run_until_cancelled(update(&forwarder, every)).await;
+            }
+        };
+        let registering = async {
+            if let Some(advertised) = &advertised {
+                advertised.register(&forwarder, &stop).await;
+            }
+        };
+        tokio::join!(serving, updating, registering);
+    })
 }
 
 async fn update(forwarder: &Forwarder, every: Duration) {
