@@ -2,6 +2,13 @@
 //!
 //! Nothing is changed until all checks have passed, here and in the cluster. Then the steps are
 //! recorded in `kat-state.json`, so that the same command goes on after an interruption.
+//!
+//! 1. `locate` finds the data directory, and the node that it has had.
+//! 2. `Attempt::prepare` verifies the cluster, asks for its offer, and binds the ports. The
+//!    configuration is loaded again here, because the offer has the cluster's part of it.
+//! 3. `admit` becomes a learner, and writes the certificate and an empty member.
+//! 4. `Node::run` starts it; `join/catch_up.rs` waits for the snapshot and asks for promotion.
+//! 5. After a failure, `Joining::undo` leaves the cluster, and `clean_up` removes the files.
 
 use std::fs;
 use std::io;
@@ -103,16 +110,7 @@ impl Attempt {
     ) -> Result<Attempt, Failure> {
         let token = Token::parse(&request.token)?;
         let url = api_url(&request.url)?;
-        let mut inputs = Inputs { purpose: Purpose::Join, ..inputs };
-        let mut look = load(&inputs)?;
-        let mut paths = choose(&look, Purpose::Join, &inputs.environment)?;
-        let previous = previous(&paths.data_dir)?;
-        if let Some(record) = &previous {
-            // A node that comes back keeps its name, its address and its ports.
-            inputs = Inputs { stored: None, ..recall(inputs, record) };
-            look = load(&inputs)?;
-            paths = paths.of_node(&look.spec);
-        }
+        let (mut inputs, look, paths, previous) = locate(inputs)?;
         inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
         let begin = Instant::now();
         let greeting = greet(&url).await?;
@@ -258,6 +256,19 @@ impl Attempt {
         news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
         Ok(Some(Earlier { record, store: Some(store) }))
     }
+}
+
+/// Loads this machine's part of the configuration, and reads the record of its data directory.
+fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<Record>), Failure> {
+    let inputs = Inputs { purpose: Purpose::Join, ..inputs };
+    let look = load(&inputs)?;
+    let paths = choose(&look, Purpose::Join, &inputs.environment)?;
+    let Some(record) = previous(&paths.data_dir)? else { return Ok((inputs, look, paths, None)) };
+    // A node that comes back keeps its name, its address and its ports.
+    let inputs = Inputs { stored: None, ..recall(inputs, &record) };
+    let look = load(&inputs)?;
+    let paths = paths.of_node(&look.spec);
+    Ok((inputs, look, paths, Some(record)))
 }
 
 /// Gives a node that joins again a new key, so that the revocation of the member that it replaces
