@@ -98,3 +98,41 @@ fn add_revocation(
     let at = saved.ledger.issue_time(&name, now.as_second());
     saved.ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous });
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Removes the node `a` with the id 1 at a time, while nodes of these names and keys stay.
+    fn remove(saved: &mut Saved, at: i64, staying: &[(&str, Option<&str>)]) -> RemovedNode {
+        let node = |(id, (name, key)): (u64, &(&str, Option<&str>))| {
+            (id.to_string(), KnownNode { name: (*name).to_owned(), key: key.map(str::to_owned) })
+        };
+        let staying = (2..).zip(staying).map(node).collect();
+        let now = Timestamp::from_second(at).unwrap();
+        add_revocation(saved, "1".to_owned(), "a".to_owned(), &staying, now);
+        saved.ledger.removed["1"].clone()
+    }
+
+    #[test]
+    fn a_removal_spares_only_the_keys_of_a_successor_with_the_same_name() {
+        let mut saved = Saved::default();
+        saved.ledger.replaced_keys.insert("first".to_owned(), "second".to_owned());
+        let removed = remove(&mut saved, 100, &[("a", Some("first")), ("b", Some("other"))]);
+        assert_eq!(Vec::from_iter(removed.spared), ["first", "second"]);
+        assert!(!removed.is_ambiguous);
+    }
+
+    #[test]
+    fn a_successor_with_an_unknown_key_makes_the_revocation_ambiguous() {
+        assert!(remove(&mut Saved::default(), 100, &[("a", None)]).is_ambiguous);
+        assert!(!remove(&mut Saved::default(), 100, &[("b", None)]).is_ambiguous);
+    }
+
+    #[test]
+    fn a_node_that_learns_of_a_removal_later_keeps_the_first_record() {
+        let mut saved = Saved::default();
+        let first = remove(&mut saved, 100, &[]);
+        assert_eq!(remove(&mut saved, 900, &[("a", None)]), first);
+    }
+}

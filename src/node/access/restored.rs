@@ -68,3 +68,28 @@ impl SnapshotAccess {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_deletes_the_tokens_that_are_live_at_the_end_of_the_snapshot() {
+        let (live, used) = (format!("{TOKENS}live"), format!("{TOKENS}used"));
+        let mut access = SnapshotAccess::default();
+        for (key, version) in [(&*live, 1), (&*used, 1), ("/app", 1), (&*used, 0)] {
+            let key = key.as_bytes();
+            access.take(KeyVersion { key, value: b"v", create_revision: 1, version, lease: 0 });
+        }
+        let put =
+            |key: &str| KeyValue { key: key.to_owned().into(), version: 1, ..KeyValue::default() };
+        let deletion = KeyValue { version: 0, ..put(&live) };
+        assert_eq!(access.delete_tokens(vec![put(&live), put("/app")]), [put("/app"), deletion]);
+    }
+
+    #[test]
+    fn a_restore_without_certificates_warns_of_a_new_ca() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(SnapshotAccess::default().warning(folder.path())[0].contains("creates a new CA"));
+    }
+}

@@ -27,14 +27,8 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, R
     let recorded = local.access.ledger().clients.values().filter(|it| it.name == name).count();
     let members = local.replica.reader().members();
     let is_member = members.iter().any(|member| member.name == name);
-    if recorded == 0 && is_member {
-        let what = format!("{shown} is a member of the cluster, and needs its certificate");
-        let fix = format!("kat-agent member remove {shown}   removes the node, and revokes it");
-        return Err(Kind::UNSAFE.report(what, fix));
-    }
-    if recorded == 0 && name == "ca" {
-        let fix = "kat-agent cert rotate-ca   replaces it";
-        return Err(Report::usage("the CA cannot be revoked", fix));
+    if recorded == 0 {
+        check_unrecorded(name, is_member)?;
     }
     let is_free = joined.is_some_and(|joined| joined.values().all(|node| node.name != name));
     let written =
@@ -48,4 +42,32 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revoked, R
     })?;
     written?;
     Ok(Revoked { name: name.to_owned(), recorded, pending: laggards(local).await })
+}
+
+/// Refuses the names without a client certificate that another command must revoke.
+fn check_unrecorded(name: &str, is_member: bool) -> Result<(), Report> {
+    let shown = name.escape_debug();
+    if is_member {
+        let what = format!("{shown} is a member of the cluster, and needs its certificate");
+        let fix = format!("kat-agent member remove {shown}   removes the node, and revokes it");
+        return Err(Kind::UNSAFE.report(what, fix));
+    }
+    if name == "ca" {
+        let fix = "kat-agent cert rotate-ca   replaces it";
+        return Err(Report::usage("the CA cannot be revoked", fix));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_and_the_ca_are_revoked_by_other_commands() {
+        let fix = |name, is_member| check_unrecorded(name, is_member).unwrap_err().fix;
+        assert!(fix("a\n", true).starts_with("kat-agent member remove a\\n "));
+        assert!(fix("ca", false).contains("rotate-ca") && fix("ca", true).contains("remove ca"));
+        assert!(check_unrecorded("issued-elsewhere", false).is_ok());
+    }
 }

@@ -164,3 +164,80 @@ fn clients_of(ledger: &Ledger, authority: &str) -> BTreeSet<String> {
         clients.filter(|it| it.expires > now && !ledger.revokes_client(&it.name, it.issued));
     valid.map(|client| client.name.clone()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// A rotation in which members 1, 2, ... have reported these steps.
+    fn ledger(phase: Phase, steps: &[Step]) -> Ledger {
+        let progress = |step: &Step| json!({"step": step, "report": 1, "url": ""});
+        let members = (1_u64..).zip(steps).map(|(id, step)| (id.to_string(), progress(step)));
+        let members: Value = members.collect();
+        let rotation = json!({
+            "number": 1, "began": 100, "old": "", "new": "", "phase": phase, "finishes": false,
+            "members": members,
+        });
+        Ledger { rotation: Some(serde_json::from_value(rotation).unwrap()), ..Ledger::default() }
+    }
+
+    fn members(count: u64) -> Vec<Member> {
+        (1..=count).map(|id| Member { id, ..Member::default() }).collect()
+    }
+
+    #[test]
+    fn each_phase_waits_for_the_members_that_lack_its_step() {
+        let behind = |phase| {
+            let steps = [Step::Trusts, Step::HasKey, Step::Switched, Step::Dropped];
+            let rotation = ledger(phase, &steps).rotation.unwrap();
+            let behind = members(5).into_iter().filter(|it| is_behind(&rotation, it));
+            behind.map(|member| member.id).collect::<Vec<_>>()
+        };
+        assert_eq!([behind(Phase::Announced), behind(Phase::Trusted)], [[1, 5]; 2]);
+        assert_eq!(behind(Phase::Switching), [1, 2, 5]);
+        assert_eq!(behind(Phase::Done), [1, 2, 3], "the fifth has joined under the new CA");
+    }
+
+    #[test]
+    fn a_rotation_is_open_until_every_member_has_dropped_the_old_ca() {
+        let is_open = |ledger: &Ledger, count| unfinished(ledger, &members(count)).is_some();
+        let done = ledger(Phase::Done, &[Step::Dropped, Step::Switched]);
+        assert!(is_open(&done, 2) && !is_open(&done, 1));
+        assert!(is_open(&ledger(Phase::Trusted, &[Step::HasKey]), 1));
+        assert!(!is_open(&Ledger::default(), 3));
+    }
+
+    #[test]
+    fn a_member_that_a_recovery_left_behind_has_had_the_new_key() {
+        let done = ledger(Phase::Done, &[Step::Dropped; 2]);
+        assert!(exposed_to(&done, &members(2)).is_empty());
+        assert_eq!(exposed_to(&done, &members(1)), ["member 2"]);
+    }
+
+    #[test]
+    fn only_clients_with_a_valid_certificate_of_the_ca_need_a_new_one() {
+        let mut ledger = Ledger::default();
+        for (name, expires, authority) in [
+            ("valid", i64::MAX, "old"),
+            ("expired", 2, "old"),
+            ("renewed", i64::MAX, "new"),
+            ("revoked", i64::MAX, "old"),
+        ] {
+            let client = json!({
+                "name": name, "issued": 1, "expires": expires, "authority": authority,
+            });
+            ledger.record(name.to_owned(), serde_json::from_value(client).unwrap());
+        }
+        ledger.revoke("revoked", false, 5);
+        assert_eq!(Vec::from_iter(clients_of(&ledger, "old")), ["valid"]);
+    }
+
+    #[test]
+    fn a_refusal_names_every_member_that_cannot_take_part() {
+        assert!(refuse_for(&[]).is_ok());
+        let unable = members(2).iter().map(|it| laggard(it, Cause::Silent)).collect::<Vec<_>>();
+        assert_eq!(refuse_for(&unable).unwrap_err().why.unwrap().lines().count(), 2);
+    }
+}

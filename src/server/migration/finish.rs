@@ -30,17 +30,17 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A user with the root role.
 #[derive(Debug)]
 pub struct Login {
-    pub(crate) user: String,
+    pub user: String,
     /// `-` is standard input.
-    pub(crate) password_file: PathBuf,
+    pub password_file: PathBuf,
 }
 
 /// A cluster whose migration is finished.
 #[derive(Debug)]
 pub struct Finished {
-    pub(crate) cluster: ClusterId,
+    pub cluster: ClusterId,
     /// Whether that was so before the command.
-    pub(crate) was_finished: bool,
+    pub was_finished: bool,
 }
 
 /// Finishes the migration through the first endpoint that runs kat, if `confirmed` is the id of
@@ -199,6 +199,33 @@ fn report(endpoint: &str, why: &Status) -> Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_failure_of_the_call_has_its_own_advice() {
+        for (why, advice) in [
+            (Status::unimplemented("unknown service"), "start kat in place of etcd"),
+            (refusals::AUTH_FAILED.into(), "spaces count"),
+            (refusals::USER_EMPTY.into(), "the root role"),
+            (refusals::PERMISSION_DENIED.into(), "the root role"),
+            (Status::failed_precondition("member b does not answer"), "every member must run kat"),
+            (refusals::NOT_FOR_LEARNER.into(), "check --endpoints"),
+            (Status::deadline_exceeded("no answer in time"), "may have lost their way back"),
+        ] {
+            let fix = report("a:2379", &why).fix;
+            assert!(fix.contains(advice), "{why}: {fix}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_sent_unless_the_id_of_the_cluster_is_confirmed() {
+        let channel = connect_to("http://127.0.0.1:1", None).unwrap();
+        let member = Member { channel, token: None };
+        for confirmed in [None, Some(""), Some("ab0"), Some("171")] {
+            let cluster = FinishResponse { cluster_id: 0xab, was_finished: false };
+            let report = member.finish(cluster, confirmed, "a:2379").await.unwrap_err();
+            assert!(report.fix.ends_with(&format!("--confirm {}", ClusterId(0xab))), "{report:?}");
+        }
+    }
 
     #[test]
     fn the_password_is_the_first_line_of_its_file() {

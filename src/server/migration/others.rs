@@ -19,9 +19,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// The files with which a command connects over TLS.
 #[derive(Clone, Debug, Default)]
 pub struct TlsFiles {
-    pub(crate) authority: Option<PathBuf>,
-    pub(crate) certificate: Option<PathBuf>,
-    pub(crate) key: Option<PathBuf>,
+    pub authority: Option<PathBuf>,
+    pub certificate: Option<PathBuf>,
+    pub key: Option<PathBuf>,
 }
 
 impl TlsFiles {
@@ -51,27 +51,38 @@ pub(super) async fn ask(plan: &Plan, transport: &Transport) -> Result<Vec<Other>
     }))
     .await;
     for (member, program) in &others {
-        let name = format!("member {} ({})", MemberId(member.id), member.name);
-        let (why, fix) = match program {
-            Some(Program::Stock(version)) => {
-                let Err(why) = check_stock_version(version, plan.facts.is_auth_on) else {
-                    check_roles(plan, transport, member, version).await?;
-                    continue;
-                };
-                let fix = "upgrade etcd first; or stop all members, and then start kat on each";
-                (format!("{name}: {why}"), fix)
-            }
-            Some(Program::Finished) if !plan.is_restored => {
-                let fix = "this directory is outdated: start the member with the one that kat has \
-                           written; without it, remove the member and add it again";
-                (format!("{name} runs kat in a cluster that takes no members of etcd"), fix)
-            }
-            _ => continue,
-        };
-        let fix = format!("nothing was changed; {fix}");
-        return Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why));
+        let Some(program) = program else { continue };
+        check_program(member, program, plan.facts.is_auth_on, plan.is_restored)?;
+        if let Program::Stock(version) = program {
+            check_roles(plan, transport, member, version).await?;
+        }
     }
     Ok(others)
+}
+
+/// Refuses to join a member that runs this program.
+fn check_program(
+    member: &Member,
+    program: &Program,
+    is_auth_on: bool,
+    is_restored: bool,
+) -> Result<(), Report> {
+    let name = format!("member {} ({})", MemberId(member.id), member.name);
+    let (why, fix) = match program {
+        Program::Stock(version) => {
+            let Err(why) = check_stock_version(version, is_auth_on) else { return Ok(()) };
+            let fix = "upgrade etcd first; or stop all members, and then start kat on each";
+            (format!("{name}: {why}"), fix)
+        }
+        Program::Finished if !is_restored => {
+            let fix = "this directory is outdated: start the member with the one that kat has \
+                       written; without it, remove the member and add it again";
+            (format!("{name} runs kat in a cluster that takes no members of etcd"), fix)
+        }
+        Program::Finished | Program::Compatible => return Ok(()),
+    };
+    let fix = format!("nothing was changed; {fix}");
+    Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why))
 }
 
 /// Refuses to join a stock member that lists a member with another role than raft gives it, unless
@@ -118,6 +129,56 @@ pub(crate) async fn is_compatible(plan: &Plan, transport: &Transport) -> Result<
     if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
         plan.stock_release.set(release).ok();
     }
+    Ok(begins_compatible(plan.is_restored, &others))
+}
+
+fn begins_compatible(is_restored: bool, others: &[Other]) -> bool {
     let is_mixed = |(_, it): &Other| matches!(it, Some(Program::Stock(_) | Program::Compatible));
-    Ok(!plan.is_restored || others.iter().any(is_mixed))
+    !is_restored || others.iter().any(is_mixed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stock(version: &str) -> Program {
+        Program::Stock(version.to_owned())
+    }
+
+    #[test]
+    fn a_takeover_joins_only_programs_that_apply_the_same_entries_alike() {
+        let member = Member { id: 0xb, name: "b".to_owned(), ..Member::default() };
+        for (program, is_auth_on, is_restored, refusal) in [
+            (stock("3.7.5"), true, false, None),
+            (stock("3.5.16"), false, false, None),
+            (stock("3.5.16"), true, false, Some("while authentication is on")),
+            (stock("3.3.27"), false, true, Some("is not supported")),
+            (stock("4.0.0"), false, false, Some("is not supported")),
+            (Program::Compatible, true, false, None),
+            (Program::Finished, false, false, Some("takes no members of etcd")),
+            (Program::Finished, false, true, None),
+        ] {
+            let why = check_program(&member, &program, is_auth_on, is_restored).err();
+            match (why.and_then(|report| report.why), refusal) {
+                (Some(why), Some(part)) => {
+                    assert!(why.contains(part) && why.contains("(b)"), "{why}");
+                }
+                (None, None) => {}
+                (why, _) => panic!("{program:?}: {why:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_restore_is_compatible_only_beside_a_member_that_still_is() {
+        let begins = |is_restored, program| {
+            begins_compatible(
+                is_restored,
+                &[(Member::default(), None), (Member::default(), program)],
+            )
+        };
+        assert!(begins(false, None) && !begins(true, None));
+        assert!(begins(true, Some(stock("3.6.1"))) && begins(true, Some(Program::Compatible)));
+        assert!(!begins(true, Some(Program::Finished)));
+    }
 }
