@@ -7,27 +7,32 @@
 //!
 //! The rest of this page is a map of the source, for contributors.
 //!
-//! # Layers
+//! # Crates and layers
 //!
 //! ```text
-//!  8  main · cli          the program: one file per command
-//!  7  agent               runs a member: as a node of kat (node/), in place of etcd (etcd/),
-//!                         or inside another program (embed/)
-//!  6  api · state         etcd's gRPC services and HTTP routes · the client of the store
-//!  5  transport           the peer protocol: raft messages and snapshots between members
-//!  4  replica · net       the running member: threads, clock, watchers, leases ·
-//!                         TLS, dialling, HTTP and gRPC clients
-//!  3  consensus · store   raft and its log · the state machine; both are deterministic
-//!  2  engine              sorted rows on disk: RocksDB, and the segments of the raft log
-//!  1  proto · ids ·       generated messages · typed numbers ·
-//!     endpoint ·          the URLs of listeners ·
-//!     small_file          file reads with a size limit
+//!  kat      lib.rs · main.rs     this facade · the program
+//!  node     cli                  the command line: one file per command
+//!           commands · runtime … a node: certificates, joins, backups, status
+//!  server   embed · dropin       a member inside another program · in place of etcd
+//!           migration            takes over from etcd, and gives back
+//!           member               the lifecycle and the tasks of every member
+//!           config · errors …    `cluster.kat`, exit codes, log lines, signals
+//!  wire     api · state          etcd's gRPC services and HTTP routes · the client of the store
+//!           transport            the peer protocol: raft messages and snapshots
+//!           net                  TLS, dialling, HTTP and gRPC clients
+//!  core     replica              the running member: threads, clock, watchers, leases
+//!           consensus · store    raft and its log · the state machine; both are deterministic
+//!           engine               sorted rows on disk: RocksDB, and the segments of the raft log
+//!  proto                         generated messages, typed numbers, URLs
 //! ```
 //!
+//! Each crate is a folder of `src/`. The inner crates are not published and promise nothing;
+//! `released.rs` keeps the paths of earlier releases.
+//!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
-//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `core/engine/rocks.rs`,
-//! rustls in `wire/net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy.rs` lists the allowed
-//! imports and checks them.
+//! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `engine/rocks.rs`,
+//! rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. The compiler keeps the order of the
+//! crates, and `tests/tidy.rs` that within them.
 //!
 //! # The path of a put
 //!
@@ -45,9 +50,9 @@
 //! ```
 //!
 //! The thread that has work for the driver runs it, usually the writer. The writer also applies
-//! a small batch itself, so a single put changes threads twice (`core/replica/runtime.rs`). The thread
-//! of the peer connections (`wire/transport/`) runs the driver for incoming raft messages. A client
-//! connection and all its requests stay on one thread (`wire/api/listen/workers.rs`).
+//! a small batch itself, so a single put changes threads twice (`replica/runtime.rs`). The thread
+//! of the peer connections (`transport/`) runs the driver for incoming raft messages. A client
+//! connection and all its requests stay on one thread (`api/listen/workers.rs`).
 //!
 //! A read never enters the log. A linearizable read waits until every write acknowledged before
 //! it is applied (the only member of a cluster need not wait), and reads at that revision.
@@ -72,22 +77,22 @@
 //!
 //! | to change | go to |
 //! |---|---|
-//! | what a request does | `core/store/` (`txn.rs`, `write.rs`, `read/`); tests: `core/store/testscripts/` |
+//! | what a request does | `core/store/` (`txn.rs`, `write.rs`, `read/`); tests: `testscripts/` |
 //! | which requests are rejected | `wire/api/services/validate.rs` |
 //! | the code and text of an error | `core/refusals.rs`, `wire/api/status.rs` |
 //! | a field of the API | `proto/etcd/`, then `wire/api/services/` |
 //! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
-//! | an HTTP route | `wire/api/http/router.rs`; for the JSON gateway, `wire/api/gateway/routes.rs` |
+//! | an HTTP route | `wire/api/http/router.rs`; of the gateway: `wire/api/gateway/routes.rs` |
 //! | how certificates are verified | `wire/net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
-//! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `engine/raft_log.rs` |
+//! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `raft_log/` |
 //! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
 //! | snapshots between members | `core/store/snapshot/stream.rs`, `wire/transport/snapshot/` |
 //! | the content of a log entry | `proto/kat/log.proto`, `core/store/command.rs` |
 //! | the peer protocol | `wire/transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `core/replica/` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
-//! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard.rs`, `salvage.rs`) |
+//! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
 //! | a command or its help | `node/cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |
 //! | the steps of `init` | `node/commands/init.rs` |
@@ -103,7 +108,7 @@
 //!
 //! # Tests
 //!
-//! The store has test scripts in `core/store/testscripts/`. `tests/sim` runs a cluster in one thread
+//! The store has scripts in `core/store/testscripts/`. `tests/sim` runs a cluster in one thread
 //! from one seed. `tests/wire` starts kat and stock etcd, sends both the same requests and
 //! compares the responses; its `main.rs` says where a new test goes, and `rows.md` which test
 //! covers what. `make fuzz` runs the parsers on random bytes, and `make bench` measures kat and

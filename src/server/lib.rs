@@ -20,8 +20,12 @@ pub mod config;
 pub mod dropin;
 pub mod embed;
 pub mod errors;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod log;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod member;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod migration;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod process;
 pub mod units;

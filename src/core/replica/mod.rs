@@ -69,6 +69,7 @@ mod shared;
 mod snapshots;
 mod stall;
 mod status;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod stock;
 #[cfg(test)]
 mod tests;

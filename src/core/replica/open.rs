@@ -253,6 +253,7 @@ fn damaged(why: impl Display) -> Unusable {
 pub struct Stopped {
     /// Every write that may have been acknowledged, and the committed membership.
     pub reader: Reader,
+    /// The ids of the member and its cluster.
     pub identity: Identity,
     /// The term that the member is in.
     pub term: Term,

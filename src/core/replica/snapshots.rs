@@ -130,6 +130,7 @@ impl Replica {
 }
 
 /// Writes the store of a snapshot in etcd's form into an empty engine.
+#[allow(unreachable_pub, reason = "exported with the feature `testing`")]
 pub fn import_etcd(
     engine: &dyn Engine,
     cluster: ClusterId,

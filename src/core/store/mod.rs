@@ -72,6 +72,7 @@ mod permissions;
 mod compaction;
 mod open;
 mod snapshot;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod stock;
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Listeners {
     pub clients: Vec<Listener>,
     pub peers: Vec<Listener>,
-    pub(crate) metrics: Vec<Listener>,
+    pub metrics: Vec<Listener>,
 }
 
 /// What a member does by itself from time to time.
@@ -58,7 +58,7 @@ impl Upkeep {
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     /// On the metrics listeners that only this machine can reach.
-    pub(crate) local: Router,
+    pub local: Router,
     /// For other members.
     pub peers: Router,
 }

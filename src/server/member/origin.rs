@@ -18,8 +18,8 @@ pub type NamedMembers = BTreeMap<String, Vec<String>>;
 /// What a new member begins with.
 #[derive(Clone, Debug)]
 pub struct Origin {
-    pub(crate) identity: Identity,
-    pub(crate) genesis: Genesis,
+    pub identity: Identity,
+    pub genesis: Genesis,
     /// Whether the member joins a cluster that may have members of stock etcd.
     pub(crate) is_compatible: bool,
     /// The oldest release among those, by whose rules the member applies the log that it receives.

@@ -16,7 +16,7 @@ use crate::errors::{Report, disk};
 use kat_core::engine::synced::{self, sync_directory};
 
 /// Writes a new member into a data directory. `write` gets an empty directory for its engines.
-pub fn create<T>(
+pub(crate) fn create<T>(
     data_dir: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {

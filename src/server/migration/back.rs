@@ -32,13 +32,13 @@ const PREALLOCATED_BYTES: u64 = 128 << 20;
 /// A member that was given back to etcd.
 #[derive(Debug)]
 pub struct Returned {
-    pub(crate) identity: Identity,
-    pub(crate) cluster_version: Option<String>,
+    pub identity: Identity,
+    pub cluster_version: Option<String>,
     /// The last entry in the database; the WAL has all later ones.
-    pub(crate) applied: LogIndex,
-    pub(crate) wal_dir: PathBuf,
+    pub applied: LogIndex,
+    pub wal_dir: PathBuf,
     /// The size of the database, if etcd needs a larger quota for it.
-    pub(crate) excess: Option<Excess>,
+    pub excess: Option<Excess>,
 }
 
 /// Gives a data directory back to etcd; `None` if it was etcd's already. This blocks.

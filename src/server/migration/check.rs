@@ -15,17 +15,17 @@ use kat_wire::transport::Program;
 /// A directory that kat can take over.
 #[derive(Debug)]
 pub struct Checked {
-    pub(crate) identity: Identity,
-    pub(crate) cluster_version: Option<String>,
+    pub identity: Identity,
+    pub cluster_version: Option<String>,
     /// The revision of the database. The WAL may have later writes.
-    pub(crate) revision: i64,
+    pub revision: i64,
     /// The free space that the takeover needs, and that there is.
-    pub(crate) disk_bytes: u64,
-    pub(crate) free_bytes: u64,
+    pub disk_bytes: u64,
+    pub free_bytes: u64,
     /// An estimate of the time until the first read.
-    pub(crate) seconds: u64,
+    pub seconds: u64,
     /// The other members: id, name, and program if they have answered.
-    pub(crate) others: Vec<(MemberId, String, Option<String>)>,
+    pub others: Vec<(MemberId, String, Option<String>)>,
 }
 
 /// Checks the directory of a stopped etcd, and asks the other members. This blocks.

@@ -9,7 +9,7 @@
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
 mod default_action;
-pub mod notify;
+mod notify;
 mod open_files;
 mod panic;
 mod priority;

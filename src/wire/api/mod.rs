@@ -37,6 +37,7 @@ mod memory;
 mod methods;
 mod metrics;
 mod options;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 mod proxy;
 mod server;
 mod services;

@@ -11,8 +11,6 @@ use tonic::{Code, Status};
 use crate::api::methods::Kind;
 use crate::api::tokens::keys::Unsigned;
 pub(crate) use kat_core::refusals::*;
-use kat_core::replica::{Failure, Unavailable};
-use kat_core::store::{Denied, Rejection};
 
 impl From<Unsigned> for Refusal {
     fn from(unsigned: Unsigned) -> Refusal {
@@ -108,6 +106,9 @@ pub(crate) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
 
 #[cfg(test)]
 mod tests {
+    use kat_core::replica::{Failure, Unavailable};
+    use kat_core::store::Rejection;
+
     use super::*;
 
     #[test]

@@ -19,6 +19,7 @@ pub(crate) mod client;
 pub(crate) mod connector;
 pub(crate) mod dial;
 pub mod dns;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod forwarder;
 pub(crate) mod io;
 pub(crate) mod resolver;

@@ -1,8 +1,8 @@
 //! Keeps the voters of kat and of stock members equal across changes of members.
 //!
 //! Each member checks a change against its own list when it applies it, and the list of a stock
-//! member can be wrong (`store/stock/votes.rs`). Above all, older releases list a learner as a voter
-//! once its URLs are updated, and then reject the promotion that kat accepts.
+//! member can be wrong (`store/stock/votes.rs`). Above all, older releases list a learner as a
+//! voter once its URLs are updated, and then reject the promotion that kat accepts.
 //!
 //! The same fault is the cure: an update that names the member a learner corrects those lists, and
 //! changes nothing in kat or in newer releases. If a promotion was faster, a second one follows,

@@ -184,6 +184,7 @@ fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
 
 /// Writes the files of a log.
 #[derive(Default)]
+#[allow(unreachable_pub, reason = "exported with the feature `testing`")]
 pub struct Writer {
     checksum: u32,
 }
@@ -199,7 +200,7 @@ impl Writer {
         self.write_data(file, kind, message.encode_to_vec())
     }
 
-    #[doc(hidden)]
+    #[allow(unreachable_pub, reason = "exported with the feature `testing`")]
     pub fn write_data(
         &mut self,
         file: &mut impl Write,
