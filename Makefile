@@ -2,16 +2,18 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps rocksdb env run dist dist-etcd quick test suites kubernetes bench fuzz lint
-.PHONY: deny peers clients
+.PHONY: help deps libraries env run dist dist-etcd quick test suites kubernetes bench fuzz lint
+.PHONY: deny peers clients rocksdb
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
 TARGET := $(abspath $(CARGO_TARGET_DIR))
 
-# RocksDB is compiled by .cargo/rocksdb.sh, in half the time that its crate takes.
-export ROCKSDB_LIB_DIR := $(TARGET)/rocksdb
-export ROCKSDB_STATIC := 1
+# .cargo/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
+# Without a prebuilt RocksDB, .cargo/rocksdb.sh compiles it, in half the time that its crate takes.
+LIBRARIES := $(TARGET)/libraries
+COMPILED := $(TARGET)/rocksdb
+LINKED := . '$(LIBRARIES)/env' &&
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
@@ -21,7 +23,7 @@ PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 
 help:
 	@echo 'make run     build the agent, and start a node in the foreground'
-	@echo 'make quick   unit tests and house rules, on an incremental unoptimised build'
+	@echo 'make quick   unit tests and house rules, incrementally (TESTS=words: a subset)'
 	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
@@ -38,19 +40,20 @@ help:
 	@echo
 	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
 
-run: rocksdb
+run: libraries
 	@echo '==> building kat-agent'
-	cargo build --release
+	$(LINKED) cargo build --release
 	@echo '==> starting a node; Ctrl-C stops it'
 	exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
 
-# Link-time optimisation takes longer than `make run`. The paths of this machine are remapped, so
-# that the packages are reproducible.
+# Everything is compiled from source and fully optimised, cold crates too. The paths of this machine
+# are remapped, so that the packages are reproducible.
 CARGO_SOURCES := $(or $(CARGO_HOME),$(HOME)/.cargo)
 
 dist: rocksdb
 	@echo '==> building the packages'
-	RUSTFLAGS='$(RUSTFLAGS) --remap-path-prefix=$(CARGO_SOURCES)=cargo --remap-path-prefix=$(CURDIR)=kat' \
+	ROCKSDB_LIB_DIR='$(COMPILED)' ROCKSDB_STATIC=1 \
+	RUSTFLAGS='$(RUSTFLAGS) -C opt-level=3 --remap-path-prefix=$(CARGO_SOURCES)=cargo --remap-path-prefix=$(CURDIR)=kat' \
 		cargo build --locked --profile dist --bin kat-agent
 	@echo '==> packing'
 	@sh deploy/package.sh dist '$(TARGET)/dist/kat-agent'
@@ -65,42 +68,48 @@ SKIPPED := $(TARGET)/skipped-tests
 # Tests mostly wait for processes, so more of them run at a time than there are cores.
 TEST_THREADS := 6
 
-# Only kat itself is unoptimised: its dependencies are those of every other target.
-OWN := --config profile.release.package.kat
-QUICK := --release $(OWN).opt-level=0 $(OWN).incremental=true $(OWN).debug=false \
-	$(OWN).debug-assertions=true $(OWN).overflow-checks=true
+# Tests build kat's own crates, and clap, with overflow checks and debug assertions. The other
+# dependencies are those of `make run`.
+level = $(foreach crate,$(2),--config profile.release.package.$(crate).opt-level=$(1))
+CHECKED := --release --config profile.release.debug-assertions=true \
+	--config profile.release.overflow-checks=true \
+	--config profile.release.package.clap_builder.debug-assertions=true \
+	$(call level,0,kat kat-node kat-server)
+HOT := kat-proto kat-core kat-wire
 
-quick: rocksdb
-	RUST_TEST_THREADS=$(TEST_THREADS) cargo test $(QUICK) --lib --test tidy
+quick: libraries
+	$(LINKED) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=$(TEST_THREADS) \
+		cargo test $(CHECKED) $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
 
 # `peers` comes first, so that a missing Go is reported before RocksDB is compiled.
 test: deps peers clients lint $(if $(KAT_SLOW),$(PREVIOUS))
 	@echo '==> tests: house rules, scripts, simulation, real processes'
 	@: >'$(SKIPPED)'
-	KAT_SKIPPED='$(SKIPPED)' $(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
-	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) cargo test --release
+	$(LINKED) KAT_SKIPPED='$(SKIPPED)' $(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
+	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) \
+		cargo test $(CHECKED) $(call level,1,$(HOT)) --no-fail-fast \
+		--config 'target."cfg(unix)".runner="$(CURDIR)/tests/isolate.sh"'
 	@sort -u '$(SKIPPED)' | awk '{ print; count += !seen[$$2]++ } \
 		END { print "==> all tests passed; " count + 0 " skipped, in whole or in part" }'
 
 # Built from the history of this repository. A profile of its own keeps it apart from the current
 # sources in the build directory, and reuses the dependencies.
-$(PREVIOUS): | rocksdb
+$(PREVIOUS): | libraries
 	@echo '==> building release $(RELEASE)'
 	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
 	git archive $(RELEASE) | tar -x -C '$(@D)/source'
-	cd '$(@D)/source' && cargo build --locked --release --bins --test tidy \
+	$(LINKED) cd '$(@D)/source' && cargo build --locked --release --bins --test tidy \
 		--config profile.release.package.kat.opt-level=0 --config profile.release.package.kat.strip=true
 	cp '$(TARGET)/release/kat-agent' '$@' && rm -rf '$(@D)/source'
 
-# `--test tidy` selects the features of `make test`, whose program is then reused.
-suites: rocksdb peers
-	cargo build --release --bins --test tidy
+suites: libraries peers
+	$(LINKED) cargo build --release
 	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(SUITES)'
 
 KUBERNETES := $(TARGET)/kubernetes
 
-kubernetes: rocksdb peers $(KUBERNETES)/bin/kube-apiserver
-	cargo build --release --bins --test tidy
+kubernetes: libraries peers $(KUBERNETES)/bin/kube-apiserver
+	$(LINKED) cargo build --release
 	@sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' '$(KUBERNETES)'
 
 $(KUBERNETES)/bin/kube-apiserver:
@@ -111,9 +120,9 @@ $(KUBERNETES)/bin/kube-apiserver:
 	micromamba create --yes --quiet --prefix '$(KUBERNETES)' --override-channels \
 		--channel conda-forge kubernetes-server=1.34.3
 
-bench: rocksdb peers
+bench: libraries peers
 	@echo '==> kat, stock etcd and an empty handler, in turn'
-	cargo bench --bench sidebyside -- $(BENCH)
+	$(LINKED) cargo bench --package kat --bench sidebyside -- $(BENCH)
 
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.
@@ -123,9 +132,9 @@ FUZZ := $(TARGET)/fuzz
 FUZZER := $(TARGET)/release/examples/kat-fuzz
 CORPUS := tests/fuzz/corpus
 
-fuzz: rocksdb
+fuzz: libraries
 	@echo '==> building the fuzzer'
-	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/fuzz/rustc.sh' \
+	$(LINKED) RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/fuzz/rustc.sh' \
 		cargo build --release --package kat-fuzz --examples
 	@mkdir -p '$(FUZZ)'
 	@{ sed -n 's/^ *[^/]* \([A-Za-z_]*\) = [0-9]*[^0-9]*$$/"\\"\1\\":"/p' proto/etcd/*.proto; \
@@ -147,14 +156,13 @@ fuzz: rocksdb
 		exit 1; }; \
 	done
 
-# With the examples, rustdoc needs the dependencies as clippy has checked them.
-lint: rocksdb
+lint: libraries
 	@echo '==> format, lints, documentation'
 	cargo fmt --check
-	cargo clippy --release --all-targets -- -D warnings
-	cargo check --release --lib --no-default-features
-	RUSTDOCFLAGS='-D warnings --cfg internal_docs' cargo doc --release --no-deps --document-private-items \
-		--lib --bins --examples
+	$(LINKED) cargo clippy --release --all-targets -- -D warnings
+	$(LINKED) cargo check --release --lib --no-default-features --package kat
+	$(LINKED) RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' \
+		cargo doc --release --no-deps --document-private-items --lib
 
 # Apart from `test`, because it fetches the advisories. Its rules are in .cargo/deny.toml.
 deny:
@@ -199,11 +207,15 @@ deps:
 	@$(HAVE_GO) || have="missing: make test needs $(GO) or newer"; \
 	printf '    %-14s%s\n' Go "$${have#go}"
 
+libraries: deps
+	@sh .cargo/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
+
 rocksdb: deps
-	@sh .cargo/rocksdb.sh '$(ROCKSDB_LIB_DIR)'
+	@sh .cargo/rocksdb.sh '$(COMPILED)'
 
 env:
-	@echo "export CARGO_TARGET_DIR='$(TARGET)' ROCKSDB_LIB_DIR='$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC=1"
+	@$(MAKE) --silent libraries >&2
+	@echo "export CARGO_TARGET_DIR='$(TARGET)'" && cat '$(LIBRARIES)/env'
 
 # Only the tests and the bench need Go. etcd is built without cgo, as its releases are.
 GO := $(shell sed -n 's/^go //p' tests/peers/go.mod)

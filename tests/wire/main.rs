@@ -13,10 +13,10 @@
 //! | floods, slow clients, memory limits | `abuse/` |
 //! | clusters of several members | `cluster/` |
 //! | takeovers from stock etcd, mixed clusters, `kat-agent migrate` | `migration/` |
-//! | `kat-agent init`, `run`, `recover` and other commands | `server/` |
+//! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
 //! | a command in `docs/operations.md` or in a help text | nothing: they are run as they are |
 //! | service units, packages, alerts | `agent/service.rs`, `packages.rs`, `alerts.rs` |
-//! | the `StateStore` of the agent | `wire/state/`, with `contract!(name);` |
+//! | the `StateStore` of the agent | `state/`, with `contract!(name);` |
 //! | a client library of another language | `clients.rs`, and a program in `tests/clients/` |
 //!
 //! [`server::Server`] starts servers, [`wait::until`] waits for a condition. `rows.md` lists
