@@ -8,10 +8,30 @@ use anyhow::{Context, Result};
 
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
-use crate::table::{Outcome, middle, short, spread, verdict};
+use crate::table::{Outcome, middle, short, spread};
 use crate::workloads;
 
 const END: &str = "<!-- end -->";
+
+/// The figures that help a user decide, by the beginning of the title of their row. Those where kat
+/// is behind belong here. All others, and the targets, are only in the output of the bench.
+const SHOWN: &[(&str, &[Metric])] = &[
+    ("durable puts, 256 clients", &[Metric::Rate, Metric::Cpu, Metric::Idle]),
+    ("durable puts, 1 client", &[Metric::Rate]),
+    ("watch fan-out", &[Metric::Rate]),
+    ("list of", &[Metric::Rate]),
+    ("puts, and lists of", &[Metric::Kept]),
+    ("longest put while", &[Metric::Longest]),
+    ("start with", &[Metric::Start, Metric::After]),
+    ("three members: durable puts, 256 clients, 50000", &[Metric::Rate, Metric::Cpu]),
+    ("three members: linearizable gets from a follower", &[Metric::Rate, Metric::Cpu]),
+    ("three members: the leader is killed", &[Metric::Silence]),
+    ("workload: per core, three members", &[Metric::Rate]),
+    ("workload: Kubernetes", &[Metric::Rate, Metric::Cpu, Metric::P99]),
+    ("migration: takeover", &[Metric::Start]),
+    ("migration: puts on three members before", &[Metric::Rate]),
+    ("migration: rolling swap", &[Metric::Silence]),
+];
 
 /// The layout of the chart, in pixels.
 const LABEL_WIDTH: f64 = 500.0;
@@ -55,19 +75,16 @@ fn replace_table(path: &Path, name: &str, machine: &str, results: &[Measured<'_>
 }
 
 fn table(results: &[Measured<'_>]) -> Result<String> {
-    let mut text = "| load | figure | kat | etcd | kat : etcd | target |\n".to_owned();
-    text += "|---|---|--:|--:|--:|---|\n";
+    let mut text =
+        "| load | figure | kat | etcd | kat : etcd |\n|---|---|--:|--:|--:|\n".to_owned();
     for (row, outcome) in results {
-        for (at, (metric, target)) in row.lines.iter().enumerate() {
-            let median = |side| middle(&outcome.values(side, *metric));
-            let shown = |side| median(side).map_or("–".into(), short);
-            let ratios = outcome.ratios(Side::Etcd, *metric);
-            let verdict = verdict(*target, median(Side::Kat), middle(&ratios));
-            let verdict = verdict.split_whitespace().collect::<Vec<_>>().join(" ");
+        let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
+        for (at, metric) in shown.flat_map(|(_, metrics)| *metrics).enumerate() {
+            let median = |side| middle(&outcome.values(side, *metric)).map_or("–".into(), short);
             let title = if at == 0 { &row.title } else { "" };
-            let (label, kat, etcd) = (metric.label(), shown(Side::Kat), shown(Side::Etcd));
-            let (ratio, verdict) = (spread(&ratios), verdict.replace("missed", "**missed**"));
-            writeln!(text, "| {title} | {label} | {kat} | {etcd} | {ratio} | {verdict} |")?;
+            let (label, kat, etcd) = (metric.label(), median(Side::Kat), median(Side::Etcd));
+            let ratio = spread(&outcome.ratios(Side::Etcd, *metric));
+            writeln!(text, "| {title} | {label} | {kat} | {etcd} | {ratio} |")?;
         }
     }
     Ok(text)

@@ -71,7 +71,7 @@ pub(crate) fn progress(sample: &Sample) -> String {
     figures.collect::<Vec<_>>().join("; ")
 }
 
-pub(crate) fn verdict(target: Target, ours: Option<f64>, ratio: Option<f64>) -> String {
+fn verdict(target: Target, ours: Option<f64>, ratio: Option<f64>) -> String {
     let (aim, figure, at_least, bound) = match target {
         Target::None => return String::new(),
         Target::TimesEtcdMin(bound) => (format!("≥{bound} ×"), ratio, true, bound),
