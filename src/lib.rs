@@ -127,7 +127,9 @@ pub use released::cli;
 #[doc(hidden)]
 pub use released::{agent, api, consensus, endpoint, engine, ids, proto, replica, store};
 
-/// Compiles the example of the manual.
+/// Compiles the examples of the manual and of `embed`, which name this crate.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding.md")]
+#[doc = include_str!("server/embed/cluster.md")]
+#[doc = include_str!("server/embed/single.md")]
 struct Manual;

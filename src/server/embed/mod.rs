@@ -5,27 +5,7 @@
 //! | [`Server::builder`] | a replicated member, with client and peer URLs and TLS |
 //! | [`start`] | a single member that needs no port |
 //!
-//! ```no_run
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use kat::embed::Server;
-//! use kat::state::StateStore as _;
-//!
-//! let server = Server::builder("a", "/var/lib/app/store")
-//!     .client_urls(["http://192.0.2.1:2379"])
-//!     .peer_urls(["http://192.0.2.1:2380"])
-//!     .initial_cluster([
-//!         ("a", "http://192.0.2.1:2380"),
-//!         ("b", "http://192.0.2.2:2380"),
-//!         ("c", "http://192.0.2.3:2380"),
-//!     ])
-//!     .start()
-//!     .await?;
-//! server.ready().await?;
-//! server.state().put("greeting", b"hello").await?;
-//! server.stop().await?;
-//! # Ok(())
-//! # }
-//! ```
+#![doc = include_str!("cluster.md")]
 //!
 //! The program calls its member through memory, on the same API that serves the network. Users
 //! and roles do not apply to those calls. One process at a time uses a data directory, and

@@ -50,16 +50,7 @@ pub struct Store {
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
 /// inside a tokio runtime with more than one thread.
 ///
-/// ```no_run
-/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// use kat::state::StateStore as _;
-///
-/// let store = kat::embed::start("/var/lib/app/store", kat::embed::Options::default()).await?;
-/// store.state().put("greeting", b"hello").await?;
-/// store.stop().await;
-/// # Ok(())
-/// # }
-/// ```
+#[doc = include_str!("single.md")]
 ///
 /// # Errors
 /// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
