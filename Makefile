@@ -52,7 +52,7 @@ CARGO_SOURCES := $(or $(CARGO_HOME),$(HOME)/.cargo)
 
 dist: rocksdb
 	@echo '==> building the packages'
-	ROCKSDB_LIB_DIR='$(COMPILED)' ROCKSDB_STATIC=1 \
+	env -u JEMALLOC_OVERRIDE ROCKSDB_LIB_DIR='$(COMPILED)' ROCKSDB_STATIC=1 \
 	RUSTFLAGS='$(RUSTFLAGS) -C opt-level=3 --remap-path-prefix=$(CARGO_SOURCES)=cargo --remap-path-prefix=$(CURDIR)=kat' \
 		cargo build --locked --profile dist --bin kat-agent
 	@echo '==> packing'

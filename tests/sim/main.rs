@@ -26,7 +26,8 @@
 //!
 //! `SEED=7 cargo test --release --test sim` runs one seed and, if it fails,
 //! prints what happened before; `KAT_SLOW=1` runs two hundred thousand, and
-//! `KAT_SEEDS=5000..9000` those seeds.
+//! `KAT_SEEDS=5000..9000` those seeds. `docs/contributing.md` says how to turn on the overflow
+//! checks and debug assertions of `make test`.
 
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
