@@ -54,7 +54,9 @@ async fn live_day(server: &Server, day: u32, compacts: bool) {
     }
     if day.is_multiple_of(30) {
         let learner = Some(MemberAddOptions::new().with_is_learner());
-        let added = client.member_add([server.url(EXTRA)], learner).await.unwrap();
+        // As in etcd, the same URL in the same second would give the id of the removed learner.
+        let url = format!("http://127.0.0.{}:{}", 1 + day / 30, server.port(EXTRA));
+        let added = client.member_add([url], learner).await.unwrap();
         client.member_remove(added.member().unwrap().id()).await.unwrap();
     }
 }
