@@ -54,104 +54,74 @@ pub struct Kind(&'static str, u8);
 
 impl Kind {
     /// The data directory or the external store belongs to another cluster.
-    #[doc(hidden)]
     pub const OTHER_CLUSTER: Kind = Kind("KAT-E0101", 8);
     /// The data directory was created by the other mode: `kat-agent etcd` or a kat node.
-    #[doc(hidden)]
     pub const ETCD_STORE: Kind = Kind("KAT-E0102", 8);
     /// The data directory contains unrelated files or, for a restore, a link or mount point.
-    #[doc(hidden)]
     pub const FOREIGN_FILES: Kind = Kind("KAT-E0103", 8);
     /// Another process is using the data directory.
-    #[doc(hidden)]
     pub const LOCKED: Kind = Kind("KAT-E0104", 8);
     /// The data directory holds an unfinished join; run the same join again.
-    #[doc(hidden)]
     pub const JOINING: Kind = Kind("KAT-E0105", 8);
     /// This member was removed from its cluster.
-    #[doc(hidden)]
     pub const REMOVED: Kind = Kind("KAT-E0106", 13);
     /// The data directory has no node to run; use `init` or `join` first.
-    #[doc(hidden)]
     pub const NO_CLUSTER: Kind = Kind("KAT-E0107", 6);
     /// A state file of the node, such as `kat-state.json`, is missing or corrupt.
-    #[doc(hidden)]
     pub const BAD_RECORD: Kind = Kind("KAT-E0108", 11);
     /// Permission denied for a file, directory or port, or the file system is read-only.
-    #[doc(hidden)]
     pub const NO_ACCESS: Kind = Kind("KAT-E0109", 4);
     /// The external store has no kat cluster; create one with `init --endpoints`.
-    #[doc(hidden)]
     pub const NO_KEYS: Kind = Kind("KAT-E0110", 6);
     /// An earlier `init` was interrupted; run it again.
-    #[doc(hidden)]
     pub const UNFINISHED: Kind = Kind("KAT-E0111", 6);
     /// A destructive operation was not confirmed with the cluster's name.
     pub(super) const UNCONFIRMED: Kind = Kind("KAT-E0112", 12);
     /// Cannot bind a listener: the port is in use or the address is unavailable.
-    #[doc(hidden)]
     pub const PORT_TAKEN: Kind = Kind("KAT-E0201", 7);
     /// The store on disk is corrupt, or some of its files are missing.
     pub(super) const DAMAGED: Kind = Kind("KAT-E0301", 11);
     /// The store or another node is unreachable.
-    #[doc(hidden)]
     pub const UNREACHABLE: Kind = Kind("KAT-E0302", 3);
     /// The cluster has no quorum.
-    #[doc(hidden)]
     pub const NO_QUORUM: Kind = Kind("KAT-E0303", 5);
     /// A request to the store or the local node timed out.
-    #[doc(hidden)]
     pub const TIMED_OUT: Kind = Kind("KAT-E0304", 10);
     /// The disk is full, or the store has reached its quota.
-    #[doc(hidden)]
     pub const NO_SPACE: Kind = Kind("KAT-E0305", 14);
     /// The member cannot start or join: its data is lost, misplaced or differs.
-    #[doc(hidden)]
     pub const STORE: Kind = Kind("KAT-E0306", 1);
     /// The store's user lacks permission for the request.
     pub(super) const DENIED: Kind = Kind("KAT-E0307", 4);
     /// Authentication with the store failed.
     pub(super) const IDENTITY: Kind = Kind("KAT-E0308", 9);
     /// An I/O or operating system error, such as a missing file or the open file limit.
-    #[doc(hidden)]
     pub const IO: Kind = Kind("KAT-E0309", 1);
     /// A newer version of kat wrote the store or the snapshot.
     pub(super) const NEWER: Kind = Kind("KAT-E0310", 11);
     /// The file is not a snapshot, is corrupt, or has no hash.
-    #[doc(hidden)]
     pub const BAD_SNAPSHOT: Kind = Kind("KAT-E0401", 11);
     /// The output file already exists.
-    #[doc(hidden)]
     pub const FILE_EXISTS: Kind = Kind("KAT-E0402", 8);
     /// A signal interrupted the command; run it again.
-    #[doc(hidden)]
     pub const INTERRUPTED: Kind = Kind("KAT-E0403", 130);
     /// The file may be intact, but its format or compression is not supported.
-    #[doc(hidden)]
     pub const SNAPSHOT_FORM: Kind = Kind("KAT-E0404", 11);
     /// This machine's clock differs too much from the cluster's.
-    #[doc(hidden)]
     pub const CLOCK: Kind = Kind("KAT-E0501", 7);
     /// The node name, peer URL, data directory or output file is already in use.
-    #[doc(hidden)]
     pub const NAME_TAKEN: Kind = Kind("KAT-E0502", 8);
     /// The join token is malformed, unknown, expired or already used.
-    #[doc(hidden)]
     pub const TOKEN: Kind = Kind("KAT-E0503", 9);
     /// The operation is unsafe now, such as removing the last voter or risking quorum.
-    #[doc(hidden)]
     pub const UNSAFE: Kind = Kind("KAT-E0504", 12);
     /// The cluster has no member with that name or ID.
-    #[doc(hidden)]
     pub const NO_MEMBER: Kind = Kind("KAT-E0505", 2);
     /// The other members reject this member.
-    #[doc(hidden)]
     pub const EXCLUDED: Kind = Kind("KAT-E0506", 8);
     /// A restore or recovery replaced this node's cluster; the node must join again.
-    #[doc(hidden)]
     pub const REPLACED: Kind = Kind("KAT-E0509", 13);
     /// The automatic join must wait: the token file is missing, or a voter is down.
-    #[doc(hidden)]
     pub const JOIN_LATER: Kind = Kind("KAT-E0511", 7);
     /// kat cannot take over this data directory of etcd, or join its cluster.
     pub(super) const TAKEOVER: Kind = Kind("KAT-E0601", 1);
@@ -162,28 +132,22 @@ impl Kind {
     /// The store of the member differs from that of the stock members.
     pub(super) const DIVERGED: Kind = Kind("KAT-E0604", 11);
     /// A remote endpoint uses plaintext; use `https://` or `--insecure-plaintext`.
-    #[doc(hidden)]
     pub const PLAINTEXT: Kind = Kind("KAT-E0801", 9);
     /// The CA of the node at the join URL does not match the token.
-    #[doc(hidden)]
     pub const OTHER_AUTHORITY: Kind = Kind("KAT-E0802", 9);
     /// A certificate, private key or CA file cannot be used.
-    #[doc(hidden)]
     pub const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
     /// A revocation or CA rotation has not reached all nodes; run the command again.
-    #[doc(hidden)]
     pub const INCOMPLETE: Kind = Kind("KAT-E0807", 10);
     /// The command line is invalid.
     pub(super) const USAGE: Kind = Kind("KAT-E0901", 2);
 
     /// Returns the exit code of the process.
-    #[doc(hidden)]
     pub fn exit(self) -> u8 {
         self.1
     }
 
     /// Makes a failure of this kind.
-    #[doc(hidden)]
     pub fn report(self, what: impl Into<String>, fix: impl Into<String>) -> Report {
         let Kind(code, exit) = self;
         Report { what: what.into(), why: None, fix: fix.into(), code: code.into(), exit }
