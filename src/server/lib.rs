@@ -16,6 +16,8 @@
 //! Imports go to the right only; `tests/tidy/modules.rs` checks this. This crate is a part of
 //! `kat`, and promises nothing by itself.
 
+#![cfg_attr(not(feature = "program"), allow(unused, reason = "only journald uses some items"))]
+
 pub mod config;
 pub mod dropin;
 pub mod embed;
