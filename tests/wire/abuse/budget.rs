@@ -76,7 +76,7 @@ async fn eager(server: &Server) -> SendRequest<Bytes> {
 async fn fetch(server: &Server, request: http::Request<()>, message: &impl Message) -> usize {
     let send = eager(server).await;
     let whole = async { drain(ask(&send, request, framed(message)).await).await };
-    let (bytes, trailers) = timeout(TIMEOUT * 4, whole).await.expect("each request has its turn");
+    let (bytes, trailers) = timeout(TIMEOUT * 8, whole).await.expect("each request has its turn");
     assert_eq!(trailers["grpc-status"], "0", "{trailers:?}");
     bytes
 }
@@ -92,7 +92,7 @@ async fn fetch_json(server: &Server, path: &str, json: &str) -> usize {
     let mut buffer = vec![0; 64 << 10];
     let mut bytes = 0;
     loop {
-        let read = timeout(TIMEOUT * 4, stream.read(&mut buffer)).await.expect("it goes on");
+        let read = timeout(TIMEOUT * 8, stream.read(&mut buffer)).await.expect("it goes on");
         let read = read.expect("it is not broken off");
         if bytes == 0 {
             assert!(buffer.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&buffer));

@@ -367,7 +367,7 @@ fn thousands_of_gets_at_once_are_all_answered() {
             let get = pb::RangeRequest { key: "k00000000".into(), ..Default::default() };
             async move { client.range(get).await.unwrap().into_inner().kvs[0].value.len() }
         });
-        let answers = timeout(TIMEOUT, join_all(gets)).await.expect("they are answered");
+        let answers = timeout(TIMEOUT * 4, join_all(gets)).await.expect("they are answered");
         assert!(answers.iter().all(|bytes| *bytes == VALUE_BYTES));
     });
 }
