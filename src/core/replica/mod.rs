@@ -19,7 +19,7 @@
 //! `read_groups.rs` order linearizable reads, `watchers/` sends events, and `tokens.rs` holds
 //! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
 //! `counters.rs` and `families.rs` hold and register metrics.
-//! `compatible.rs` proposes to a cluster with stock etcd, and `etcd/` converts the files of one.
+//! `compatible.rs` proposes to a cluster with stock etcd, and `stock/` converts its files.
 //!
 //! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
 //!   simulator calls them directly.

@@ -1,6 +1,6 @@
 //! The `kat-agent` command line, with one file per command.
 //!
-//! A command parses its arguments, calls `kat_server`, and prints the result.
+//! A command parses its arguments, calls the node or `kat_server`, and prints the result.
 //!
 //! - `command.rs` dispatches the command and returns the exit code.
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.

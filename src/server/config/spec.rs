@@ -20,7 +20,7 @@ pub(super) type Values = BTreeMap<&'static str, Json>;
 
 /// The fields of `spec` that the agent reads.
 ///
-/// A path is `None` unless the operator set it: `agent::paths` chooses the others.
+/// A path is `None` unless the operator set it: a node chooses the others.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Spec {

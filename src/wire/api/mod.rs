@@ -6,7 +6,7 @@
 //!                  └── crate::transport: the routes of the peer port
 //! ```
 //!
-//! `net/` accepts connections, and `crate::net::tls` verifies client certificates. gRPC calls go
+//! `listen/` accepts connections, and `net::tls` verifies client certificates. gRPC calls go
 //! through the dispatcher (`grpc/dispatch.rs`) to their service (`services/`), all other requests
 //! to the HTTP routes (`http/`). The JSON gateway (`gateway/`) is a client of the gRPC services.
 //! `member.rs` holds the state that all services share. `proxy.rs` forwards the calls of clients

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `respond.rs`
-//! builds HTTP responses, `refusals.rs` is the table of error codes and texts, and `version.rs`
+//! builds HTTP responses, and `version.rs`
 //! has the versions that a member announces. `io.rs` boxes a connection of any type, and
 //! `blocking.rs` moves long computations off a connection's thread. `forwarder/` reaches the
 //! members behind a proxy, and `dns.rs` asks name servers for SRV and PTR records.
