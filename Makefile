@@ -156,13 +156,14 @@ fuzz: libraries
 		exit 1; }; \
 	done
 
+# With the examples, rustdoc needs the dependencies as clippy has checked them.
 lint: libraries
 	@echo '==> format, lints, documentation'
 	cargo fmt --check
 	$(LINKED) cargo clippy --release --all-targets -- -D warnings
 	$(LINKED) cargo check --release --lib --no-default-features --package kat
-	$(LINKED) RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' \
-		cargo doc --release --no-deps --document-private-items --lib
+	$(LINKED) RUSTDOCFLAGS='-D warnings' \
+		cargo doc --release --no-deps --document-private-items --lib --bins --examples
 
 # Apart from `test`, because it fetches the advisories. Its rules are in .cargo/deny.toml.
 deny:
