@@ -20,7 +20,7 @@ use std::path::Path;
 use scanner::{File, Finding, read_house, words};
 
 /// Which layers of `core` and `wire` a layer may import besides itself, from the top down. The
-/// compiler keeps the order of the crates.
+/// compiler keeps the order of the crates. Every layer may import `budget`.
 const LAYERS: &[(&str, &[&str])] = &[
     ("node", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
     ("server", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("consensus", &["engine"]),
     ("store", &["engine"]),
     ("engine", &[]),
+    ("budget", &[]),
     ("proto", &[]),
 ];
 
@@ -271,7 +272,7 @@ fn floors(files: &[File]) -> Vec<Finding> {
         let roots = own.into_iter().chain(["kat_core", "kat_wire"]);
         for (at, path) in roots.flat_map(|root| file.imports(root)) {
             let covers = |open: &str| path == open || path.starts_with(&format!("{open}::"));
-            if !covers(floor) && !open.iter().any(|open| covers(open)) {
+            if !covers(floor) && !covers("budget") && !open.iter().any(|open| covers(open)) {
                 let open = if open.is_empty() { "nothing".into() } else { open.join(", ") };
                 let advice = format!("`{floor}` may import {open}; not `{path}`");
                 found.push(file.at(at, advice + ": move the code, or its use, to another layer"));

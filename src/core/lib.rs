@@ -5,11 +5,13 @@
 //!  replica              the running member: threads, clock, watchers, leases
 //!  consensus · store    raft and its log · the state machine; both are deterministic
 //!  engine               sorted rows on disk: RocksDB, and the segments of the raft log
+//!  budget               the memory limit, to which caches and queues are scaled
 //! ```
 //!
 //! Imports go down, and only `replica` uses both `consensus` and `store`. This crate is a part of
 //! `kat`, and promises nothing by itself.
 
+pub mod budget;
 pub mod consensus;
 pub mod engine;
 pub mod refusals;

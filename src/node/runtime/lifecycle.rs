@@ -37,7 +37,9 @@ use kat_proto::ids::Revision;
 use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences};
 use kat_server::errors::{Failure, Report, store};
 use kat_server::log;
-use kat_server::member::{Lifecycle, Listeners, Lock, Member, Upkeep, open_blocking, transport};
+use kat_server::member::{
+    Lifecycle, Listeners, Lock, Member, Upkeep, limit_memory, open_blocking, transport,
+};
 use kat_server::process::{Stop, notify, set_repair};
 use kat_wire::api::Exclusion;
 use kat_wire::state::{EtcdStore, StateStore};
@@ -108,6 +110,8 @@ impl Node {
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
         lineage::check_not_replaced(&paths.data_dir)?;
         let tracker = Tracker::new(&config, inputs.last_address);
+        let settings = config.spec.member_settings();
+        limit_memory(settings.memory_limit);
         let (member, tls) = open(&config, &paths, &record).await?;
         let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
         let local = NodeContext {
@@ -125,7 +129,7 @@ impl Node {
         };
         access::prepare(&local);
         let Listeners { clients, peers, metrics } = listeners;
-        let upkeep = Upkeep::new(history(&config.spec), &local.paths.data_dir);
+        let upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
         member.connect();
         space::yield_to_snapshots(&local);
         let lifecycle =
@@ -351,6 +355,7 @@ impl Serving<'_> {
             return None;
         }
         reader.set_quota(quota);
+        reader.set_prefix_quotas(spec.member_settings().prefix_quotas);
         (!is_known).then_some(json)
     }
 

@@ -8,8 +8,8 @@ use serde_json::{Value as Json, json};
 use self::Scope::{Cluster, Node};
 use super::diagnose::{Kind, Problem};
 use super::shape::Shape::{
-    self, Advertise, Cidr, Domain, Label, Level, MaybeUrl, Names, Path, Server, Urls, Whole, Words,
-    ZeroOr,
+    self, Advertise, Cidr, Domain, Label, Level, MaybeUrl, Memory, Names, Path, Quotas, Server,
+    Urls, Whole, Words, ZeroOr,
 };
 use super::value::{Meaning, Value};
 
@@ -108,6 +108,12 @@ pub(super) static FIELDS: &[Field] = &[
         "size limit before the NOSPACE alarm, 0 is a share of the file system"),
     row("storeCompactionHours", "KAT_STORE_COMPACTION_HOURS", (Cluster, RESTART),
         Whole(0, 168), "1", "history that automatic compaction keeps, 0 is off"),
+    row("prefixQuotas", "KAT_PREFIX_QUOTAS", (Cluster, LIVE), Quotas, "",
+        "sizes above which prefixes take no new keys; auto closes the one that fills the store"),
+    row("repair", "KAT_REPAIR", (Cluster, RESTART), Words(&["off", "store", "replace"]), "replace",
+        "damage that a member repairs by itself; the variable overrides it on one node"),
+    row("memoryLimit", "KAT_MEMORY_LIMIT", (Node, RESTART), Memory, "auto",
+        "memory to which caches and queues are scaled, auto is the limit of the cgroup"),
     row("tls.clientTLS", "KAT_TLS_CLIENT_TLS", (Cluster, RESTART), Words(&["auto", "always"]),
         "auto", "always: TLS on loopback too"),
     row("tls.certLifetimeDays", "KAT_TLS_CERT_LIFETIME_DAYS", (Cluster, RESTART), Whole(1, 825),
@@ -127,6 +133,9 @@ pub(super) static FIELDS: &[Field] = &[
     row("join.tokenFile", "KAT_JOIN_TOKEN_FILE", (Node, RESTART), Path, "",
         "the file with the token for join.url"),
 ];
+
+/// Fields that 0.2.0 does not know. They are stored only if they differ from their default.
+pub(super) const SPARSE: &[&str] = &["prefixQuotas", "repair"];
 
 /// Fields of earlier versions: a file may still have them, without effect.
 pub(super) const REMOVED: &[&str] =
@@ -186,6 +195,10 @@ impl Field {
                 Ok(number) if number == 0 || number >= least => Ok(json!(number)),
                 _ => Err(refused(Kind::BAD_VALUE, value, "", self.why)),
             },
+            (Memory, Meaning::Whole(bytes)) => {
+                let read = self.shape.text(&bytes.to_string());
+                read.map_err(|hint| refused(Kind::BAD_VALUE, value, "", &hint))
+            }
             (Urls | Names, Meaning::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()
             }

@@ -94,6 +94,7 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Inva
         layers.problems.push(problem);
         Vec::new()
     });
+    layers.own_repair();
     layers.need_name(metadata, text.is_some());
     let node_name = name::choose(inputs).unwrap_or_else(|problem| {
         layers.problems.push(problem);
@@ -180,6 +181,24 @@ impl Layers<'_> {
             stored: self.values[*field].to_string(),
         };
         Ok(written.map(difference).collect())
+    }
+
+    /// Lays `KAT_REPAIR` over the store's field: a damaged node cannot change the store.
+    fn own_repair(&mut self) {
+        let (field, inputs) = (find("repair").expect("it is in the table"), self.inputs);
+        let text = inputs.environment.get(field.variable);
+        let Some(text) = text.filter(|text| !text.is_empty() && self.is_stored(field)) else {
+            return;
+        };
+        let value = field.shape.typed(text);
+        let origin = Origin::Environment(field.variable, text.clone());
+        match field.read(&value) {
+            Ok(json) => {
+                self.values.insert(field.path, json);
+                self.origins.insert(field.path, origin);
+            }
+            Err(_) => self.lay(field, &value, origin),
+        }
     }
 
     fn need_name(&mut self, metadata: Option<Place>, has_file: bool) {

@@ -8,6 +8,7 @@
 //! - `address.rs`, `interfaces.rs` and `tracker.rs` determine and track the node's address.
 //! - `listen.rs` derives the listener URLs; `print.rs` writes the configuration as YAML.
 //! - `apply.rs` computes what a file changes in an existing cluster.
+//! - `member.rs` has the settings that drop-in and embedded members have too.
 //! - `lenient.rs` parses etcd's YAML configuration file into the same tree.
 //!
 //! Validation precedes every side effect, and reports all errors in one pass. No input causes a
@@ -26,6 +27,7 @@ mod layers;
 mod lenient;
 mod listen;
 mod load;
+mod member;
 mod name;
 mod print;
 mod shape;
@@ -46,6 +48,7 @@ pub use file::ConfigSource;
 pub use inputs::{Inputs, Override, Purpose, Stored};
 pub(super) use lenient::{Document, parse_lenient};
 pub use load::{Config, Difference, load};
+pub use member::{MemberSettings, MemoryLimit, Repair};
 #[cfg(any(test, feature = "testing"))]
 pub use print::field_rows;
 pub use print::{EXAMPLE, schema};

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use serde_json::{Value as Json, json};
 
 use super::diagnose::did_you_mean;
+use super::member::MemoryLimit;
 use super::value::{Body, Value};
+use kat_core::store::PrefixQuotas;
 use kat_proto::endpoint::{BadUrl, Endpoint};
 
 /// The form of a value.
@@ -40,6 +42,10 @@ pub(super) enum Shape {
     Path,
     /// A log level, or a list of them.
     Level,
+    /// Quotas of prefixes.
+    Quotas,
+    /// A memory limit.
+    Memory,
 }
 
 impl Shape {
@@ -58,6 +64,8 @@ impl Shape {
             Shape::Names => "a list of DNS names or IP addresses",
             Shape::Advertise => "an IP address, a DNS name or auto",
             Shape::Path => "an absolute path",
+            Shape::Quotas => "a string such as /registry/events/=500MiB,auto, or \"\" for none",
+            Shape::Memory => "auto, off or a size such as 512MiB",
             Shape::Level => {
                 "a level (error, warn, info, debug, trace) or a list such as info,store=debug"
             }
@@ -81,6 +89,7 @@ impl Shape {
             Shape::Cidr => pattern("^[0-9]+(\\.[0-9]+){3}/[0-9]+$"),
             Shape::Path => pattern("^/"),
             Shape::Domain => json!({"type": "string", "maxLength": 200}),
+            Shape::Memory => json!({"type": ["string", "integer"]}),
             _ => json!({"type": "string"}),
         }
     }
@@ -130,6 +139,8 @@ impl Shape {
                 return Ok(json!(path.to_string_lossy()));
             }
             Shape::Level => return level(text),
+            Shape::Quotas => return text.parse::<PrefixQuotas>().map(|_| json!(text)),
+            Shape::Memory => return text.parse::<MemoryLimit>().map(|_| json!(text)),
             _ => return Ok(json!(text)),
         };
         Err(hint.to_owned())

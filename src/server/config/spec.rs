@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
 use super::diagnose::{Invalid, Kind, Problem};
-use super::fields::{FIELDS, Field, Scope};
+use super::fields::{FIELDS, Field, SPARSE, Scope};
 use super::value::Value;
 
 /// A value for every field of the table, null where none is set.
@@ -155,10 +155,13 @@ impl Spec {
 
     /// Returns the cluster's fields as compact JSON with sorted keys.
     ///
-    /// Defaults are filled in, except for paths. The cluster's name and the
+    /// Defaults are filled in, except for paths and newer fields. The cluster's name and the
     /// fields of one node are not in it.
     pub fn cluster_json(&self) -> String {
-        nested(&self.values, is_shared).to_string()
+        let is_left_out = |field: &Field| {
+            SPARSE.contains(&field.path) && self.values[field.path] == field.default()
+        };
+        nested(&self.values, |field| is_shared(field) && !is_left_out(field)).to_string()
     }
 
     /// Reads the cluster's fields back; the node's have their defaults.

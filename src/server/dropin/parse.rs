@@ -19,6 +19,7 @@ use super::flags::{
 };
 use super::secrets::{REDACTED, loggable};
 use super::value::{boolean, check, duration, normalized};
+use crate::config::MemberSettings;
 
 /// The prefix of variables.
 const PREFIX: &str = "ETCD_";
@@ -50,6 +51,8 @@ pub struct Flags {
     pub wants_help: bool,
     /// Whether the values are those of a configuration file.
     pub(super) is_file: bool,
+    /// The variables of kat itself. They count beside a configuration file too.
+    pub(super) variables: BTreeMap<String, String>,
 }
 
 impl Flags {
@@ -95,6 +98,9 @@ impl Flags {
     /// The file or a variable is invalid, or a flag was given twice: as an argument and as a
     /// variable.
     pub fn complete(mut self, environment: &BTreeMap<String, String>) -> Result<Flags, FlagError> {
+        for name in MemberSettings::VARIABLES {
+            self.variables.extend(environment.get(name).map(|it| (name.to_owned(), it.clone())));
+        }
         let path = match self.text("config-file") {
             "" => environment.get("ETCD_CONFIG_FILE").map_or("", String::as_str),
             path => path,
@@ -118,7 +124,7 @@ impl Flags {
             let ignored = ignored.join(", ");
             notes.push(Note::Warning(format!("no effect beside a configuration file: {ignored}")));
         }
-        Ok(Flags { given, notes, wants_help: false, is_file: true })
+        Ok(Flags { given, notes, wants_help: false, is_file: true, variables: self.variables })
     }
 
     fn take(

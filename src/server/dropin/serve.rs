@@ -16,8 +16,8 @@ use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
 use crate::errors::{Kind, Report, disk};
 use crate::member::{
-    LOCK, Lifecycle, Lock, Member, Routes, check_at_start, create, etcd_limits, member_exists,
-    open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
+    LOCK, Lifecycle, Lock, Member, Routes, check_at_start, create, etcd_limits, limit_memory,
+    member_exists, open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
 use crate::migration::{self, Plan};
 use crate::process::{SecondSignal, Stop, crash_report, notify};
@@ -86,6 +86,7 @@ pub(crate) async fn run_member(
     flush_within: Duration,
     mut on_stage: impl FnMut(Stage<'_>),
 ) -> Result<bool, Report> {
+    limit_memory(settings.upkeep.settings.memory_limit);
     let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {

@@ -15,6 +15,7 @@ use super::tls::TlsSettings;
 use super::tokens;
 use super::url::{ListenUrl, urls};
 use super::value::duration;
+use crate::config::MemberSettings;
 use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
@@ -77,6 +78,7 @@ impl Settings {
             refuse_older(flags)?;
         }
         let replica = replica_options(flags)?;
+        let settings = MemberSettings::from_variables(&flags.variables).map_err(FlagError::new)?;
         let urls = Urls::from_flags(flags)?;
         let bootstrap = match has_data {
             true => None,
@@ -100,6 +102,7 @@ impl Settings {
                 history: history(flags, has_data)?,
                 checks: checks(flags),
                 data_dir: data_dir.clone(),
+                settings,
             },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
@@ -110,6 +113,12 @@ impl Settings {
             replica,
             token_warning,
         })
+    }
+
+    /// Replaces the settings that no flag has.
+    pub(crate) fn with(mut self, settings: MemberSettings) -> Settings {
+        self.upkeep.settings = settings;
+        self
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Builder`]: the options of a replicated member.
 //!
-//! Each option sets flags of `kat-agent etcd`, so both derive the same ids, make the same checks
+//! Most options set flags of `kat-agent etcd`, so both derive the same ids, make the same checks
 //! and have the same defaults.
 
 use std::collections::BTreeMap;
@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::server::Server;
+use super::settings::Given;
+use crate::config::Repair;
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
 use crate::member::Lock;
@@ -26,6 +28,7 @@ pub struct Builder {
     flags: BTreeMap<String, String>,
     /// The first path that no flag can hold.
     invalid_path: Option<PathBuf>,
+    given: Given,
 }
 
 /// The PEM files for TLS with clients, or with other members.
@@ -51,7 +54,8 @@ impl Tls {
 
 impl Builder {
     pub(super) fn new(name: String, data_dir: &Path) -> Builder {
-        let builder = Builder { flags: BTreeMap::new(), invalid_path: None };
+        let builder =
+            Builder { flags: BTreeMap::new(), invalid_path: None, given: Given::default() };
         builder.etcd_flag("name", name).path("data-dir", data_dir)
     }
 
@@ -123,6 +127,26 @@ impl Builder {
         self.etcd_flag("auto-compaction-retention", format!("{}ms", period.as_millis()))
     }
 
+    /// Sets the damage that the member repairs by itself; [`Repair::Store`] by default.
+    pub fn repair(mut self, repair: Repair) -> Builder {
+        self.given.repair = repair;
+        self
+    }
+
+    /// Sets the sizes above which prefixes take no new keys, such as `/events/=500MiB,auto`; none
+    /// by default. All members should have the same.
+    pub fn prefix_quotas(mut self, quotas: impl Into<String>) -> Builder {
+        self.given.prefix_quotas = quotas.into();
+        self
+    }
+
+    /// Sets the memory of the whole process, to which caches and queues are scaled; by default the
+    /// limit of its cgroup. It counts for all members in the process.
+    pub fn memory_limit(mut self, bytes: u64) -> Builder {
+        self.given.memory_bytes = bytes;
+        self
+    }
+
     /// Sets any flag of `kat-agent etcd` by its name, such as `election-timeout`. Flags for the
     /// log and `config-file` are refused at the start.
     pub fn etcd_flag(mut self, name: &str, value: impl Into<String>) -> Builder {
@@ -184,7 +208,7 @@ impl Builder {
         let arguments: Vec<_> =
             self.flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
         let settings = Flags::parse(&arguments).and_then(|flags| Settings::from_flags(&flags));
-        settings.map_err(|why| invalid(why.text))
+        Ok(settings.map_err(|why| invalid(why.text))?.with(self.given.check()?))
     }
 }
 
@@ -202,6 +226,8 @@ mod tests {
         for (builder, why) in [
             (builder().etcd_flag("--log-level", "debug"), "--log-level configures a process"),
             (builder().etcd_flag("colour", "red"), "not defined: -colour"),
+            (builder().prefix_quotas("/a/"), "invalid prefix_quotas"),
+            (builder().memory_limit(256), "invalid memory_limit"),
             (builder().peer_urls(["http://127.0.0.1:0"]), "port 0"),
             (builder().initial_cluster([("b", "http://b:1")]), "couldn't find local name \"a\""),
         ] {

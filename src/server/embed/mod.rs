@@ -18,10 +18,13 @@
 
 mod builder;
 mod server;
+mod settings;
 mod store;
 
 pub use self::builder::{Builder, Tls};
 pub use self::server::Server;
-pub use self::store::{Options, Store, start};
+pub use self::store::{Options, Store, StoreBuilder, start};
+#[doc(inline)]
+pub use crate::config::Repair;
 #[doc(inline)]
 pub use crate::errors::{Failure, Report};

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
+use super::settings::Given;
 use crate::errors::{Failure, Kind, Report};
 use crate::member::{
-    History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, make_private,
-    member_exists, refuse_node, transport,
+    History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, limit_memory,
+    make_private, member_exists, refuse_node, transport,
 };
 use crate::process::crash_report;
 use kat_core::replica::{self, Timings};
@@ -55,7 +56,46 @@ pub struct Store {
 /// # Errors
 /// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
 pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Store, Failure> {
-    let data_dir = data_dir.into();
+    Store::builder(data_dir, options).start().await
+}
+
+/// The further options of a [`Store`]; [`Store::builder`] returns it.
+#[derive(Clone, Debug)]
+#[must_use = "a builder starts nothing before `start`"]
+pub struct StoreBuilder {
+    data_dir: PathBuf,
+    options: Options,
+    given: Given,
+}
+
+impl StoreBuilder {
+    /// Sets the sizes above which prefixes take no new keys, such as `/events/=500MiB,auto`; none
+    /// by default.
+    pub fn prefix_quotas(mut self, quotas: impl Into<String>) -> StoreBuilder {
+        self.given.prefix_quotas = quotas.into();
+        self
+    }
+
+    /// Sets the memory of the whole process, to which caches and queues are scaled; by default the
+    /// limit of its cgroup. It counts for all members in the process.
+    pub fn memory_limit(mut self, bytes: u64) -> StoreBuilder {
+        self.given.memory_bytes = bytes;
+        self
+    }
+
+    /// Does the same as [`start`].
+    ///
+    /// # Errors
+    /// Those of [`start`], or an option is invalid.
+    pub async fn start(self) -> Result<Store, Failure> {
+        launch(self).await
+    }
+}
+
+async fn launch(builder: StoreBuilder) -> Result<Store, Failure> {
+    let StoreBuilder { data_dir, options, given } = builder;
+    let settings = given.check()?;
+    limit_memory(settings.memory_limit);
     make_private(&data_dir)?;
     refuse_node(&data_dir)?;
     let lock = Lock::take(&data_dir)?;
@@ -71,7 +111,7 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
     let history = options.keep_history.map_or(History::All, History::Period);
-    let upkeep = Upkeep::new(history, &data_dir);
+    let upkeep = Upkeep::new(history, &data_dir, settings);
     member.connect();
     let lifecycle = Lifecycle::start(member, lock, vec![], vec![], &Routes::default(), &upkeep);
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
@@ -121,6 +161,11 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
 }
 
 impl Store {
+    /// Returns a builder for what [`Options`] does not have.
+    pub fn builder(data_dir: impl Into<PathBuf>, options: Options) -> StoreBuilder {
+        StoreBuilder { data_dir: data_dir.into(), options, given: Given::default() }
+    }
+
     /// Keys, watches, transactions and leader election, with deadlines and retries.
     pub fn state(&self) -> EtcdStore {
         EtcdStore::over(&self.lifecycle.member.api().agent_channel())

@@ -18,7 +18,8 @@ use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::lock::Lock;
 use super::member::Member;
-use super::{stock_release, usage, versions};
+use super::{memory, stock_release, usage, versions};
+use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use kat_core::replica::Part;
 use kat_wire::api::Listener;
@@ -45,12 +46,14 @@ pub struct Upkeep {
     pub(crate) checks: Checks,
     /// Where automatic compaction keeps its samples.
     pub(crate) data_dir: PathBuf,
+    /// The settings beyond those of etcd.
+    pub settings: MemberSettings,
 }
 
 impl Upkeep {
     /// The upkeep of a member with the default checks.
-    pub fn new(history: History, data_dir: &Path) -> Upkeep {
-        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned() }
+    pub fn new(history: History, data_dir: &Path, settings: MemberSettings) -> Upkeep {
+        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned(), settings }
     }
 }
 
@@ -96,8 +99,10 @@ impl Lifecycle {
     ) -> Lifecycle {
         let (api, replica, transport) = (member.api(), member.replica(), member.peers());
         let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
+        replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         tasks.spawn(usage::run(replica.clone()));
+        tasks.spawn(memory::run(replica.clone()));
         tasks.spawn(replica.pulse(Part::Listeners));
         tasks.spawn(versions::run(replica.clone(), transport.clone()));
         tasks.spawn(stock_release::run(replica.clone(), transport.clone()));

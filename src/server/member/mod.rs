@@ -21,6 +21,7 @@
 //!   written.
 //! - `versions.rs`: negotiates the cluster version.
 //! - `corruption.rs`: compares the hashes of all members.
+//! - `memory.rs`: sets the memory limit, and warns when it comes near.
 //! - `monitor.rs`: logs alarms and a lost quorum.
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
@@ -39,6 +40,7 @@ mod lock;
 pub(super) mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod member;
+mod memory;
 mod monitor;
 mod origin;
 mod salvage;
@@ -63,6 +65,7 @@ pub use lifecycle::{Lifecycle, Listeners, Routes, Upkeep, lease_ttl_min, open_bl
 pub use lock::Lock;
 pub(super) use marker::{SNAP, WAL};
 pub use member::{Member, create, create_from, engines, etcd_limits, randomize_boot, transport};
+pub use memory::limit_memory;
 pub use monitor::{alarm_name, watch_health};
 pub use origin::{NamedMembers, Origin};
 pub use salvage::Salvaged;

@@ -4,10 +4,12 @@
 //! - `default_action.rs`: they also end a command without a handler that is process 1.
 //! - `notify.rs`: reports readiness to systemd.
 //! - `open_files.rs`: raises the open file limit.
+//! - `cgroup.rs`: finds the memory limit.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
+mod cgroup;
 mod default_action;
 mod notify;
 mod open_files;
@@ -16,6 +18,7 @@ mod priority;
 mod service;
 mod signals;
 
+pub(crate) use cgroup::Cgroups;
 pub use default_action::{exit_on_signals, take_over_signals};
 pub use notify::notify;
 pub use open_files::check_open_files;

@@ -8,5 +8,6 @@ mod apply;
 mod bytes;
 mod case;
 mod layers;
+mod member;
 mod reports;
 mod rules;

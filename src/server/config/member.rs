@@ -1,0 +1,190 @@
+//! [`MemberSettings`]: the settings that every kind of member has beyond those of etcd.
+//!
+//! A node reads them from `cluster.kat`, and an embedded member from its builder. The drop-in reads
+//! variables, not flags, so that the same manifest still starts stock etcd.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use super::spec::Spec;
+use kat_core::store::{PrefixQuotas, parse_size};
+
+const REPAIR: &str = "KAT_REPAIR";
+const PREFIX_QUOTAS: &str = "KAT_PREFIX_QUOTAS";
+const MEMORY_LIMIT: &str = "KAT_MEMORY_LIMIT";
+
+/// The program and the least budgets need most of this.
+const MEMORY_BYTES_MIN: u64 = 64_000_000;
+
+/// The settings of a member. The default is that of drop-in and embedded members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberSettings {
+    /// The damage that the member repairs by itself.
+    pub repair: Repair,
+    /// The quotas of prefixes.
+    pub prefix_quotas: PrefixQuotas,
+    /// The memory that the process may use.
+    pub memory_limit: MemoryLimit,
+}
+
+/// The damage that a member repairs by itself. Each level includes the one before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Repair {
+    /// None: a damaged member stops, and waits for the operator.
+    Off,
+    /// A damaged store is fetched from another member. The member keeps its id.
+    #[default]
+    Store,
+    /// After the loss of its raft log or its directory, the member rejoins under a new id.
+    Replace,
+}
+
+/// The memory that a process may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemoryLimit {
+    /// The limit of its cgroup, if there is one.
+    #[default]
+    Auto,
+    /// No limit, whatever the cgroup has.
+    Off,
+    /// So many bytes, or the limit of its cgroup if that is lower.
+    Bytes(u64),
+}
+
+impl MemberSettings {
+    /// The variables of the drop-in.
+    pub const VARIABLES: [&str; 3] = [REPAIR, PREFIX_QUOTAS, MEMORY_LIMIT];
+
+    /// Reads the variables. An empty one has its default.
+    ///
+    /// # Errors
+    /// A value is invalid; the text names its variable.
+    pub fn from_variables(variables: &BTreeMap<String, String>) -> Result<MemberSettings, String> {
+        Ok(MemberSettings {
+            repair: variable(variables, REPAIR)?,
+            prefix_quotas: variable(variables, PREFIX_QUOTAS)?,
+            memory_limit: variable(variables, MEMORY_LIMIT)?,
+        })
+    }
+}
+
+fn variable<T: Default + FromStr<Err = String>>(
+    variables: &BTreeMap<String, String>,
+    name: &str,
+) -> Result<T, String> {
+    match variables.get(name).map_or("", |text| text.trim()) {
+        "" => Ok(T::default()),
+        text => text.parse().map_err(|why| format!("invalid value {text:?} for {name}: {why}")),
+    }
+}
+
+impl Spec {
+    /// Returns the settings of the node's member.
+    #[doc(hidden)]
+    pub fn member_settings(&self) -> MemberSettings {
+        const CHECKED: &str = "the table of fields has checked the value";
+        let text = |field: &str| self.values[field].as_str().expect(CHECKED);
+        MemberSettings {
+            repair: text("repair").parse().expect(CHECKED),
+            prefix_quotas: text("prefixQuotas").parse().expect(CHECKED),
+            memory_limit: text("memoryLimit").parse().expect(CHECKED),
+        }
+    }
+}
+
+impl FromStr for Repair {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Repair, String> {
+        let mut all = [Repair::Off, Repair::Store, Repair::Replace].into_iter();
+        let found = all.find(|repair| repair.to_string().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| "it must be off, store or replace".to_owned())
+    }
+}
+
+impl fmt::Display for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Repair::Off => "off",
+            Repair::Store => "store",
+            Repair::Replace => "replace",
+        })
+    }
+}
+
+impl MemoryLimit {
+    /// A limit of so many bytes; 0 is the default.
+    ///
+    /// # Errors
+    /// No member runs in so little memory.
+    pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
+        match bytes {
+            0 => Ok(MemoryLimit::Auto),
+            1..MEMORY_BYTES_MIN => Err(format!("{bytes} bytes are too few: a member needs 64MiB")),
+            _ => Ok(MemoryLimit::Bytes(bytes)),
+        }
+    }
+}
+
+impl FromStr for MemoryLimit {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<MemoryLimit, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(MemoryLimit::Auto),
+            "off" => Ok(MemoryLimit::Off),
+            _ => MemoryLimit::of_bytes(
+                parse_size(text).ok_or("it must be auto, off or a size such as 512MiB")?,
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(name: &str, text: &str) -> Result<MemberSettings, String> {
+        MemberSettings::from_variables(&[(name.to_owned(), text.to_owned())].into())
+    }
+
+    #[test]
+    fn an_empty_or_unknown_variable_changes_no_default() {
+        for name in MemberSettings::VARIABLES {
+            assert_eq!(read(name, " "), Ok(MemberSettings::default()));
+        }
+        // Kubernetes sets this for a service named kat.
+        assert_eq!(read("KAT_PORT", "tcp://10.0.0.1:2379").unwrap().repair, Repair::Store);
+        assert_eq!(read(REPAIR, "Replace\n").unwrap().repair, Repair::Replace);
+    }
+
+    #[test]
+    fn a_memory_limit_is_read_as_containers_write_it() {
+        for (text, limit) in [
+            ("256MiB", MemoryLimit::Bytes(256 << 20)),
+            ("256Mi", MemoryLimit::Bytes(256 << 20)),
+            ("268435456", MemoryLimit::Bytes(256 << 20)),
+            ("1.5G", MemoryLimit::Bytes(1_500_000_000)),
+            ("off", MemoryLimit::Off),
+            ("0", MemoryLimit::Auto),
+        ] {
+            assert_eq!(read(MEMORY_LIMIT, text).unwrap().memory_limit, limit, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_value_is_named_with_its_variable() {
+        for (name, text, why) in [
+            (REPAIR, "yes", "off, store or replace"),
+            (MEMORY_LIMIT, "256", "256 bytes are too few"),
+            (MEMORY_LIMIT, "-1GiB", "a size such as"),
+            (PREFIX_QUOTAS, "/a/", "PREFIX=SIZE"),
+        ] {
+            let error = read(name, text).unwrap_err();
+            assert!(error.starts_with(&format!("invalid value {text:?} for {name}: ")), "{error}");
+            assert!(error.contains(why), "{error}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The settings of a node's member: in the file, in the store and in the environment.
+
+use super::case::{file, problems, read};
+use crate::config::{Inputs, MemoryLimit, Purpose, Repair, Spec, Stored};
+
+const ALL: &str = "repair: off\nprefixQuotas: /a/=1MiB,auto\nmemoryLimit: 268435456";
+
+#[test]
+fn a_node_replaces_itself_and_has_no_quotas_by_default() {
+    let settings = read(&Inputs::default(), &file("")).unwrap().spec.member_settings();
+    assert_eq!((settings.repair, settings.memory_limit), (Repair::Replace, MemoryLimit::Auto));
+    assert!(settings.prefix_quotas.is_off());
+}
+
+#[test]
+fn the_cluster_shares_all_settings_but_the_memory_limit() {
+    let config = read(&Inputs::default(), &file(ALL)).unwrap();
+    let own = config.spec.member_settings();
+    assert_eq!((own.repair, own.memory_limit), (Repair::Off, MemoryLimit::Bytes(256 << 20)));
+    let shared = Spec::from_cluster_json(&config.spec.cluster_json()).unwrap().member_settings();
+    assert_eq!((shared.repair, shared.memory_limit), (Repair::Off, MemoryLimit::Auto));
+    assert_eq!(shared.prefix_quotas.to_string(), "/a/=1MiB,auto");
+    let printed = read(&Inputs::default(), &config.yaml(false, &config.derived_urls())).unwrap();
+    assert_eq!(printed.spec.member_settings(), own);
+}
+
+#[test]
+fn the_variable_for_repairs_overrides_the_store() {
+    let repair = |text: &str| {
+        let stored = Stored { name: "home".into(), cluster_json: r#"{"repair":"store"}"#.into() };
+        let environment = [("KAT_REPAIR".to_owned(), text.to_owned())].into();
+        let (purpose, stored) = (Purpose::Run, Some(stored));
+        let inputs = Inputs { purpose, stored, environment, ..Inputs::default() };
+        read(&inputs, &file("")).map(|config| config.spec.member_settings().repair)
+    };
+    assert_eq!([repair("").unwrap(), repair("off").unwrap()], [Repair::Store, Repair::Off]);
+    assert!(repair("no").unwrap_err().to_string().contains("KAT_REPAIR=no"));
+}
+
+#[test]
+fn invalid_settings_are_reported_together() {
+    let found = problems("repair: stroe\nprefixQuotas: /a/=much\nmemoryLimit: 256").join("\n");
+    for part in ["one of off, store, replace", "\"much\" is no size", "256 bytes are too few"] {
+        assert!(found.contains(part), "{found}");
+    }
+}

@@ -1,0 +1,139 @@
+//! Sets the memory limit of the process, and warns when a member comes near it.
+//!
+//! Caches and queues follow the limit (`core/budget.rs`). The index does not: it holds every key.
+//! The memory in use is the resident size of the process. A cgroup's own count includes the page
+//! cache, which the kernel frees when it must.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::config::MemoryLimit;
+use crate::process::Cgroups;
+use crate::units::size;
+use kat_core::budget;
+use kat_core::replica::Replica;
+
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// A warning is logged again only after so many checks without it: memory comes and goes with load.
+const QUIET_CHECKS: u32 = 150;
+
+/// The last setting of a member in this process that was not the default.
+static SETTING: Mutex<MemoryLimit> = Mutex::new(MemoryLimit::Auto);
+static CGROUPS: LazyLock<Cgroups> = LazyLock::new(Cgroups::own);
+
+/// The memory of a member's process, in bytes.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Memory {
+    used_bytes: u64,
+    limit_bytes: Option<u64>,
+    /// An estimate.
+    index_bytes: u64,
+}
+
+/// A shortage of memory.
+#[derive(Debug, PartialEq)]
+struct Warning {
+    event: &'static str,
+    text: String,
+    fix: &'static str,
+}
+
+/// Sets the memory limit of the process. A front end calls it before it opens its member.
+pub fn limit_memory(setting: MemoryLimit) {
+    if setting != MemoryLimit::Auto {
+        *SETTING.lock() = setting;
+    }
+    read_limit();
+}
+
+fn read_limit() {
+    // Held until the limit is set, so that an older setting cannot overwrite a newer one.
+    let setting = SETTING.lock();
+    budget::set_limit(match *setting {
+        MemoryLimit::Off => None,
+        MemoryLimit::Auto => CGROUPS.memory_limit(),
+        MemoryLimit::Bytes(bytes) => Some(CGROUPS.memory_limit().unwrap_or(bytes).min(bytes)),
+    });
+}
+
+/// Follows the limit, which can change while a container runs, and logs warnings. It never returns.
+pub(super) async fn run(replica: Replica) {
+    let (mut known, mut logged, mut quiet) = (None, None, 0);
+    loop {
+        let memory = Memory::of(&replica);
+        if memory.limit_bytes != known {
+            known = memory.limit_bytes;
+            let (event, limit) = ("memory_limit", known.map_or("none".to_owned(), size));
+            tracing::info!(
+                event,
+                bytes = known,
+                "caches and queues follow the memory limit: {limit}"
+            );
+        }
+        match memory.warning() {
+            Some(Warning { event, text, fix }) => {
+                if logged.replace(event) != Some(event) {
+                    tracing::warn!(event, hint = fix, "this member {text}");
+                }
+                quiet = 0;
+            }
+            None if quiet < QUIET_CHECKS => quiet += 1,
+            None => logged = None,
+        }
+        sleep(CHECK_EVERY).await;
+        read_limit();
+    }
+}
+
+impl Memory {
+    fn of(replica: &Replica) -> Memory {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+        Memory {
+            used_bytes: kib.unwrap_or(0) << 10,
+            limit_bytes: budget::limit(),
+            index_bytes: replica.reader().index_bytes(),
+        }
+    }
+
+    /// The text continues a sentence about the member.
+    fn warning(&self) -> Option<Warning> {
+        let limit = self.limit_bytes?;
+        let (used, index, of) = (size(self.used_bytes), size(self.index_bytes), size(limit));
+        if self.index_bytes > limit / 2 {
+            let text = format!(
+                "needs about {index} for its index of keys, which will not fit into its memory \
+                 limit of {of} under load"
+            );
+            let fix = "raise the limit to twice the index, or delete keys and compact";
+            return Some(Warning { event: "index_too_large", text, fix });
+        }
+        let percent = self.used_bytes.saturating_mul(100) / limit;
+        (percent >= 80).then(|| Warning {
+            event: "memory_high",
+            text: format!("uses {used} of memory, {percent}% of its limit of {of}"),
+            fix: "raise the limit, or find the load with kat-agent top",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_comes_at_four_fifths_of_the_limit_or_for_an_index_of_half() {
+        let event = |used_bytes, index_bytes, limit_bytes| {
+            Memory { used_bytes, limit_bytes, index_bytes }.warning().map(|it| it.event)
+        };
+        assert_eq!([event(799, 500, Some(1000)), event(u64::MAX, u64::MAX, None)], [None; 2]);
+        assert_eq!(event(800, 0, Some(1000)), Some("memory_high"));
+        assert_eq!(event(600, 501, Some(1000)), Some("index_too_large"));
+    }
+}

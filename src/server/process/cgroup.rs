@@ -1,0 +1,150 @@
+//! Finds the memory limit of this process in its control groups, of version 1 or 2.
+//!
+//! `/proc/self/cgroup` names the group in each hierarchy, and `/proc/self/mountinfo` says which part
+//! of a hierarchy is mounted where: a container sees its own group as the root. The limits of all
+//! groups above also apply, so the lowest counts. Nothing is written.
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
+
+/// The usual mount points. They are also read if no mount has the type of a cgroup, as in sandboxes
+/// that imitate the files.
+const USUAL: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
+/// The limit of version 1, that of version 2, and the size above which version 2 throttles a group.
+const FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
+/// Version 1 writes about 2^63 for no limit.
+const UNLIMITED_MIN: u64 = 1 << 62;
+
+/// The groups of a process that can limit its memory.
+#[derive(Debug)]
+pub(crate) struct Cgroups {
+    /// A mount point, and the path of the group below it.
+    places: Vec<(PathBuf, PathBuf)>,
+}
+
+impl Cgroups {
+    /// The groups of this process.
+    pub(crate) fn own() -> Cgroups {
+        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        Cgroups::parse(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"), &USUAL)
+    }
+
+    fn parse(groups: &str, mounts: &str, usual: &[&str]) -> Cgroups {
+        let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+        let mut places = Vec::new();
+        for line in groups.lines() {
+            let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            // A group outside the namespace begins with `/..`, and no mount shows it.
+            let (is_v2, group) = (controllers.is_empty(), Path::new(group));
+            let is_outside = group.components().any(|part| part == Component::ParentDir);
+            if is_outside || !(is_v2 || has_memory(controllers)) {
+                continue;
+            }
+            let mounted = mounts.lines().filter_map(|line| {
+                let (mount, system) = line.split_once(" - ")?;
+                let (mut mount, mut system) = (mount.split(' ').skip(3), system.split(' '));
+                let is_wanted = match system.next()? {
+                    "cgroup2" => is_v2,
+                    "cgroup" => !is_v2 && has_memory(system.nth(1)?),
+                    _ => false,
+                };
+                is_wanted.then_some((unescape(mount.next()?), unescape(mount.next()?)))
+            });
+            let assumed = usual.iter().map(|point| (PathBuf::from("/"), PathBuf::from(point)));
+            for (root, point) in mounted.chain(assumed) {
+                places.extend(group.strip_prefix(root).map(|below| (point, below.to_owned())));
+            }
+        }
+        places.sort();
+        places.dedup();
+        Cgroups { places }
+    }
+
+    /// Reads the lowest limit, in bytes.
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
+        let limits = self.places.iter().flat_map(|(point, group)| {
+            group.ancestors().flat_map(move |at| limits(&point.join(at), at == group))
+        });
+        limits.filter(|bytes| (1..UNLIMITED_MIN).contains(bytes)).min()
+    }
+}
+
+/// The limits of one group. Version 2 writes `max` for none.
+fn limits(group: &Path, is_own: bool) -> Vec<u64> {
+    let read = |file| read_text(group.join(file), SECRET_BYTES_MAX).unwrap_or_default();
+    // In version 1, a group may leave its children out of its count.
+    if !is_own && read("memory.use_hierarchy").trim() == "0" {
+        return Vec::new();
+    }
+    // In version 1, this includes the groups above the mount.
+    let statistics = read("memory.stat");
+    let above = statistics.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));
+    let texts = FILES.map(read);
+    texts.iter().map(|text| text.trim()).chain(above).filter_map(|it| it.parse().ok()).collect()
+}
+
+/// Reads a path of `mountinfo`, which has octal escapes for four characters.
+fn unescape(path: &str) -> PathBuf {
+    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+    escapes.iter().fold(path.to_owned(), |path, (from, to)| path.replace(from, to)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V2: &str = "30 24 0:26 / POINT rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+    const V1: &str = "40 36 0:36 / POINT rw - cgroup cgroup rw,cpu,memory";
+    const DOCKER: &str = "40 36 0:36 /docker/a POINT ro master:9 - cgroup cgroup rw,memory";
+
+    fn limit(groups: &str, mount: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let folder = tempfile::tempdir().unwrap();
+        let point = folder.path().join("c groups");
+        for (path, text) in files {
+            fs::create_dir_all(point.join(path).parent().unwrap()).unwrap();
+            fs::write(point.join(path), format!("{text}\n")).unwrap();
+        }
+        let mounts = mount.replace("POINT", &point.to_str().unwrap().replace(' ', "\\040"));
+        Cgroups::parse(groups, &mounts, &[]).memory_limit()
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_group_and_its_ancestors_counts() {
+        let files = [
+            ("pods/memory.max", "900"),
+            ("pods/a:1/memory.max", "max"),
+            ("pods/b/memory.max", "700"),
+            ("pods/b/memory.high", "600"),
+            ("other/memory.max", "1"),
+        ];
+        assert_eq!(limit("0::/pods/a:1\n", V2, &files), Some(900));
+        assert_eq!(limit("0::/pods/b\n", V2, &files), Some(600));
+        assert_eq!(limit("0::/\n", V2, &files), None);
+    }
+
+    #[test]
+    fn a_container_finds_its_group_at_the_mount_point() {
+        assert_eq!(limit("0::/\n", V2, &[("memory.max", "500")]), Some(500));
+        assert_eq!(limit("0::/../host\n", V2, &[("memory.max", "500")]), None);
+        let files = [("memory.limit_in_bytes", "500")];
+        assert_eq!(limit("4:memory:/docker/a\n0::/\n", DOCKER, &files), Some(500));
+        assert_eq!(limit("4:memory:/docker/ab\n", DOCKER, &files), None);
+    }
+
+    #[test]
+    fn version_one_has_its_own_words_for_a_hierarchy() {
+        let groups = "5:pids:/other\n4:cpu,memory:/a/b\n";
+        let none = ("a/b/memory.limit_in_bytes", "9223372036854771712");
+        let parent = ("a/memory.limit_in_bytes", "800");
+        assert_eq!(limit(groups, V1, &[none, ("other/memory.limit_in_bytes", "1")]), None);
+        assert_eq!(limit(groups, V1, &[none, parent]), Some(800));
+        assert_eq!(limit(groups, V1, &[none, parent, ("a/memory.use_hierarchy", "0")]), None);
+        let hidden = ("a/b/memory.stat", "rss 1\nhierarchical_memory_limit 300");
+        assert_eq!(limit(groups, V1, &[none, hidden]), Some(300));
+        assert_eq!(limit("nonsense\n", "- -", &[parent]), None);
+    }
+}
