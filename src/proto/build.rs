@@ -13,6 +13,7 @@ const FILES: &[&str] = &[
     "kat/peer.proto",
     "kat/etcd_log.proto",
     "kat/migration.proto",
+    "kat/query.proto",
 ];
 const FOLDERS: &[&str] = &["files/etcd", "files/grpc", "files/kat"];
 

@@ -69,6 +69,10 @@ pub mod kat {
     pub mod migration {
         tonic::include_proto!("kat.migration");
     }
+    /// The queries of an administrator.
+    pub mod query {
+        tonic::include_proto!("kat.query");
+    }
 
     /// The byte before an `etcd_log::ConfChange` in memory, where entries have no type. It begins
     /// no protobuf message, and is neither stored nor sent.

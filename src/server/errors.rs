@@ -92,9 +92,11 @@ impl Kind {
     /// The member cannot start or join: its data is lost, misplaced or differs.
     pub const STORE: Kind = Kind("KAT-E0306", 1);
     /// The store's user lacks permission for the request.
-    pub(super) const DENIED: Kind = Kind("KAT-E0307", 4);
+    #[doc(hidden)]
+    pub const DENIED: Kind = Kind("KAT-E0307", 4);
     /// Authentication with the store failed.
-    pub(super) const IDENTITY: Kind = Kind("KAT-E0308", 9);
+    #[doc(hidden)]
+    pub const IDENTITY: Kind = Kind("KAT-E0308", 9);
     /// An I/O or operating system error, such as a missing file or the open file limit.
     pub const IO: Kind = Kind("KAT-E0309", 1);
     /// A newer version of kat wrote the store or the snapshot.
@@ -107,6 +109,10 @@ impl Kind {
     pub const INTERRUPTED: Kind = Kind("KAT-E0403", 130);
     /// The file may be intact, but its format or compression is not supported.
     pub const SNAPSHOT_FORM: Kind = Kind("KAT-E0404", 11);
+    /// No endpoint knows the query: they run stock etcd, or an earlier release.
+    pub const UNSUPPORTED: Kind = Kind("KAT-E0405", 7);
+    /// A member cannot answer the query of a command.
+    pub const QUERY: Kind = Kind("KAT-E0406", 1);
     /// This machine's clock differs too much from the cluster's.
     pub const CLOCK: Kind = Kind("KAT-E0501", 7);
     /// The node name, peer URL, data directory or output file is already in use.
@@ -140,7 +146,8 @@ impl Kind {
     /// A revocation or CA rotation has not reached all nodes; run the command again.
     pub const INCOMPLETE: Kind = Kind("KAT-E0807", 10);
     /// The command line is invalid.
-    pub(super) const USAGE: Kind = Kind("KAT-E0901", 2);
+    #[doc(hidden)]
+    pub const USAGE: Kind = Kind("KAT-E0901", 2);
 
     /// Returns the exit code of the process.
     pub fn exit(self) -> u8 {

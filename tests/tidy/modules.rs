@@ -50,6 +50,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "options",
             "access",
             "client",
+            "certificates",
             "methods",
             "tokens",
         ],

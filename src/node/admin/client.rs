@@ -60,11 +60,22 @@ impl Admin {
         path: &str,
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, Failure> {
+        self.open_within(method, path, body, TIMEOUT).await
+    }
+
+    /// The same with another time limit.
+    pub(super) async fn open_within(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Response<Incoming>, Failure> {
         let stream = self.connect().await?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header("content-type", "application/json").body(Body::from(body));
         let request = request.map_err(|why| self.garbled(&why))?;
-        let answered = tokio::time::timeout(TIMEOUT, async {
+        let answered = tokio::time::timeout(limit, async {
             let (mut sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
             // The task ends with the connection, which ends when the body is read or dropped.
@@ -81,6 +92,10 @@ impl Admin {
         };
         if response.status().is_success() {
             return Ok(response);
+        }
+        if response.status() == http::StatusCode::NOT_FOUND && path.starts_with("/query/") {
+            let what = format!("the node of {} runs an earlier release", self.data_dir.display());
+            return Err(Kind::UNSUPPORTED.report(what, "restart it with this one").into());
         }
         let refused: Value = self.read(response).await?;
         Err(Report::from_json(&refused).unwrap_or_else(|| self.garbled(&refused)).into())
@@ -100,7 +115,10 @@ impl Admin {
         })
     }
 
-    async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
+    pub(super) async fn read<T: DeserializeOwned>(
+        &self,
+        response: Response<Incoming>,
+    ) -> Result<T, Failure> {
         let body = to_bytes(Body::new(response.into_body()), RESPONSE_MAX).await;
         let body = body.map_err(|why| self.interrupted(&why))?;
         // A page without a result has an empty body.

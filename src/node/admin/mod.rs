@@ -4,10 +4,18 @@
 //! user can open. Commands therefore work regardless of the store's users, certificates and
 //! quorum, and with several nodes on one machine.
 //!
-//! `server.rs` listens on the socket, and `client.rs` sends requests to it.
+//! `server.rs` listens on the socket, and `client.rs` sends requests to it. Commands that
+//! work for every kind of member ask queries of a `target.rs`: this socket, or the endpoints of
+//! `remote.rs`, each with a `connection.rs`.
 
 mod client;
+mod connection;
+mod remote;
 mod server;
+mod target;
 
 pub(super) use client::Admin;
+pub(super) use connection::{Connection, Login, cause, is_denied};
+pub(super) use remote::{Remote, of_handler, query, report};
 pub(super) use server::{Refusal, link, listener};
+pub(super) use target::{Target, garbled};

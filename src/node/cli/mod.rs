@@ -4,6 +4,7 @@
 //!
 //! - `command.rs` dispatches the command and returns the exit code.
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
+//! - `endpoints.rs` has etcdctl's flags, for the commands that ask any kind of member.
 //! - `confirm.rs` prompts for the cluster name; `progress.rs` reports progress.
 //! - `apply.rs` is `config apply`, and `rotate_ca.rs` is `cert rotate-ca`.
 //! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
@@ -19,6 +20,7 @@ mod command;
 mod completion;
 mod config;
 mod confirm;
+mod endpoints;
 mod env;
 mod etcd;
 mod global;

@@ -4,14 +4,17 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use clap::Args;
+use serde_json::json;
 
+use super::endpoints::{EndpointArgs, with_endpoints_hint};
 use super::global::{Format, Global, block_on, print};
 use super::table::table;
+use crate::commands::status::verdict;
+use crate::status::{Setup, Verdict, at_endpoints};
 use crate::{
     ClusterStatus, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status, StoppedStatus,
-    status,
 };
-use kat_server::errors::Failure;
+use kat_server::errors::{Failure, Kind};
 use kat_server::log::printable;
 use kat_server::units::{duration, size};
 
@@ -19,10 +22,11 @@ const EXAMPLES: &str = "Examples:
   kat-agent status                  the cluster as this node sees it, or why the node is stopped
   kat-agent status --check          one line, and an exit code for monitoring
   kat-agent status -o json          the same status as JSON
+  kat-agent status --endpoints 127.0.0.1:2379   a cluster of drop-in members, or of stock etcd
 
-Exit codes: 0; 3 this node does not run or does not answer; with --check also 20 degraded
+Exit codes: 0; 3 this node does not run, or no endpoint answers; with --check also 20 degraded
 (a voter that is down, lagging or partitioned from a peer, an old backup, a certificate that was
-not renewed, a store above 80% of its quota, a disk that is nearly full) and
+not renewed, a store or memory above 80% of its limit, a disk that is nearly full) and
 21 critical (no quorum, an alarm, an expired certificate).
 ";
 
@@ -51,34 +55,54 @@ pub(super) struct StatusArgs {
     /// Print one line, and exit with 0, 20 (degraded) or 21 (critical)
     #[arg(long)]
     check: bool,
+    #[command(flatten)]
+    endpoints: EndpointArgs,
 }
 
 /// Prints the status, and returns the exit code.
 pub(super) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failure> {
-    let status = block_on(status(global.inputs()))??;
-    let text = match &status {
-        Status::Running(status) => cluster(status),
-        Status::Stopped(status) => stopped(status),
+    let found = match args.endpoints.remote(global)? {
+        None => block_on(verdict(global.inputs()))?.map_err(with_endpoints_hint)?,
+        Some(remote) => match block_on(at_endpoints(&remote))? {
+            // The status is unknown, but not the verdict.
+            Err(report) if args.check && report.is(Kind::NO_QUORUM) => {
+                let summary = format!("NO QUORUM: {}", report.what);
+                let json =
+                    json!({"health": Health::Critical, "hasQuorum": false, "summary": summary});
+                print(if global.format() == Format::Json { json.to_string() } else { summary });
+                return Ok(ExitCode::from(CRITICAL));
+            }
+            verdict => Ok(verdict?),
+        },
+    };
+    let (text, json, exit) = match found {
+        Err(status) => (stopped(&status), json!(Status::Stopped(status)), STOPPED),
+        Ok(verdict) => {
+            let exit = match verdict.status.health {
+                Health::Degraded if args.check => DEGRADED,
+                Health::Critical if args.check => CRITICAL,
+                _ => 0,
+            };
+            let mut json = json!(verdict);
+            json["agent"] = json!("running");
+            (cluster(&verdict), json, exit)
+        }
     };
     match (global.format(), args.check) {
-        (Format::Json, _) => print(serde_json::json!(status)),
+        (Format::Json, _) => print(json),
         (Format::Text, true) => print(text.lines().next().unwrap_or_default()),
         (Format::Text, false) => print(text.trim_end()),
     }
-    Ok(ExitCode::from(match status {
-        Status::Stopped(_) => STOPPED,
-        Status::Running(status) if args.check => match status.health {
-            Health::Ok => 0,
-            Health::Degraded => DEGRADED,
-            Health::Critical => CRITICAL,
-        },
-        Status::Running(_) => 0,
-    }))
+    Ok(ExitCode::from(exit))
 }
 
-fn cluster(status: &ClusterStatus) -> String {
-    let mut text = String::new();
-    line(&mut text, &format!("{}   {}", title(&status.cluster, &status.uid), status.summary));
+fn cluster(Verdict { status, setup, lines, .. }: &Verdict) -> String {
+    let (mut text, has_nodes) = (String::new(), *setup == Setup::Nodes);
+    let title = match has_nodes {
+        true => title(&status.cluster, &status.uid),
+        false => format!("Cluster  {}", status.cluster),
+    };
+    line(&mut text, &format!("{title}   {}", status.summary));
     let kat_leader = match &status.kat_leader {
         Some(leader) => match leader.since {
             Some(since) => {
@@ -91,15 +115,17 @@ fn cluster(status: &ClusterStatus) -> String {
     };
     let raft_leader = status.raft_leader.as_deref().unwrap_or(UNKNOWN);
     let term = status.term;
-    line(
-        &mut text,
-        &format!("KAT Leader   {kat_leader}      Raft leader  {raft_leader}  (term {term})"),
-    );
+    let kat_leader =
+        if has_nodes { format!("KAT Leader   {kat_leader}      ") } else { String::new() };
+    line(&mut text, &format!("{kat_leader}Raft leader  {raft_leader}  (term {term})"));
     let rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
     text += &table(COLUMNS, &rows);
     let backups: Vec<_> = status.nodes.iter().filter_map(|node| backup(node, status)).collect();
     if !backups.is_empty() {
         line(&mut text, &format!("Backups  {}", backups.join(", ")));
+    }
+    for each in lines {
+        line(&mut text, &format!("{:<7}  {}", each.heading, each.text));
     }
     for problem in &status.problems {
         line(&mut text, &format!("!  {}. {}", problem.text, sentence(&problem.fix)));
@@ -136,6 +162,7 @@ fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
     let state = match (node.state, node.down_seconds) {
         (MemberState::Up, _) if node.reason.is_some() => "STUCK".to_owned(),
         (MemberState::Up, _) if node.fault == Some(Fault::Behind) => "BEHIND".to_owned(),
+        (MemberState::Up, _) if node.fault == Some(Fault::Unreachable) => "UNCHECKED".to_owned(),
         (MemberState::Up, _) if node.fault.is_some() => "PARTITIONED".to_owned(),
         (MemberState::Up, _) => "up".to_owned(),
         (MemberState::Down, Some(seconds)) => format!("DOWN {}", duration(seconds)),

@@ -25,6 +25,7 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{Contents, Record, State};
 use crate::options::replica_options;
 use crate::ports::Ports;
+use crate::status::Verdict;
 use crate::status::voters::UNLESS_REPLACED;
 use kat_proto::ids::{LogIndex, Term};
 use kat_server::config::Inputs;
@@ -108,6 +109,16 @@ impl fmt::Display for Position {
 /// # Errors
 /// There is no node in the directory, or it belongs to no cluster.
 pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
+    Ok(match verdict(inputs).await? {
+        Ok(verdict) => Status::Running(Box::new(verdict.status)),
+        Err(stopped) => Status::Stopped(stopped),
+    })
+}
+
+/// The same, with all that the command shows of a running node.
+pub(crate) async fn verdict(
+    inputs: Inputs,
+) -> Result<Result<Verdict, Box<StoppedStatus>>, Failure> {
     let environment = inputs.environment.clone();
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
@@ -118,12 +129,12 @@ pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
     };
     let admin = Admin::of(data_dir);
     match timeout(ANSWER_WITHIN, admin.get("/status")).await {
-        Ok(Ok(status)) => return Ok(Status::Running(Box::new(status))),
+        Ok(Ok(verdict)) => return Ok(Ok(verdict)),
         Ok(Err(failure)) if failure.exit() != Kind::UNREACHABLE.exit() => return Err(failure),
         Ok(Err(_)) | Err(_) => {}
     }
     let next = start_command(data_dir, &environment);
-    Ok(Status::Stopped(Box::new(examine(&place, record, next).await?)))
+    Ok(Err(Box::new(examine(&place, record, next).await?)))
 }
 
 async fn examine(place: &Place, record: &Record, next: String) -> Result<StoppedStatus, Failure> {

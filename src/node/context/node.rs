@@ -9,6 +9,7 @@ use crate::pki::Access;
 use kat_core::replica::Replica;
 use kat_server::config::Config;
 use kat_server::errors::{Kind, Report};
+use kat_server::member::status::Observer;
 use kat_wire::api::{Api, Transport};
 use kat_wire::state::EtcdStore;
 
@@ -31,10 +32,10 @@ pub(crate) struct NodeContext {
     pub(crate) state: Arc<EtcdStore>,
     /// The issued and revoked certificates.
     pub(crate) access: Arc<Access>,
-    /// What the status needs from earlier times.
+    /// The findings of its tasks.
     pub(crate) memory: Arc<super::memory::Memory>,
-    /// The last hour, for the status page.
-    pub(crate) samples: Arc<super::samples::Samples>,
+    /// The observations of its member.
+    pub(crate) observer: Arc<Observer>,
 }
 
 impl NodeContext {

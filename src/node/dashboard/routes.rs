@@ -88,7 +88,7 @@ async fn protect(request: Request, next: Next) -> Response {
 
 async fn samples(State(local): State<NodeContext>, uri: Uri) -> Response {
     match Query::of(&uri).number("after") {
-        Some(after) => respond(StatusCode::OK, &local.samples.after(after)),
+        Some(after) => respond(StatusCode::OK, &local.observer.samples_after(after)),
         None => malformed(),
     }
 }

@@ -1,12 +1,14 @@
 //! Serves the admin socket, with the routes that each feature provides.
 
-use axum::routing::get;
+use axum::extract::{Path, State};
+use axum::routing::{get, post};
 use axum::{Json, Router};
+use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::access;
-use crate::admin::{link, listener};
+use crate::admin::{Refusal, link, listener, of_handler};
 use crate::apply;
 use crate::backup;
 use crate::context::node::NodeContext;
@@ -17,13 +19,22 @@ use kat_wire::api::{ETCD_VERSION, serve_calls};
 
 fn routes() -> Router<NodeContext> {
     let routes = Router::new().route("/version", get(version)).merge(apply::routes());
-    let routes = routes.merge(moves::for_commands());
+    let routes = routes.merge(moves::for_commands()).route("/query/{name}", post(query));
     let routes = routes.merge(access::for_admin());
     routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
 }
 
 async fn version() -> Json<Value> {
     Json(json!({"kat": env!("CARGO_PKG_VERSION"), "etcd": ETCD_VERSION}))
+}
+
+async fn query(
+    State(local): State<NodeContext>,
+    Path(name): Path<String>,
+    arguments: Bytes,
+) -> Result<Bytes, Refusal> {
+    let answer = local.peers.queries().answer(&name, &arguments).await;
+    Ok(answer.map_err(|why| of_handler(&name, &why))?)
 }
 
 /// Serves the socket until the task is dropped.

@@ -125,13 +125,14 @@ impl Node {
             state: Arc::new(EtcdStore::over(&member.api().agent_channel())),
             access: Arc::new(Access::open(&paths.pki_dir, tls.as_ref())),
             memory: Arc::default(),
-            samples: Arc::default(),
+            observer: Arc::clone(member.observer()),
         };
         access::prepare(&local);
         let Listeners { clients, peers, metrics } = listeners;
         let upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
         member.connect();
         space::yield_to_snapshots(&local);
+        crate::status::add_facts(&local);
         let lifecycle =
             Lifecycle::start(member, lock, peers, metrics, &web_routes(&local), &upkeep);
         let member = &lifecycle.member;

@@ -2,7 +2,6 @@
 
 use super::{admin_routes, reload, systemd};
 use crate::context::node::NodeContext;
-use crate::context::samples;
 use crate::{access, backup, certificates, join, moves, space, status};
 use kat_server::config::Inputs;
 use kat_server::member::{Lifecycle, watch_health};
@@ -14,6 +13,7 @@ pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) 
     lifecycle.spawn(reload::reload_on_signal(inputs));
     lifecycle.spawn(watch_health(local.replica.clone(), space::FULL_STORE_HINT));
     lifecycle.spawn(status::log_on_signal(local.clone()));
+    status::register(local);
     lifecycle.spawn(status::run(local.clone()));
     lifecycle.spawn(admin_routes::serve(local.clone()));
     lifecycle.spawn(backup::run(local.clone()));
@@ -22,7 +22,4 @@ pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) 
     lifecycle.spawn(access::run(local.clone()));
     lifecycle.spawn(join::run(local.clone()));
     lifecycle.spawn(space::run(local.clone()));
-    if local.config.metrics_address().is_some() {
-        lifecycle.spawn(samples::run(local.replica.clone(), local.samples.clone()));
-    }
 }

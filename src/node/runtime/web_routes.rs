@@ -4,15 +4,14 @@
 //! does for its own routes. They are omitted if the listener is reachable from other machines.
 
 use crate::context::node::NodeContext;
-use crate::{access, dashboard, moves, status, survivors};
+use crate::{access, dashboard, moves, survivors};
 use kat_server::member::Routes;
 
 /// The routes of a node.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
         local: dashboard::routes().with_state(local.clone()),
-        peers: status::for_members()
-            .merge(moves::for_members())
+        peers: moves::for_members()
             .merge(access::for_members())
             .merge(survivors::for_members())
             .with_state(local.clone()),

@@ -9,7 +9,8 @@ const COMPACT: &str = "etcdctl compact $(etcdctl endpoint status -w fields | sed
                        's/\"Revision\" : //p')";
 
 /// Says how a store gets smaller. It advises deleting keys only if a compaction is not enough.
-pub(in super::super) fn free_space(facts: &NodeFacts) -> String {
+pub(in super::super) fn free_space(facts: &NodeFacts, is_node: bool) -> String {
+    let setting = if is_node { "storeCompactionHours" } else { "--auto-compaction-retention" };
     let sizes =
         facts.large_prefixes.iter().map(|it| format!("{} has {}", it.prefix, size(it.bytes)));
     let delete = match sizes.collect::<Vec<_>>().join(", ").as_str() {
@@ -23,7 +24,7 @@ pub(in super::super) fn free_space(facts: &NodeFacts) -> String {
                 prefix => format!(", mostly of {prefix}"),
             };
             format!(
-                "compact the history (it has {}{mostly}): {COMPACT}; storeCompactionHours sets how \
+                "compact the history (it has {}{mostly}): {COMPACT}; {setting} sets how \
                  much is kept",
                 size(history.bytes)
             )
@@ -43,12 +44,15 @@ mod tests {
     fn live_keys_are_not_blamed_for_the_history() {
         let advice = |history: Option<u64>| {
             let large = |prefix: &str, bytes| LargePrefix { prefix: prefix.to_owned(), bytes };
-            free_space(&NodeFacts {
-                store_bytes: 16_000_000,
-                large_prefixes: vec![large("/billing/", 400_000)],
-                history: history.map(|bytes| large("/ci/state", bytes)),
-                ..NodeFacts::default()
-            })
+            free_space(
+                &NodeFacts {
+                    store_bytes: 16_000_000,
+                    large_prefixes: vec![large("/billing/", 400_000)],
+                    history: history.map(|bytes| large("/ci/state", bytes)),
+                    ..NodeFacts::default()
+                },
+                true,
+            )
         };
         let full = advice(Some(15_000_000));
         assert!(full.contains("15MB, mostly of /ci/state") && !full.contains("delete"), "{full}");

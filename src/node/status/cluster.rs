@@ -5,85 +5,21 @@
 
 use jiff::Timestamp;
 
+use super::problems;
+use super::setup::Setup;
 use super::tally::{self, Tally};
-use super::{others, own, problems};
 use crate::context::facts::{
     ClusterStatus, Health, KatLeader, MemberState, NodeFacts, NodeStatus, Problem, Role,
 };
-use crate::context::node::NodeContext;
-use crate::data_dir::refusals::replaced;
-use kat_server::errors::Report;
 
-/// Asks all members, combines their answers, and updates the metrics.
-pub(crate) async fn status(local: &NodeContext) -> Result<ClusterStatus, Report> {
-    let record = local.record()?;
-    let members = local.replica.reader().members();
-    let (facts, mut nodes) = tokio::join!(own::checked_facts(local), others::ask(local, &members));
-    let me = local.replica.identity().member;
-    let row = members.into_iter().find(|member| member.id == me.0);
-    nodes.push(NodeStatus {
-        name: facts.name.clone(),
-        member: facts.member.clone(),
-        role: facts.role,
-        is_this: true,
-        state: MemberState::Up,
-        fault: None,
-        down_seconds: None,
-        reason: local.replica.stall().map(|stall| stall.to_string()),
-        peer_urls: row.map(|row| row.peer_ur_ls).unwrap_or_default(),
-        version: Some(facts.version.clone()),
-        log_index: None,
-        lag: None,
-        clock_ahead_millis: Some(0),
-        facts: Some(facts),
-    });
-    let mut status = combine(record.cluster_name, record.uid, Timestamp::now(), nodes);
-    if let Some(by) = local.memory.findings().replaced_by {
-        mark_replaced(&mut status, replaced(&by, &local.paths.data_dir));
-    }
-    publish(local, &status);
-    Ok(status)
-}
-
-/// The status of a node that has stopped voting, and is about to exit. No other advice applies.
-fn mark_replaced(status: &mut ClusterStatus, report: Report) {
-    (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
-    status.summary = format!("REPLACED: {}", report.what);
-    let fix = report.fix.replace('\n', "   ");
-    status.problems = vec![Problem::new(Health::Critical, report.what, fix)];
-}
-
-/// Passes the verdict on to Prometheus and to the service manager.
-fn publish(local: &NodeContext, status: &ClusterStatus) {
-    let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-    let gauges = [
-        ("kat_cluster_health", "0: OK; 1: degraded; 2: critical.", status.health as i64),
-        ("kat_cluster_has_quorum", "Whether a majority replicates.", status.has_quorum.into()),
-        ("kat_cluster_voters", "Members that have a vote.", count(status.voters)),
-        (
-            "kat_cluster_voters_up",
-            "Voters that replicate, and can all connect to one another.",
-            count(status.voters_up),
-        ),
-        (
-            "kat_cluster_failures_tolerated",
-            "Nodes that can stop without stopping writes.",
-            count(status.tolerates),
-        ),
-    ];
-    for (name, help, value) in gauges {
-        local.api.export(name, help, value);
-    }
-    let complaint = (status.health != Health::Ok).then(|| status.summary.clone());
-    local.memory.note(|findings| findings.complaint = complaint);
-}
-
-/// The state of a cluster with these members.
+/// The state of a cluster with these members, whose features have `noted` problems.
 pub(crate) fn combine(
     cluster: String,
     uid: String,
     now: Timestamp,
     mut nodes: Vec<NodeStatus>,
+    setup: Setup,
+    noted: Vec<Problem>,
 ) -> ClusterStatus {
     nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
     let is_up = |node: &&NodeStatus| node.state == MemberState::Up;
@@ -118,7 +54,7 @@ pub(crate) fn combine(
         nodes,
         problems: Vec::new(),
     };
-    status.problems = problems::find(&status);
+    status.problems = problems::find(&status, setup, noted);
     let worst = status.problems.iter().map(|problem| problem.health).max();
     status.health = worst.unwrap_or(Health::Ok);
     status.summary = summary(&status);

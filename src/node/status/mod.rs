@@ -1,45 +1,52 @@
-//! The cluster status, as one node sees it: the data behind `kat-agent status`.
+//! The verdict of `kat-agent status`, for nodes and for every other kind of cluster.
 //!
 //! ```text
-//!   checks.rs ─▶ own.rs ─┐                                  ┌─ tally.rs
-//!             others.rs ─┴─ cluster.rs ─▶ ClusterStatus ◀───┴─ problems.rs ─ voters.rs
+//!   a node:       monitor.rs ─ own.rs ──────┐                        ┌─ tally.rs
+//!   --endpoints:  remote.rs ─ etcd_api.rs ──┴─ verdict.rs ─ cluster.rs ┴─ problems.rs ─ voters.rs
 //! ```
 //!
-//! Each node collects its own state (`own.rs`), checks that it replicates and reaches the voters
-//! (`checks.rs`), and serves both on its peer port. For a status request, a node queries all others
-//! concurrently (`others.rs`), counts the healthy voters (`tally.rs`), and lists the problems:
-//! general ones (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA
-//! (`authority.rs`) and disk space (`room.rs`). The types are in `context/facts.rs`.
+//! The members observe themselves and one another (`kat_server::member::status`). A node adds its
+//! own facts (`own.rs`), and the command adds those of stock members (`etcd_api.rs`). Then the
+//! healthy voters are counted (`tally.rs`), and the problems are listed: general ones
+//! (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA (`authority.rs`),
+//! client certificates (`certificates.rs`) and disk space (`room.rs`). `migration.rs` describes a
+//! migration from etcd, and `setup.rs` chooses the advice.
 //!
 //! - If the status reports N tolerated failures, writes continue after any N nodes stop.
-//! - The status needs no quorum: it combines the state of this node and of those that respond.
-//! - A member that does not respond, or does not replicate, delays the status by a second or two.
+//! - The status needs no quorum: it combines the state of the members that respond.
 //! - An unknown value is `None`, never zero.
 //!
 //! `routes.rs` serves the status, `signal.rs` logs it on SIGUSR1, and `monitor.rs` polls it for the
-//! metrics. Observations over time are in
-//! `context/memory.rs`, and the command is in `commands/status.rs`.
+//! metrics. The command is in `commands/status.rs`.
 
 mod authority;
-mod checks;
+mod certificates;
 mod cluster;
+mod etcd_api;
+mod migration;
 mod monitor;
 mod moved;
-mod others;
 mod own;
 mod problems;
+mod remote;
 mod room;
 mod routes;
+mod setup;
 mod signal;
 mod stuck;
 mod tally;
+mod verdict;
 pub(super) mod voters;
 
-pub(super) use self::routes::{for_members, routes};
-pub(super) use checks::reason;
+pub(super) use self::routes::{register, routes};
 #[cfg(test)]
 pub(crate) use cluster::combine;
+pub(super) use kat_server::member::status::reason;
 pub(super) use monitor::run;
+pub(super) use own::add_facts;
+pub(crate) use remote::at_endpoints;
+pub(crate) use setup::Setup;
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};
 pub(super) use stuck::stuck_voters;
+pub(crate) use verdict::Verdict;
 pub(super) use voters::UNLESS_REPLACED;

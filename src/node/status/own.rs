@@ -1,98 +1,78 @@
-//! What a node knows about itself: [`NodeFacts`].
+//! The facts that only a node has, beside those of every member.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::checks;
-use crate::context::facts::{Alarm, KatLeader, NodeFacts, Role};
-use crate::context::memory::Findings;
+use crate::context::facts::{KatLeader, NodeFacts, Role};
 use crate::context::node::NodeContext;
 use crate::data_dir::state_file::Record;
+use crate::pki::Ledger;
 use kat_core::replica::Replica;
-use kat_proto::etcdserverpb::{AlarmMember, RangeRequest, range_request};
-use kat_server::member::alarm_name;
+use kat_proto::etcdserverpb::{RangeRequest, range_request};
+use kat_wire::api::ClientCertificate;
 use kat_wire::state::LEADER_ELECTION;
 
-/// How long the node waits for its own raft state.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// How long it waits for its store.
+/// How long the node waits for its store.
 const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
 
-/// The report of a node to other members. An earlier release reads it as [`NodeFacts`].
-#[derive(Serialize, Deserialize)]
-pub(super) struct NodeReport {
-    #[serde(flatten)]
-    pub(super) facts: NodeFacts,
-    /// The part of its member that stands still, in words.
-    pub(super) stall: Option<String>,
+/// Adds the facts of a node to those of its member, until that stops serving.
+pub(crate) fn add_facts(local: &NodeContext) {
+    let own = local.clone();
+    local.observer.complete_with(move |facts| complete(own.clone(), facts).boxed());
+    let memory = local.memory.clone();
+    local.observer.add(move |notes| {
+        let (issued, now) = (memory.findings().client_certificates, Timestamp::now().as_second());
+        notes.certificates.extend(issued.into_iter().filter(|it| it.ends > now));
+    });
 }
 
-impl NodeReport {
-    pub(super) fn new(local: &NodeContext, facts: NodeFacts) -> NodeReport {
-        NodeReport { facts, stall: local.replica.stall().map(|stall| stall.to_string()) }
+/// Notes the newest certificate of each client, also of those that are not connected. The ledger
+/// is locked while it is written, so another thread than that of raft's messages reads it.
+pub(super) fn note_client_certificates(local: &NodeContext) {
+    let issued = newest_of_each_client(&local.access.ledger());
+    local.memory.note(|findings| findings.client_certificates = issued);
+}
+
+fn newest_of_each_client(ledger: &Ledger) -> Vec<ClientCertificate> {
+    let mut newest = BTreeMap::new();
+    for client in ledger.clients.values().filter(|it| !ledger.revokes_client(&it.name, it.issued)) {
+        let times = newest.entry(client.name.clone()).or_insert((i64::MIN, 0));
+        *times = (*times).max((client.expires, client.issued));
     }
+    let certificate =
+        |(name, (ends, begins))| ClientCertificate { name, address: None, begins, ends };
+    newest.into_iter().map(certificate).collect()
 }
 
-/// Collects them. They need no quorum, and no disk but that of the store.
-pub(crate) async fn facts(local: &NodeContext) -> NodeFacts {
-    let (replica, spec) = (&local.replica, &local.config.spec);
-    let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
-    let matched = async { if raft.is_leader { replica.matched().await } else { None } };
-    let matched = timeout(PATIENCE, matched).await.ok().flatten().unwrap_or_default();
-    let kat_leader = read_kat_leader(local).await;
-    let (sizes, is_voter) = (reader.sizes(), !reader.is_learner(me));
-    let alarm =
-        |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
-    let Findings { disk, large_prefixes, backup, backed_up, certificate_ends, authority, .. } =
-        local.memory.findings();
+async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
+    let kat_leader = read_kat_leader(&local).await;
+    let (spec, findings) = (&local.config.spec, local.memory.findings());
+    let is_voter = facts.role == Role::Voter;
     NodeFacts {
         name: local.config.node_name.clone(),
-        member: me.to_string(),
-        role: if is_voter { Role::Voter } else { Role::Learner },
         has_unfinished_join: local.has_unfinished_join && !is_voter,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        now: Timestamp::now(),
-        up_seconds: local.memory.up_seconds(),
-        term: raft.term.0,
-        raft_leader: raft.leader.map(|id| id.to_string()),
-        leaderless_seconds: local.memory.leaderless_seconds(),
-        log_index: raft.commit.0,
-        applied_index: reader.applied().0,
-        matched: matched.into_iter().map(|(id, index)| (id.to_string(), index.0)).collect(),
-        revision: reader.revision(),
-        sync_p99_millis: local.memory.sync_p99_millis(&replica.counters().log_sync_times()),
-        heartbeat_millis: spec.store_profile.heartbeat_millis(),
-        store_bytes: sizes.total,
-        quota_bytes: sizes.quota,
-        alarms: reader.alarms().iter().map(alarm).collect(),
-        disk,
-        snapshot_bytes: sizes.in_use.unsigned_abs(),
-        snapshot_room_bytes: local.memory.findings().snapshot_room_bytes,
-        large_prefixes,
-        history: local.memory.findings().history,
-        certificate_ends,
-        authority,
+        disk: findings.disk,
+        snapshot_room_bytes: findings.snapshot_room_bytes,
+        large_prefixes: findings.large_prefixes,
+        history: findings.history,
+        certificate_ends: findings.certificate_ends,
+        authority: findings.authority,
         certificate_days: spec.cert_lifetime_days,
-        backup,
-        backed_up,
+        backup: findings.backup,
+        backed_up: findings.backed_up,
         backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
         kat_leader,
         peer_urls: local.location.peer_urls(),
         listen_address: Some(local.location.config().address.ip),
         lost_address: local.location.lost(),
         is_unreached: local.location.is_unreached(),
-        checks: None,
+        ..facts
     }
-}
-
-/// Runs the checks of the node, and collects the facts after them.
-pub(super) async fn checked_facts(local: &NodeContext) -> NodeFacts {
-    let checks = Some(checks::run(local).await);
-    NodeFacts { checks, ..facts(local).await }
 }
 
 /// Reads the KAT Leader on another thread: the disk may hang, and this one may carry raft's

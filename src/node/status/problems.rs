@@ -6,7 +6,9 @@
 use jiff::Timestamp;
 
 use super::authority::{self, Urgency};
+use super::certificates::late_seconds;
 use super::moved;
+use super::setup::Setup;
 use super::{room, voters};
 use crate::context::facts::{
     Alarm, ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
@@ -17,8 +19,6 @@ use kat_server::units::{duration, size};
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
 /// does not.
 const CLOCK_MILLIS_MAX: u64 = 1000;
-/// A certificate that expires sooner has not been renewed in time.
-const CERTIFICATE_SECONDS_MIN: i64 = 14 * 24 * 3600;
 /// Intervals without a backup.
 const INTERVALS_MAX: u64 = 3;
 /// How long after its start a node makes the backup that was due while it was stopped.
@@ -27,18 +27,19 @@ const SETTLED_SECONDS: u64 = 120;
 const LAG_MAX: u64 = 100;
 
 /// Finds all problems, the worst first.
-pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
-    let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status));
-    found.extend(alarms(status));
+pub(super) fn find(status: &ClusterStatus, setup: Setup, noted: Vec<Problem>) -> Vec<Problem> {
+    let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status, setup));
+    found.extend(alarms(status, setup));
+    found.extend(noted);
     found.extend(of_authority(status));
-    found.extend(room::problems(status));
+    found.extend(room::problems(status, setup));
     let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
         found.extend(moved::address(facts, status.has_quorum));
-        found.extend(space(facts));
+        found.extend(space(facts, setup));
         found.extend(disk(facts));
-        found.extend(certificate(facts, status.now));
-        found.extend(slow_disk(facts));
+        found.extend(certificate(facts, status.now, setup));
+        found.extend(slow_disk(facts, setup));
     }
     found.extend(up.clone().filter_map(|node| clock(node, &status.seen_by)));
     found.extend(up.clone().filter_map(learner));
@@ -48,10 +49,12 @@ pub(super) fn find(status: &ClusterStatus) -> Vec<Problem> {
     found
 }
 
-fn alarms(status: &ClusterStatus) -> Vec<Problem> {
+fn alarms(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
     let facts = status.nodes.iter().filter(|node| node.state == MemberState::Up);
     let facts = facts.filter_map(|node| node.facts.as_ref());
     let Some(newest) = facts.max_by_key(|facts| facts.applied_index) else { return Vec::new() };
+    let then =
+        setup.advice("writes resume by themselves", "then: etcdctl defrag; etcdctl alarm disarm");
     let found = newest.alarms.iter().map(|alarm| {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
         let name = node.map_or(&alarm.member, |node| &node.name);
@@ -62,18 +65,23 @@ fn alarms(status: &ClusterStatus) -> Vec<Problem> {
                     "alarm NOSPACE: the disk of {name} is nearly full, and only reads and \
                          deletions are served"
                 ),
-                format!("{FULL_DISK_HINT}; writes resume by themselves"),
+                format!("{FULL_DISK_HINT}; {then}"),
             ),
             "NOSPACE" => (
                 format!(
                     "alarm NOSPACE: {name} has reached its quota, and only reads and \
                          deletions are served"
                 ),
-                format!("{}; writes resume by themselves", free_space(newest)),
+                format!("{}; {then}", free_space(newest, setup == Setup::Nodes)),
             ),
             "CORRUPT" => (
                 format!("alarm CORRUPT: the store of {name} differs from the others"),
-                "compare them: eval \"$(kat-agent env --all)\" && etcdctl endpoint hashkv -w table"
+                setup
+                    .advice(
+                        "compare them: eval \"$(kat-agent env --all)\" && etcdctl endpoint hashkv \
+                         -w table",
+                        "compare them: etcdctl endpoint hashkv --cluster -w table",
+                    )
                     .to_owned(),
             ),
             kind => (
@@ -86,7 +94,7 @@ fn alarms(status: &ClusterStatus) -> Vec<Problem> {
     found.collect()
 }
 
-fn space(facts: &NodeFacts) -> Option<Problem> {
+fn space(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
     let NodeFacts { name, store_bytes, quota_bytes, .. } = facts;
     let has_alarm = facts.alarms.iter().any(|alarm| alarm.kind == "NOSPACE");
     let percent = store_bytes.saturating_mul(100).checked_div(*quota_bytes)?;
@@ -95,7 +103,7 @@ fn space(facts: &NodeFacts) -> Option<Problem> {
     }
     let (used, quota) = (size(store_bytes.unsigned_abs()), size(quota_bytes.unsigned_abs()));
     let text = format!("the store of {name} has {used}, {percent}% of its quota of {quota}");
-    Some(Problem::new(Health::Degraded, text, free_space(facts)))
+    Some(Problem::new(Health::Degraded, text, free_space(facts, setup == Setup::Nodes)))
 }
 
 /// What is left of a disk that is nearly full.
@@ -116,14 +124,10 @@ fn disk(facts: &NodeFacts) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
 }
 
-fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
+fn certificate(facts: &NodeFacts, now: Timestamp, setup: Setup) -> Option<Problem> {
     let left = facts.certificate_ends?.as_second() - now.as_second();
     let time = duration(left.unsigned_abs());
-    // A certificate is renewed when a third of its life is left.
-    let late = match i64::from(facts.certificate_days) * 24 * 3600 / 4 {
-        0 => CERTIFICATE_SECONDS_MIN,
-        quarter => quarter.min(CERTIFICATE_SECONDS_MIN),
-    };
+    let late = late_seconds(i64::from(facts.certificate_days) * 24 * 3600);
     let (health, text) = match left {
         ..0 => (Health::Critical, format!("the certificate of {} expired {time} ago", facts.name)),
         _ if left < late => {
@@ -131,7 +135,10 @@ fn certificate(facts: &NodeFacts, now: Timestamp) -> Option<Problem> {
         }
         _ => return None,
     };
-    let fix = "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent";
+    let fix = setup.advice(
+        "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent",
+        "replace its certificate files; it reads them again without a restart",
+    );
     Some(Problem::new(health, text, fix))
 }
 
@@ -149,7 +156,7 @@ fn of_authority(status: &ClusterStatus) -> Vec<Problem> {
     authority::findings(&facts.collect::<Vec<_>>(), status.now).into_iter().map(problem).collect()
 }
 
-fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
+fn slow_disk(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
     (heartbeat > 0 && millis > f64::from(heartbeat)).then(|| {
@@ -158,7 +165,10 @@ fn slow_disk(facts: &NodeFacts) -> Option<Problem> {
              every {heartbeat} ms",
             facts.name
         );
-        let fix = "use a faster disk, or a slower storeProfile: kat-agent config schema";
+        let fix = setup.advice(
+            "use a faster disk, or a slower storeProfile: kat-agent config schema",
+            "use a faster disk, or a longer --heartbeat-interval and --election-timeout",
+        );
         Problem::new(Health::Ok, text, fix)
     })
 }

@@ -1,10 +1,11 @@
 //! Warns of a member whose disk could not take a snapshot: after an outage it would never catch up.
 
+use super::setup::Setup;
 use crate::context::facts::{ClusterStatus, Health, MemberState, NodeFacts, Problem};
 use kat_server::units::size;
 
 /// Finds the members that lack the space, or will when the store has grown by half.
-pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
+pub(super) fn problems(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
     if status.nodes.len() < 2 {
         return Vec::new();
     }
@@ -12,10 +13,10 @@ pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
     let facts = up.filter_map(|node| node.facts.as_ref());
     // A member that is behind would receive the store of the others.
     let store = facts.clone().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
-    facts.filter_map(|facts| problem(facts, store)).collect()
+    facts.filter_map(|facts| problem(facts, store, setup)).collect()
 }
 
-fn problem(facts: &NodeFacts, store: u64) -> Option<Problem> {
+fn problem(facts: &NodeFacts, store: u64, setup: Setup) -> Option<Problem> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {
         // That is a problem of its own, with the same remedy.
@@ -29,7 +30,10 @@ fn problem(facts: &NodeFacts, store: u64) -> Option<Problem> {
         size(room),
         size(store)
     );
-    let fix = "free space on that disk or enlarge it, set backupPath to another disk, or make the \
-               store smaller";
+    let fix = setup.advice(
+        "free space on that disk or enlarge it, set backupPath to another disk, or make the store \
+         smaller",
+        "free space on that disk or enlarge it, or make the store smaller",
+    );
     Some(Problem { health: Health::Degraded, text, fix: fix.to_owned() })
 }

@@ -1,16 +1,14 @@
-//! The status routes: for local commands and browsers, and for other members.
+//! The status of a node: for local commands and browsers, and for commands at its endpoints.
 
 use axum::Json;
 use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
-use http::Uri;
+use serde_json::json;
 
-use super::cluster;
-use super::others::{OWN_PAGE, WITH_CHECKS};
-use super::own::{self, NodeReport};
+use super::monitor;
+use super::verdict::Verdict;
 use crate::admin::Refusal;
-use crate::context::facts::ClusterStatus;
 use crate::context::node::NodeContext;
 
 /// The routes of the admin socket and of the metrics listener.
@@ -18,19 +16,19 @@ pub(crate) fn routes() -> Router<NodeContext> {
     Router::new().route("/status", get(status))
 }
 
-/// The routes of the peer port.
-pub(crate) fn for_members() -> Router<NodeContext> {
-    Router::new().route(OWN_PAGE, get(own_facts))
+/// Answers the query `status` with the verdict of this node.
+pub(crate) fn register(local: &NodeContext) {
+    let own = local.clone();
+    local.peers.queries().register("status", move |()| {
+        let local = own.clone();
+        async move {
+            let verdict = monitor::status(&local).await;
+            let verdict = verdict.map_err(|why| tonic::Status::internal(why.what))?;
+            Ok(json!({ "verdict": verdict }))
+        }
+    });
 }
 
-async fn status(State(local): State<NodeContext>) -> Result<Json<ClusterStatus>, Refusal> {
-    Ok(Json(cluster::status(&local).await?))
-}
-
-async fn own_facts(State(local): State<NodeContext>, uri: Uri) -> Json<NodeReport> {
-    let facts = match uri.query() {
-        Some(WITH_CHECKS) => own::checked_facts(&local).await,
-        _ => own::facts(&local).await,
-    };
-    Json(NodeReport::new(&local, facts))
+async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
+    Ok(Json(monitor::status(&local).await?))
 }

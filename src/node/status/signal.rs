@@ -3,7 +3,6 @@
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::own::facts;
 use crate::context::node::NodeContext;
 use crate::election::Role;
 
@@ -30,7 +29,7 @@ pub(crate) async fn log_on_signal_without_member(role: watch::Receiver<Role>, no
 }
 
 async fn log_status(local: &NodeContext) {
-    let (facts, reader) = (facts(local).await, local.replica.reader());
+    let (facts, reader) = (local.observer.facts().await, local.replica.reader());
     let alarms: Vec<_> = facts.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
     let text = match (&facts.raft_leader, alarms.is_empty()) {
         (None, _) => "waiting for quorum",

@@ -1,6 +1,6 @@
 //! Finds the voters that run and still cannot be part of a quorum, for changes of the members.
 
-use super::cluster::status;
+use super::monitor::status;
 use crate::context::facts::{Fault, NodeStatus};
 use crate::context::node::NodeContext;
 
@@ -18,7 +18,8 @@ pub(crate) async fn stuck_voters(local: &NodeContext) -> Vec<String> {
 async fn check(local: &NodeContext) -> Vec<String> {
     let is_stuck =
         |node: &NodeStatus| matches!(node.fault, Some(Fault::Behind | Fault::Partitioned));
-    let status = status(local).await.ok().filter(|status| status.has_quorum);
+    let status = status(local).await.ok().map(|verdict| verdict.status);
+    let status = status.filter(|status| status.has_quorum);
     let nodes = status.into_iter().flat_map(|status| status.nodes);
     nodes.filter(is_stuck).map(|node| node.member).collect()
 }

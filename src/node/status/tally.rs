@@ -12,9 +12,7 @@
 //! are refused.
 
 use crate::context::facts::{Checks, Fault, MemberState, NodeFacts, NodeStatus, Role};
-
-/// The seconds that an election may take before writes count as refused.
-pub(super) const ELECTION_MAX: u64 = 5;
+use kat_server::member::status::ELECTION_MAX;
 
 /// The result of the count.
 pub(super) struct Tally {

@@ -4,26 +4,43 @@
 //! is closed and no other node reaches it. Without a quorum, the cluster may have been replaced on
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
-use super::tally::{ELECTION_MAX, answers, broken_link, checks, fresh, is_unconfirmed, stall};
+use super::setup::Setup;
+use super::tally::{answers, broken_link, checks, fresh, is_unconfirmed, stall};
 use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role};
+use kat_server::member::status::ELECTION_MAX;
 use kat_server::process::START;
 use kat_server::units::{duration, size};
 
 /// The condition under which a node of a cluster without a quorum may be started.
 pub(crate) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
+/// The same for members that another supervisor runs.
+const UNLESS_RESTORED: &str =
+    "if the cluster was restored or forced on another member, leave the old members stopped";
 
-const COMPARE: &str = "wait for the election. If none succeeds, compare the members: eval \
-                       \"$(kat-agent env --all)\" && etcdctl endpoint status -w table";
-const READ_LOG: &str = "read its log: journalctl -u kat-agent";
+fn compare(setup: Setup) -> &'static str {
+    setup.advice(
+        "wait for the election. If none succeeds, compare the members: eval \
+         \"$(kat-agent env --all)\" && etcdctl endpoint status -w table",
+        "wait for the election. If none succeeds, compare the members: etcdctl endpoint status \
+         --cluster -w table",
+    )
+}
+
+fn read_log(setup: Setup) -> &'static str {
+    setup.advice("read its log: journalctl -u kat-agent", "read its log")
+}
 
 /// Finds the problems of the quorum, and those of each member.
-pub(crate) fn find(status: &ClusterStatus) -> Vec<Problem> {
-    let mut found: Vec<_> = quorum(status).into_iter().collect();
-    found.extend(status.nodes.iter().filter_map(|node| down(node, status)));
+pub(crate) fn find(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
+    let mut found: Vec<_> = quorum(status, setup).into_iter().collect();
+    found.extend(status.nodes.iter().filter_map(|node| down(node, status, setup)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
-    let of_replication =
-        |node| stuck(node).or_else(|| leaderless(node, status)).or_else(|| behind(node, status));
+    let of_replication = |node| {
+        stuck(node, setup)
+            .or_else(|| leaderless(node, status))
+            .or_else(|| behind(node, status, setup))
+    };
     found.extend(status.nodes.iter().filter_map(of_replication));
     found
 }
@@ -32,7 +49,7 @@ fn answering(status: &ClusterStatus) -> usize {
     status.nodes.iter().filter(|node| answers(node)).count()
 }
 
-fn quorum(status: &ClusterStatus) -> Option<Problem> {
+fn quorum(status: &ClusterStatus, setup: Setup) -> Option<Problem> {
     let ClusterStatus { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
     if !has_quorum && answering(status) < needed {
@@ -40,8 +57,12 @@ fn quorum(status: &ClusterStatus) -> Option<Problem> {
             "no quorum: {needed} of {voters} voters are needed to write. This is only what \
              {seen_by} knows"
         );
-        let fix = "bring the others back, as described for each; if they are permanently lost, \
-                   stop this node, and look at: kat-agent recover --dry-run";
+        let fix = setup.advice(
+            "bring the others back, as described for each; if they are permanently lost, stop \
+             this node, and look at: kat-agent recover --dry-run",
+            "bring the others back, as described for each; if they are permanently lost, start \
+             the member with the newest data once with --force-new-cluster",
+        );
         return Some(Problem::new(Health::Critical, text, fix));
     }
     if !has_quorum && *voters_up < needed {
@@ -53,21 +74,22 @@ fn quorum(status: &ClusterStatus) -> Option<Problem> {
     }
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(Problem::new(Health::Critical, text, COMPARE));
+        return Some(Problem::new(Health::Critical, text, compare(setup)));
     }
     let knows_leader = status.nodes.iter().filter_map(fresh).any(|it| it.raft_leader.is_some());
     let is_out_of_reach = knows_leader && answering(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
-        return Some(Problem::new(Health::Degraded, text, COMPARE));
+        return Some(Problem::new(Health::Degraded, text, compare(setup)));
     }
     if is_unconfirmed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
-        return Some(Problem::new(Health::Degraded, text, COMPARE));
+        return Some(Problem::new(Health::Degraded, text, compare(setup)));
     }
     (*voters == 2).then(|| {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
-        Problem::new(Health::Ok, text, "add a third one: kat-agent token create")
+        let how = setup.advice("kat-agent token create", "etcdctl member add");
+        Problem::new(Health::Ok, text, format!("add a third one: {how}"))
     })
 }
 
@@ -75,7 +97,7 @@ fn health(node: &NodeStatus) -> Health {
     if node.role == Role::Voter { Health::Degraded } else { Health::Ok }
 }
 
-fn down(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+fn down(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> Option<Problem> {
     if node.state == MemberState::Up {
         return None;
     }
@@ -96,22 +118,28 @@ fn down(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
         let fix = format!("start it, or remove it: etcdctl member remove {}", node.member);
         return Some(Problem::new(health(node), text, fix));
     }
-    let text = format!("{name} does not answer at {urls}: {reason}");
-    Some(Problem::new(health(node), text, remedy(node, status)))
+    // The reason of the command names the client URL that it has tried.
+    let at = if setup == Setup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
+    let text = format!("{name} does not answer {at} {reason}");
+    Some(Problem::new(health(node), text, remedy(node, status, setup)))
 }
 
 /// The advice for a member that does not answer.
-fn remedy(node: &NodeStatus, status: &ClusterStatus) -> String {
+fn remedy(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> String {
     let name = &node.name;
     // A quorum that includes voters which do not answer: this may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
-    let look = format!("run   kat-agent status   on {name}");
+    let on_node = format!("run   kat-agent status   on {name}");
+    let (look, unless) =
+        (setup.advice(&on_node, "read its log"), setup.advice(UNLESS_REPLACED, UNLESS_RESTORED));
+    let start = format!("start it there: {START}");
+    let start = setup.advice(&start, "start it, or read in its log why it has stopped");
     let fix = match node.fault.unwrap_or(Fault::Refused) {
         Fault::Refused if !status.has_quorum => {
-            return format!("{UNLESS_REPLACED}; otherwise start it there: {START}");
+            return format!("{unless}; otherwise {start}");
         }
-        Fault::Refused if !may_run => return format!("start it there: {START}"),
-        Fault::Starting => format!("wait; if it lasts, {READ_LOG}"),
+        Fault::Refused if !may_run => return start.to_owned(),
+        Fault::Starting => format!("wait; if it lasts, {}", read_log(setup)),
         Fault::Untrusted => format!(
             "a node runs there, but its certificate or that of {} is not accepted: it has expired, \
              or is of another cluster; {look}",
@@ -125,7 +153,7 @@ fn remedy(node: &NodeStatus, status: &ClusterStatus) -> String {
             format!("{look}; if it runs, check its address, the firewall and the route to it")
         }
     };
-    if status.has_quorum { fix } else { format!("{fix}; {UNLESS_REPLACED}") }
+    if status.has_quorum { fix } else { format!("{fix}; {unless}") }
 }
 
 /// The voters that answer this node, but to which another voter cannot connect.
@@ -145,10 +173,12 @@ fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
 }
 
 /// A member that answers this node, and says that a part of it stands still.
-fn stuck(node: &NodeStatus) -> Option<Problem> {
+fn stuck(node: &NodeStatus, setup: Setup) -> Option<Problem> {
     let text = format!("{} is stuck: {}", node.name, stall(node)?);
-    let fix = "check its disk and its kernel log; it resumes when the disk does. If it does not, \
-               run there: systemctl restart kat-agent";
+    let fix = format!(
+        "check its disk and its kernel log; it resumes when the disk does. If it does not, {}",
+        setup.advice("run there: systemctl restart kat-agent", "restart it")
+    );
     Some(Problem::new(Health::Degraded, text, fix))
 }
 
@@ -162,7 +192,7 @@ fn leaderless(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
 }
 
 /// A voter that runs, and does not apply what is committed.
-fn behind(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+fn behind(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> Option<Problem> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }
@@ -179,7 +209,10 @@ fn behind(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
             format!(": its disk has room for a snapshot of {}, not of {}", size(room), size(store)),
             "free space on its disk; it then catches up by itself".to_owned(),
         ),
-        _ => (String::new(), format!("if it lasts, check its disk and its load, and {READ_LOG}")),
+        _ => (
+            String::new(),
+            format!("if it lasts, check its disk and its load, and {}", read_log(setup)),
+        ),
     };
     Some(Problem::new(Health::Degraded, text + &cause, fix))
 }

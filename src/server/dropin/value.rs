@@ -50,7 +50,7 @@ fn check_gates(gates: &str) -> Result<(), FlagError> {
 }
 
 /// Parses a boolean. Unit files use all of these forms.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -59,7 +59,7 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
 }
 
 /// Parses a duration such as `1h30m`, `100ms` or `0`.
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub fn duration(text: &str) -> Option<Duration> {
     match text {
         "0" => Some(Duration::ZERO),
         _ => SpanParser::new().parse_unsigned_duration(text).ok(),

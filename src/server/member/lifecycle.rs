@@ -18,7 +18,7 @@ use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::lock::Lock;
 use super::member::Member;
-use super::{memory, stock_release, usage, versions};
+use super::{memory, queries, status, stock_release, usage, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use kat_core::replica::Part;
@@ -100,6 +100,11 @@ impl Lifecycle {
         let (api, replica, transport) = (member.api(), member.replica(), member.peers());
         let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
+        let observer = member.observer();
+        observer.watch_certificates(&peers);
+        tasks.spawn(status::run(observer));
+        status::register(observer);
+        queries::register(transport);
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         tasks.spawn(usage::run(replica.clone()));
         tasks.spawn(memory::run(replica.clone()));
@@ -108,7 +113,8 @@ impl Lifecycle {
         tasks.spawn(stock_release::run(replica.clone(), transport.clone()));
         tasks.spawn(corruption::run(replica.clone(), transport.clone(), upkeep.checks));
         for listener in peers {
-            let (api, stop, more) = (api.clone(), stop_others.clone(), routes.peers.clone());
+            let (api, stop) = (api.clone(), stop_others.clone());
+            let more = routes.peers.clone().merge(status::for_members(observer));
             tasks.spawn(async move { api.serve_peers(listener, more, stop).await });
         }
         for listener in metrics {
@@ -127,6 +133,9 @@ impl Lifecycle {
 
     /// Serves clients from now on.
     pub fn serve_clients(&self, listeners: Vec<Listener>) {
+        let observer = self.member.observer();
+        observer.watch_certificates(&listeners);
+        self.spawn(status::try_reads(observer.clone()));
         for listener in listeners {
             let (api, stop) = (self.member.api().clone(), self.stop_clients.clone());
             self.clients.lock().spawn(async move { api.serve(listener, stop).await });

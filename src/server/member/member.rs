@@ -14,6 +14,7 @@ use super::file_system::engine_failure;
 use super::guard::Guard;
 use super::lock::Lock;
 use super::origin::Origin;
+use super::status::Observer;
 use super::{marker, staging, stock, versions};
 use crate::errors::{Kind, Report, damaged, disk, newer};
 use kat_core::engine::{self, Damage, Engine as _, RaftLog, RocksGenerations};
@@ -47,6 +48,7 @@ pub struct Member {
     replica: Replica,
     peers: Transport,
     api: Api,
+    observer: Arc<Observer>,
 }
 
 /// Creates a member without keys.
@@ -164,7 +166,10 @@ impl Member {
         let replica = running.replica();
         let guard = Guard::start(log, states, replica.clone());
         let api = Api::new(replica.clone(), peers.clone(), api);
-        Ok(Member { running, guard, replica, peers, api })
+        let heartbeat = options.timings.heartbeat;
+        let observer =
+            Observer::new(replica.clone(), peers.clone(), api.clone(), data_dir, heartbeat);
+        Ok(Member { running, guard, replica, peers, api, observer })
     }
 
     /// Gives the cluster of a member that does not run another id: its other members cannot
@@ -189,6 +194,11 @@ impl Member {
 
     pub fn peers(&self) -> &Transport {
         &self.peers
+    }
+
+    /// Returns the observer, through which features add to the status.
+    pub fn observer(&self) -> &Arc<Observer> {
+        &self.observer
     }
 
     pub fn id(&self) -> MemberId {
@@ -302,10 +312,10 @@ impl Member {
 
     /// Stops the threads and flushes all data to disk.
     pub async fn stop(self) {
-        let Member { running, guard, replica, peers, api } = self;
+        let Member { running, guard, replica, peers, api, observer } = self;
         let begin = Instant::now();
         peers.stop().await;
-        drop((peers, api));
+        drop((peers, api, observer));
         let stop = move || {
             running.stop();
             guard.stop(replica.crash_reason().is_some());

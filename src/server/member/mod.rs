@@ -22,6 +22,7 @@
 //! - `versions.rs`: negotiates the cluster version.
 //! - `corruption.rs`: compares the hashes of all members.
 //! - `memory.rs`: sets the memory limit, and warns when it comes near.
+//! - `status/`: observes the members for the status; `queries.rs` serves all commands.
 //! - `monitor.rs`: logs alarms and a lost quorum.
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
@@ -43,10 +44,12 @@ mod member;
 mod memory;
 mod monitor;
 mod origin;
+mod queries;
 mod salvage;
 mod samples;
 mod snapshots;
 mod staging;
+pub mod status;
 mod stock;
 mod stock_release;
 mod stopped;
@@ -68,6 +71,7 @@ pub use member::{Member, create, create_from, engines, etcd_limits, randomize_bo
 pub use memory::limit_memory;
 pub use monitor::{alarm_name, watch_health};
 pub use origin::{NamedMembers, Origin};
+pub use queries::ForAll;
 pub use salvage::Salvaged;
 pub(super) use samples::NAME as REVISION_TIMES;
 pub use snapshots::cannot_catch_up;

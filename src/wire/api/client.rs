@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use http::Extensions;
 use http::header::HeaderMap;
 
+use crate::api::certificates::ClientCertificate;
+
 /// What is known of the client of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientInfo {
@@ -16,6 +18,8 @@ pub(crate) struct ClientInfo {
     pub(crate) is_revoked: bool,
     /// The user that the client's certificate names.
     pub(crate) common_name: Option<Arc<str>>,
+    /// That certificate, until the connection is served.
+    pub(crate) certificate: Option<Box<ClientCertificate>>,
     /// The client's address, if it has one.
     pub(crate) remote: Option<SocketAddr>,
     /// Whether it is a real client, the gateway or the agent.
@@ -73,6 +77,7 @@ impl Default for ClientInfo {
             is_secured: false,
             is_revoked: false,
             common_name: None,
+            certificate: None,
             remote: None,
             source: Source::Client,
         }

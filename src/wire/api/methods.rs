@@ -69,6 +69,8 @@ pub(crate) enum Service {
     Election,
     /// The end of a migration from etcd; kat's own.
     Migration,
+    /// The queries of an administrator; kat's own.
+    Query,
 }
 
 /// The calls that are served without tonic, because they are by far the most frequent.
@@ -132,6 +134,7 @@ impl Service {
             "v3lockpb.Lock" => Service::Lock,
             "v3electionpb.Election" => Service::Election,
             "kat.migration.Migration" => Service::Migration,
+            "kat.query.Query" => Service::Query,
             _ => return None,
         })
     }

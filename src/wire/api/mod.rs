@@ -13,7 +13,8 @@
 //! to a remote cluster.
 //!
 //! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
-//! `tokens/` signs and verifies tokens, `client.rs` identifies the caller, `options.rs` has the
+//! `tokens/` signs and verifies tokens, `client.rs` identifies the caller,
+//! `certificates.rs` remembers the certificates of clients, `options.rs` has the
 //! operator's settings, and `access.rs` the hosts and origins that browsers may use. `memory/`
 //! limits the memory of responses: large ones wait for a share of a budget, and small ones are
 //! counted until the client has read them.
@@ -25,6 +26,7 @@
 //! - The store, not the API, decides what a request does to the data.
 
 mod access;
+mod certificates;
 mod client;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -45,6 +47,7 @@ mod status;
 mod tokens;
 
 pub use self::access::{Access, Names};
+pub use self::certificates::ClientCertificate;
 pub use self::listen::http_server::{serve_calls, serve_pages};
 pub use self::listen::listener::{Listener, ListenerConfig, Protocols, probe};
 #[cfg(test)]

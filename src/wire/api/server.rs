@@ -3,6 +3,7 @@
 //! The futures that serve are boxed, so that they are compiled in this optimised crate, and once.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::Router;
 use futures::future::BoxFuture;
@@ -10,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
+use crate::api::certificates::ClientCertificate;
 use crate::api::client::Source;
 use crate::api::grpc::services::Services;
 use crate::api::http::router;
@@ -20,6 +22,7 @@ use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::Listener;
 use crate::api::listen::peer_server::serve_peers;
 use crate::api::listen::workers::Workers;
+use crate::api::methods::Direct;
 use crate::api::options::Options;
 use crate::transport::Transport;
 use kat_core::replica::{Part, Replica};
@@ -95,6 +98,22 @@ impl Api {
     #[doc(hidden)]
     pub fn export(&self, name: &'static str, help: &str, value: i64) {
         self.shared.services.member.metrics.export(name, help, value);
+    }
+
+    /// Returns the certificates that clients use.
+    #[doc(hidden)]
+    pub fn client_certificates(&self) -> Vec<ClientCertificate> {
+        self.shared.services.certificates.in_use(Instant::now())
+    }
+
+    /// Counts the ranges and the writes of keys that took at most so many seconds.
+    #[doc(hidden)]
+    pub fn call_times(&self) -> [Vec<(f64, u64)>; 2] {
+        let calls = &self.shared.services.member.metrics.calls;
+        [
+            calls.times(&[Direct::Range]),
+            calls.times(&[Direct::Put, Direct::Txn, Direct::DeleteRange]),
+        ]
     }
 
     /// An in-memory channel to the gRPC services, for the agent itself: users and roles do

@@ -65,14 +65,18 @@ impl Transport {
         let is_open = async |member: &Member| match MemberId(member.id) {
             id if id == local.id() => Some(!local.replica.is_way_back_closed()),
             id if self.runs_stock(id) => Some(true),
-            id => {
-                let answer = timeout(REPORT_WITHIN, self.post_own(id, WAY_BACK, REPORT_WITHIN));
-                answer.await.ok()?.ok()?.text().parse().ok()
-            }
+            id => self.is_way_back_open(id).await,
         };
         let members = local.replica.reader().members();
         let answers = join_all(members.iter().map(is_open)).await;
         describe_ways_back(&members.iter().zip(answers).collect::<Vec<_>>())
+    }
+
+    /// Asks another member of kat whether it can still go back to etcd.
+    #[doc(hidden)]
+    pub async fn is_way_back_open(&self, id: MemberId) -> Option<bool> {
+        let answer = timeout(REPORT_WITHIN, self.post_own(id, WAY_BACK, REPORT_WITHIN));
+        answer.await.ok()?.ok()?.text().parse().ok()
     }
 
     async fn finish_through_leader(&self, local: &Local) -> Result<(), Status> {

@@ -16,7 +16,7 @@
 //! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
 //! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
 //! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
-//! of both programs equal.
+//! of both programs equal. `query.rs` asks the named queries of commands.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
 //!   space it drops the message and reports that to raft.
@@ -44,6 +44,8 @@ mod outgoing;
 mod peer;
 mod posts;
 mod probe;
+mod queries;
+mod query;
 mod queue;
 mod raft_routes;
 mod refused;
@@ -64,8 +66,11 @@ mod version_route;
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
+pub use self::queries::Queries;
+pub use self::query::{Answered, Unanswered};
 pub use self::roles::overwrites_role;
 pub use self::routes::OPEN_TO_REVOKED;
 pub use self::stock::{Program, check_stock_version};
+pub use self::survey::Responder;
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::version as version_response;

@@ -18,6 +18,7 @@ use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
 use super::lease_routes::{renew, time_to_live};
 use super::local::REMOVED;
 use super::members::encode;
+use super::query;
 use super::raft_routes::{admit, message, read, stream};
 use super::refused::Refused;
 use super::snapshot::receive::snapshot;
@@ -51,6 +52,7 @@ impl Transport {
             .route(finish::CLOSE, post(finish::serve_close))
             .route(finish::WAY_BACK, post(finish::serve_way_back))
             .route(agreement::SUMMARY, post(agreement::serve_summary))
+            .route(query::QUERY, post(query::serve))
             .layer(middleware::from_fn_with_state(self.clone(), admit));
         Router::new()
             .route("/raft/probing", any(probe))

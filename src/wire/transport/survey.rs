@@ -14,29 +14,46 @@ use tokio_util::task::AbortOnDropHandle;
 use super::identity::{APPLIED, CLUSTER, FROM, member_id, text};
 use super::transport::Transport;
 use crate::net::client::{Answer, request};
-use kat_core::replica::Identity;
-use kat_proto::ids::{ClusterId, LogIndex};
+use crate::net::version::KAT;
+use kat_proto::ids::{ClusterId, LogIndex, MemberId};
+
+/// The process that serves a peer URL.
+#[derive(Clone, Debug)]
+pub struct Responder {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Its member; stock etcd does not say it.
+    pub member: Option<MemberId>,
+    /// Its applied index, or 0.
+    pub applied: LogIndex,
+    /// Its release of kat.
+    pub release: Option<String>,
+}
 
 impl Transport {
-    /// Returns the member that serves a peer URL, and its applied index.
+    /// Returns the process that serves a peer URL.
     ///
     /// # Errors
     /// Nothing answers within `limit`. The kind is `ResourceBusy` if the member is starting or
     /// stopping.
     #[doc(hidden)]
-    pub async fn identify(&self, url: &str, limit: Duration) -> io::Result<(Identity, LogIndex)> {
+    pub async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder> {
         let Answer { status, headers, .. } = self.survey(url, "/members", limit).await?;
         if status == StatusCode::SERVICE_UNAVAILABLE {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "it is starting or stopping"));
         }
         let id = |name| text(&headers, name).and_then(member_id);
-        let (Some(cluster), Some(member)) = (id(&CLUSTER), id(&FROM)) else {
+        let Some(cluster) = id(&CLUSTER) else {
             let text = format!("the server there is not a member ({status})");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         };
         let applied = text(&headers, &APPLIED).and_then(|index| index.parse().ok());
-        let identity = Identity { cluster: ClusterId(cluster.0), member };
-        Ok((identity, LogIndex(applied.unwrap_or_default())))
+        Ok(Responder {
+            cluster: ClusterId(cluster.0),
+            member: id(&FROM),
+            applied: LogIndex(applied.unwrap_or_default()),
+            release: text(&headers, &KAT).map(str::to_owned),
+        })
     }
 
     /// Reads a route of the process that serves a peer URL; `None` if it has no such route.

@@ -26,6 +26,7 @@ use super::metrics::Metrics;
 use super::outgoing::Outgoing;
 use super::peer::{Peer, Tasks};
 use super::posts;
+use super::queries::Queries;
 use super::queue::Queue;
 use super::refused::{FailureLog, RefusalLog, Refused};
 use super::snapshot::arrivals::Arrivals;
@@ -84,6 +85,7 @@ struct Shared {
     excluded: watch::Sender<Option<Exclusion>>,
     tasks: Tasks,
     members: RwLock<Option<Members>>,
+    queries: Queries,
     _runtime: OwnRuntime,
 }
 
@@ -136,6 +138,7 @@ impl Transport {
             excluded: watch::Sender::new(None),
             tasks,
             members: RwLock::default(),
+            queries: Queries::new(),
             _runtime: OwnRuntime(Some(runtime)),
         };
         Ok(Transport { shared: Arc::new(shared) })
@@ -397,6 +400,12 @@ impl Transport {
     #[doc(hidden)]
     pub async fn reconnect(&self) {
         tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
+    }
+
+    /// Returns the handlers of this member's queries.
+    #[doc(hidden)]
+    pub fn queries(&self) -> &Queries {
+        &self.shared.queries
     }
 
     /// Sends requests to members, before it is attached too.

@@ -194,7 +194,7 @@ fn survivors_say_how_many_failures_are_left() {
     first.kill();
 }
 
-/// The other two members are no agents, so that they only tell their versions.
+/// The other two members are drop-in members, which run the same checks.
 #[test]
 fn voters_that_end_change_the_exit_code() {
     let mut cluster = Cluster::start(Program::Kat, 3, &[]);
@@ -210,7 +210,9 @@ fn voters_that_end_change_the_exit_code() {
     agent.wait_for("Became leader: node-a");
     let (exit, text) = status(&host, &["--check"]);
     assert!(exit == 0 && text.contains("3 of 3 voters up, tolerates 1 more failure"), "{text}");
-    assert!(status(&host, &[]).1.contains("etcd 3."), "members without an agent");
+    let (_, text) = status(&host, &[]);
+    assert_eq!(text.matches(concat!(" ", env!("CARGO_PKG_VERSION"), " ")).count(), 3, "{text}");
+    assert!(!text.contains("Unchecked"), "{text}");
     for (at, expected) in [(1, 20), (2, 21)] {
         cluster[at].kill();
         let begin = Instant::now();

@@ -68,7 +68,11 @@ fn down(node: NodeStatus) -> NodeStatus {
 }
 
 fn of(nodes: Vec<NodeStatus>) -> ClusterStatus {
-    combine("home".to_owned(), "7f3c-55".to_owned(), now(), nodes)
+    combine("home".to_owned(), "7f3c-55".to_owned(), now(), nodes, Setup::Nodes, Vec::new())
+}
+
+fn cluster(status: &ClusterStatus) -> String {
+    super::cluster(&status.clone().into())
 }
 
 /// The same voter with other facts.

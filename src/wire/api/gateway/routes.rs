@@ -89,7 +89,8 @@ mod tests {
     fn every_method_that_etcd_maps_has_a_path() {
         let unmapped = METHODS.iter().filter(|method| {
             let is_mapped = ROUTES.values().any(|mapped| mapped.path == method.path);
-            !matches!(method.service, Service::Health | Service::Migration) && !is_mapped
+            !matches!(method.service, Service::Health | Service::Migration | Service::Query)
+                && !is_mapped
         });
         let unmapped: Vec<_> = unmapped.map(|method| method.path.as_str()).collect();
         assert_eq!(unmapped, ["/etcdserverpb.KV/RangeStream"]);

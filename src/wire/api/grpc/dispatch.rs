@@ -32,10 +32,11 @@ use crate::net::blocking::run_blocking;
 const GRPC_STATUS: &str = "grpc-status";
 
 /// The calls that a learner serves; of the ranges only those that are serializable.
-const FOR_LEARNERS: [&str; 3] = [
+const FOR_LEARNERS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
+    "/kat.query.Query/Ask",
 ];
 
 /// Dispatches the gRPC calls of one connection.
@@ -267,6 +268,7 @@ impl Services {
             Service::Lock => self.lock.clone().call(request),
             Service::Election => self.election.clone().call(request),
             Service::Migration => self.migration.clone().call(request),
+            Service::Query => self.query.clone().call(request),
         }
         .await;
         response.map(Body::Other)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::codec::CompressionEncoding::Gzip;
 
+use crate::api::certificates::ClientCertificates;
 use crate::api::member::Member;
 use crate::api::memory::budget::Budget;
 use crate::api::memory::unsent::Total;
@@ -19,6 +20,7 @@ use crate::api::services::lease::LeaseService;
 use crate::api::services::lock::LockService;
 use crate::api::services::maintenance::MaintenanceService;
 use crate::api::services::migration::MigrationService;
+use crate::api::services::query::QueryService;
 use crate::api::services::watch::WatchService;
 use crate::transport::Transport;
 use kat_core::replica::Replica;
@@ -30,6 +32,7 @@ use kat_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use kat_proto::etcdserverpb::watch_server::WatchServer;
 use kat_proto::health::health_server::HealthServer;
 use kat_proto::kat::migration::migration_server::MigrationServer;
+use kat_proto::kat::query::query_server::QueryServer;
 use kat_proto::v3electionpb::election_server::ElectionServer;
 use kat_proto::v3lockpb::lock_server::LockServer;
 
@@ -47,10 +50,13 @@ pub(crate) struct Services {
     pub(crate) lock: LockServer<LockService>,
     pub(crate) election: ElectionServer<ElectionService>,
     pub(crate) migration: MigrationServer<MigrationService>,
+    pub(crate) query: QueryServer<QueryService>,
     /// Limits the open calls of the JSON gateway, as HTTP/2 does for other clients.
     pub(crate) gateway_calls: Arc<Semaphore>,
     /// The unsent bytes of all connections.
     pub(crate) unsent: Arc<Total>,
+    /// The certificates of all connections.
+    pub(crate) certificates: ClientCertificates,
 }
 
 /// Makes the tonic server of a service, with the limits that all services have.
@@ -78,6 +84,7 @@ impl Services {
         let elections = ElectionService::new(shared(), Arc::clone(&keys));
         Services {
             unsent: Arc::default(),
+            certificates: ClientCertificates::default(),
             gateway_calls: Arc::new(Semaphore::new(streams_max.min(Semaphore::MAX_PERMITS))),
             kv: server!(KvServer, Arc::clone(&keys), bytes_max),
             keys,
@@ -93,6 +100,7 @@ impl Services {
             lock: server!(LockServer, Arc::new(locks), bytes_max),
             election: server!(ElectionServer, Arc::new(elections), bytes_max),
             migration: server!(MigrationServer, Arc::new(MigrationService(shared())), bytes_max),
+            query: server!(QueryServer, Arc::new(QueryService(shared())), bytes_max),
             health: server!(HealthServer, Arc::new(HealthService::new(&member)), bytes_max),
             member,
         }

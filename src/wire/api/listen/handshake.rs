@@ -2,10 +2,11 @@
 //! for TLS, and finds out which user the client's certificate names.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::api::certificates::ClientCertificate;
 use crate::api::client::ClientInfo;
 use crate::api::listen::connection::{self, Shared};
 use crate::api::listen::limit::ConnectionSlot;
@@ -37,7 +38,10 @@ pub(crate) async fn serve(
         (accepted, Some(_)) => {
             // Boxed, so that connections without TLS do not take its memory.
             let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config))).await;
-            if let Some(Some((io, client))) = shown {
+            if let Some(Some((io, mut client))) = shown {
+                let certificates = &shared.services.certificates;
+                let _open =
+                    client.certificate.take().map(|it| certificates.see(*it, Instant::now()));
                 connection::serve(shared, io, slot, client, protocols, stop).await;
             }
         }
@@ -93,7 +97,13 @@ async fn secure(
     let client = plain(&accepted);
     let host = accepted.host();
     let handshake = tls.accept(accepted.into_any(), remote, host).await?;
-    let client = ClientInfo { is_secured: true, common_name: handshake.common_name, ..client };
+    let certificate = handshake.certificate().map(|it| {
+        let (address, begins, ends) =
+            (host.map(|ip| ip.to_canonical()), it.not_before, it.not_after);
+        Box::new(ClientCertificate { name: it.common_name, address, begins, ends })
+    });
+    let common_name = handshake.common_name;
+    let client = ClientInfo { is_secured: true, common_name, certificate, ..client };
     let stream = handshake.stream;
     match tls.admit(&stream, remote) {
         Verdict::Unchecked => Some((Box::new(stream), client)),

@@ -126,6 +126,25 @@ impl Calls {
         if is_known { Found::Service } else { Found::Nothing }
     }
 
+    /// Counts the calls of these methods that took at most so many seconds. A range has two
+    /// histograms; the finer one counts.
+    pub(crate) fn times(&self, methods: &[Direct]) -> Vec<(f64, u64)> {
+        let is_wanted =
+            |call: &&Arc<Call>| call.method.direct.is_some_and(|it| methods.contains(&it));
+        let mut sums: Vec<(f64, u64)> = Vec::new();
+        for seconds in self.0.iter().filter(is_wanted).filter_map(|it| it.seconds.last()).flatten()
+        {
+            let metric = prometheus::core::Metric::metric(seconds);
+            let histogram = metric.get_histogram();
+            let times =
+                histogram.get_bucket().iter().map(|it| (it.upper_bound(), it.cumulative_count()));
+            let times = times.chain([(f64::INFINITY, histogram.get_sample_count())]);
+            let before = sums.iter().map(|(_, count)| *count).chain(std::iter::repeat(0));
+            sums = times.zip(before).map(|((bound, count), more)| (bound, count + more)).collect();
+        }
+        sums
+    }
+
     /// The method of a path that is certainly one of them.
     pub(crate) fn get(&self, path: &str) -> Arc<Call> {
         match self.find(path) {

@@ -23,6 +23,7 @@ pub(super) mod maintenance;
 pub(super) mod migration;
 pub(super) mod outline;
 pub(super) mod password_queue;
+pub(super) mod query;
 pub(super) mod queue;
 pub(super) mod quorum;
 pub(super) mod ranges;

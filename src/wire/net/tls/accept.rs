@@ -15,6 +15,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::authorities::Trust;
 use super::certificate::Pair;
+use super::facts::CertificateFacts;
 use super::file::TlsFile;
 use super::names::{Allowed, Names};
 use super::options::{BadTls, TlsOptions};
@@ -51,6 +52,13 @@ pub struct Handshake<I> {
     pub stream: TlsStream<I>,
     /// The user that the client's certificate names, if certificates stand for users.
     pub(crate) common_name: Option<Arc<str>>,
+}
+
+impl<I> Handshake<I> {
+    /// The certificate that the client has presented.
+    pub(crate) fn certificate(&self) -> Option<CertificateFacts> {
+        CertificateFacts::of_der(self.stream.get_ref().1.peer_certificates()?.first()?).ok()
+    }
 }
 
 /// Whether a connection begins with a TLS handshake, by its first byte.
@@ -103,6 +111,12 @@ impl Tls {
         // the list is empty.
         config.alpn_protocols = if h2 { vec![H2.to_vec()] } else { Vec::new() };
         Ok(config)
+    }
+
+    /// Reads the certificate that the listeners present now.
+    #[doc(hidden)]
+    pub fn certificate(&self) -> Option<CertificateFacts> {
+        CertificateFacts::of_pem(&TlsFile::at(&self.0.options.cert_file).read().ok()?).ok()
     }
 
     /// Applies revocations to all listeners with these settings. Only the first call counts.

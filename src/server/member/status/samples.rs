@@ -1,10 +1,9 @@
 //! [`Samples`]: what the member did in the last hour, in steps of ten seconds.
 //!
-//! The node takes the samples all the time, so the dashboard shows what happened before it was
+//! The member takes the samples all the time, so the dashboard shows what happened before it was
 //! opened. A sample reads a few counters that exist anyway.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -12,17 +11,18 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::sync_times::{SyncTimes, percentile, since};
+use super::histogram::{Times, percentile, since};
 use kat_core::replica::Replica;
+use kat_wire::api::Api;
 
 /// The time between two samples.
 const EVERY: Duration = Duration::from_secs(10);
-/// The number of samples that are kept: one hour of them, in less than 20 KiB.
+/// The number of samples that are kept: one hour of them, in less than 40 KiB.
 const SAMPLES_MAX: usize = 360;
 
 /// One step. The rates are means of the time since the sample before.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// When it ended, in seconds since 1970.
     time: i64,
     /// Puts per second.
@@ -32,17 +32,20 @@ pub(crate) struct Sample {
     watchers: u64,
     /// In how many milliseconds 99 of 100 syncs of the log were done; `None` without a sync.
     sync: Option<f64>,
+    /// The same for ranges, and for puts, txns and deletions.
+    read: Option<f64>,
+    write: Option<f64>,
     /// Bytes of the store on disk.
     size: i64,
 }
 
 /// The samples of the last hour, the oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Samples(Mutex<VecDeque<Sample>>);
+pub(super) struct Samples(Mutex<VecDeque<Sample>>);
 
 impl Samples {
     /// The samples after a time.
-    pub(crate) fn after(&self, time: i64) -> Vec<Sample> {
+    pub(super) fn after(&self, time: i64) -> Vec<Sample> {
         self.0.lock().iter().filter(|sample| sample.time > time).copied().collect()
     }
 
@@ -61,30 +64,37 @@ struct Counts {
     at: Instant,
     puts: u64,
     gets: u64,
-    syncs: SyncTimes,
+    /// The durations of syncs, reads and writes.
+    times: [Times; 3],
 }
 
 impl Counts {
-    fn read(replica: &Replica) -> Counts {
+    fn read(replica: &Replica, api: &Api) -> Counts {
+        let [reads, writes] = api.call_times();
         let counters = replica.counters();
         Counts {
             at: Instant::now(),
             puts: counters.puts.get(),
             gets: counters.ranges.get(),
-            syncs: counters.log_sync_times(),
+            times: [counters.log_sync_times(), reads, writes],
         }
     }
 
     /// The step from earlier counters to these.
     fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
-        let sync = percentile(&since(&self.syncs, &before.syncs));
+        let [sync, read, write] = [0, 1, 2].map(|at| {
+            let seconds = percentile(&since(&self.times[at], &before.times[at]));
+            seconds.map(|seconds| rounded(seconds * 1000.0))
+        });
         Sample {
             time,
             puts: rounded(float(self.puts.saturating_sub(before.puts)) / seconds),
             gets: rounded(float(self.gets.saturating_sub(before.gets)) / seconds),
             watchers,
-            sync: sync.map(|seconds| rounded(seconds * 1000.0)),
+            sync,
+            read,
+            write,
             size,
         }
     }
@@ -101,13 +111,13 @@ fn rounded(number: f64) -> f64 {
 }
 
 /// Takes the samples of a member. It never returns.
-pub(crate) async fn run(replica: Replica, samples: Arc<Samples>) {
-    let mut before = Counts::read(&replica);
+pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
+    let mut before = Counts::read(replica, api);
     let mut ticks = interval_at(before.at + EVERY, EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let now = Counts::read(&replica);
+        let now = Counts::read(replica, api);
         let (watchers, _) = replica.watchers();
         let size = replica.reader().sizes().total;
         samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size));
@@ -119,9 +129,10 @@ pub(crate) async fn run(replica: Replica, samples: Arc<Samples>) {
 mod tests {
     use super::*;
 
-    /// Syncs that took up to 2 ms.
+    /// Syncs and writes that took up to 2 ms.
     fn counts(at: Instant, puts: u64, syncs: u64) -> Counts {
-        Counts { at, puts, gets: 7, syncs: vec![(0.002, syncs), (f64::INFINITY, syncs)] }
+        let times = vec![(0.002, syncs), (f64::INFINITY, syncs)];
+        Counts { at, puts, gets: 7, times: [times.clone(), Times::new(), times] }
     }
 
     #[test]
@@ -129,8 +140,9 @@ mod tests {
         let begin = Instant::now();
         let before = counts(begin, 100, 10);
         let sample = counts(begin + EVERY, 350, 110).since(&before, 5, 3, 4096);
+        let (sync, read, write) = (Some(1.98), None, Some(1.98));
         let expected =
-            Sample { time: 5, puts: 25.0, gets: 0.0, watchers: 3, sync: Some(1.98), size: 4096 };
+            Sample { time: 5, puts: 25.0, gets: 0.0, watchers: 3, sync, read, write, size: 4096 };
         assert_eq!(sample, expected);
         let idle = counts(begin + EVERY, 100, 10).since(&before, 5, 3, 4096);
         assert_eq!((idle.puts, idle.sync), (0.0, None));

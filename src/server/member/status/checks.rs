@@ -1,4 +1,4 @@
-//! The checks that a node runs for each status: whether it replicates, and which voters it reaches.
+//! The checks of a member for each status: whether it replicates, and which voters it reaches.
 //!
 //! Nothing is taken from the state of existing connections, which outlive a partition by seconds.
 //! A linearizable read proves that the raft leader has a quorum, and that this member has applied
@@ -10,15 +10,18 @@ use std::time::Duration;
 use futures::future::{join_all, select_ok};
 use tokio::time::timeout;
 
-use crate::context::facts::{Checks, Fault};
-use crate::context::node::NodeContext;
+use super::facts::{Checks, Fault};
+use super::observer::Observer;
 use kat_proto::etcdserverpb::Member;
-use kat_proto::ids::{LogIndex, MemberId};
+use kat_proto::ids::MemberId;
+use kat_wire::transport::Responder;
 
 /// The time that a member has to say which member it is.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// The time that a member has to apply what was committed when the check began.
-pub(super) const APPLY_WITHIN: Duration = Duration::from_millis(1500);
+pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
+/// The seconds that an election may take before writes count as refused.
+pub const ELECTION_MAX: u64 = 5;
 
 /// The prefix that the HTTP client puts before the cause of a failed connection.
 const NO_CONNECTION: &str = "client error (Connect): ";
@@ -26,22 +29,24 @@ const NO_CONNECTION: &str = "client error (Connect): ";
 const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
 /// The cause for which a member cannot be reached.
-pub(super) struct Unreached {
-    pub(super) fault: Fault,
-    pub(super) reason: String,
+pub struct Unreached {
+    /// Its kind.
+    pub fault: Fault,
+    /// The same in words.
+    pub reason: String,
 }
 
 /// Runs all checks, at the same time.
-pub(super) async fn run(local: &NodeContext) -> Checks {
-    let me = local.replica.identity().member.0;
-    let mut voters = local.replica.reader().members();
+pub(super) async fn run(observer: &Observer) -> Checks {
+    let me = observer.replica.identity().member.0;
+    let mut voters = observer.replica.reader().members();
     voters.retain(|member| member.id != me && !member.is_learner);
-    let links = join_all(voters.iter().map(|voter| reach(local, voter)));
-    let (is_current, links) = tokio::join!(read(local), links);
+    let links = join_all(voters.iter().map(|voter| reach(observer, voter)));
+    let (is_current, links) = tokio::join!(read(observer), links);
     let mut checks = Checks {
         is_current,
-        stalled_seconds: local.memory.stalled_seconds().filter(|_| !is_current),
-        is_importing: local.replica.counters().imports.get() > 0,
+        stalled_seconds: observer.timeline.stalled_seconds().filter(|_| !is_current),
+        is_importing: observer.replica.counters().imports.get() > 0,
         ..Checks::default()
     };
     for (voter, link) in voters.iter().zip(links) {
@@ -55,50 +60,54 @@ pub(super) async fn run(local: &NodeContext) -> Checks {
 }
 
 /// Tries a linearizable read, and remembers the result.
-pub(super) async fn read(local: &NodeContext) -> bool {
-    let replica = &local.replica;
+pub(super) async fn read(observer: &Observer) -> bool {
+    let replica = &observer.replica;
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
         && matches!(timeout(APPLY_WITHIN, replica.linearize()).await, Ok(Ok(())));
-    local.memory.see_read(is_current);
+    observer.timeline.see_read(is_current);
     is_current
 }
 
 /// Connects to a member, and verifies that this member of this cluster answers. Returns the URL
-/// that works, and the member's applied index.
+/// that works, and the process that serves it.
 pub(super) async fn reach(
-    local: &NodeContext,
+    observer: &Observer,
     member: &Member,
-) -> Result<(String, LogIndex), Unreached> {
+) -> Result<(String, Responder), Unreached> {
     // A member that has moved is dialled at its new URLs before the list has them.
-    let dialled = local.peers.dialled_urls(MemberId(member.id));
+    let dialled = observer.peers.dialled_urls(MemberId(member.id));
     let urls = if dialled.is_empty() { &member.peer_ur_ls } else { &dialled };
     if urls.is_empty() {
         let reason = "it has no peer URL".to_owned();
         return Err(Unreached { fault: Fault::Unreachable, reason });
     }
-    let attempts = urls.iter().map(|url| Box::pin(reach_at(local, MemberId(member.id), url)));
+    let attempts = urls.iter().map(|url| Box::pin(reach_at(observer, MemberId(member.id), url)));
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
 async fn reach_at(
-    local: &NodeContext,
+    observer: &Observer,
     id: MemberId,
     url: &str,
-) -> Result<(String, LogIndex), Unreached> {
-    let (found, applied) = local.peers.identify(url, CONNECT_WITHIN).await?;
-    if found.cluster != local.replica.identity().cluster {
+) -> Result<(String, Responder), Unreached> {
+    let found = observer.peers.identify(url, CONNECT_WITHIN).await?;
+    if found.cluster != observer.replica.identity().cluster {
         let reason = "a node of another cluster answers there".to_owned();
         return Err(Unreached { fault: Fault::OtherCluster, reason });
     }
-    if found.member != id {
-        let mut members = local.replica.reader().members().into_iter();
-        let named = members.find(|it| it.id == found.member.0 && !it.name.is_empty());
-        let name = named.map_or_else(|| format!("member {}", found.member), |it| it.name);
+    if found.member.is_none() && !observer.replica.reader().is_compatible() {
+        let reason = "stock etcd answers there".to_owned();
+        return Err(Unreached { fault: Fault::OtherCluster, reason });
+    }
+    if let Some(other) = found.member.filter(|other| *other != id) {
+        let mut members = observer.replica.reader().members().into_iter();
+        let named = members.find(|it| it.id == other.0 && !it.name.is_empty());
+        let name = named.map_or_else(|| format!("member {other}"), |it| it.name);
         let reason = format!("{name} answers there");
         return Err(Unreached { fault: Fault::OtherMember, reason });
     }
-    Ok((url.to_owned(), applied))
+    Ok((url.to_owned(), found))
 }
 
 impl From<io::Error> for Unreached {
@@ -120,7 +129,7 @@ impl From<io::Error> for Unreached {
 }
 
 /// The part of an error that is of use to the operator.
-pub(crate) fn reason(message: &str) -> String {
+pub fn reason(message: &str) -> String {
     let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
     // The operator sees the address beside the reason.
     let of_address = text.split_once(": connect to ").and_then(|(_, rest)| rest.split_once(": "));

@@ -1,16 +1,16 @@
-//! Computes percentiles from the histogram of the syncs of the raft log.
+//! Computes percentiles from a histogram of durations, such as those of the syncs of the raft log.
 
-/// How many syncs took at most so many seconds. Each number includes those before it.
-pub(crate) type SyncTimes = Vec<(f64, u64)>;
+/// How many events took at most so many seconds. Each number includes those before it.
+pub(super) type Times = Vec<(f64, u64)>;
 
-/// The syncs between two counts.
-pub(crate) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> SyncTimes {
+/// The events between two counts.
+pub(super) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> Times {
     let pairs = now.iter().zip(before);
     pairs.map(|((seconds, now), (_, before))| (*seconds, now.saturating_sub(*before))).collect()
 }
 
-/// The time in which 99 of 100 syncs were done, if they are spread evenly between two bounds.
-pub(crate) fn percentile(times: &[(f64, u64)]) -> Option<f64> {
+/// The time in which 99 of 100 events were done, if they are spread evenly between two bounds.
+pub(super) fn percentile(times: &[(f64, u64)]) -> Option<f64> {
     let (_, all) = *times.last()?;
     let wanted = (all * 99).div_ceil(100);
     let at = times.iter().position(|(_, count)| *count >= wanted && *count > 0)?;

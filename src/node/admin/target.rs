@@ -1,0 +1,67 @@
+//! [`Target`]: the member of which a command asks queries, on this machine or at its endpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::client::Admin;
+use super::remote::{Remote, report};
+use kat_server::errors::{Failure, Kind, Report};
+use kat_server::member::ForAll;
+use kat_wire::transport::Answered;
+
+/// The time that a member has beyond that of the members which it asks.
+const MARGIN: Duration = Duration::from_secs(5);
+
+/// The member of which a command asks queries; cheap to clone. Its connections belong to the
+/// runtime of its first query.
+#[derive(Clone)]
+pub(crate) enum Target {
+    /// The node of a data directory.
+    Node(Admin),
+    /// The first of some endpoints that answers.
+    Remote(Arc<Remote>),
+}
+
+impl Target {
+    /// Asks a query, which may take `limit`.
+    pub(crate) async fn ask<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: &Q,
+        limit: Duration,
+    ) -> Result<A, Failure> {
+        let arguments = serde_json::to_vec(arguments).map_err(|why| garbled(name, &why))?;
+        match self {
+            Target::Node(admin) => {
+                let path = format!("/query/{name}");
+                admin.read(admin.open_within(Method::POST, &path, arguments, limit).await?).await
+            }
+            Target::Remote(remote) => {
+                let answer = Box::pin(remote.ask(name, arguments.into(), limit)).await;
+                let answer = answer.map_err(|refusals| report(name, &refusals))?;
+                Ok(serde_json::from_slice(&answer).map_err(|why| garbled(name, &why))?)
+            }
+        }
+    }
+
+    /// Has the member ask a query of all members, each of which may take `limit`.
+    pub(crate) async fn ask_all<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: &Q,
+        limit: Duration,
+    ) -> Result<Vec<Answered<A>>, Failure> {
+        let arguments = serde_json::to_value(arguments).map_err(|why| garbled(name, &why))?;
+        self.ask("all", &ForAll { name: name.to_owned(), arguments, limit }, limit + MARGIN).await
+    }
+}
+
+/// Reports an answer that this release cannot read.
+pub(crate) fn garbled(name: &str, why: &serde_json::Error) -> Report {
+    let what = format!("the query {name} has an unexpected form");
+    Kind::QUERY.report(what, "run the command with the same release as the members").because(why)
+}

@@ -1,0 +1,62 @@
+//! Warns of client certificates that expire soon. No member renews them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use jiff::Timestamp;
+
+use super::setup::Setup;
+use crate::context::facts::{Health, Problem};
+use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
+use kat_server::units::duration;
+
+/// A certificate that expires sooner has not been renewed in time.
+const LATE_SECONDS: i64 = 14 * 24 * 3600;
+/// The most certificates that get a line, and the most addresses in it.
+const LINES_MAX: usize = 10;
+const ADDRESSES_MAX: usize = 3;
+
+/// Returns the time left below which a certificate with this lifetime should have been renewed.
+/// That usually happens when a third of it is left. A lifetime of 0 is unknown.
+pub(super) fn late_seconds(lifetime: i64) -> i64 {
+    if lifetime > 0 { LATE_SECONDS.min(lifetime / 4) } else { LATE_SECONDS }
+}
+
+/// Finds the certificates that the members know, those that expire first.
+pub(super) fn problems(rows: &[Row], now: Timestamp, setup: Setup) -> Vec<Problem> {
+    let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
+    for it in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
+        let (_, addresses) = found.entry((it.ends, &it.name)).or_insert((it.begins, [].into()));
+        addresses.extend(it.address);
+    }
+    let problem =
+        |((ends, name), (begins, addresses)): ((i64, &String), (i64, BTreeSet<IpAddr>))| {
+            let left = Some(ends - now.as_second()).filter(|left| *left < EXPIRES_SOON_SECONDS)?;
+            let shown: Vec<String> =
+                addresses.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect();
+            let from = match addresses.len() {
+                0 => String::new(),
+                1..=ADDRESSES_MAX => format!(" at {}", shown.join(", ")),
+                all => format!(" at {} and {} more", shown.join(", "), all - ADDRESSES_MAX),
+            };
+            let time = duration(left.unsigned_abs());
+            let when =
+                if left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
+            let fix = setup.advice(
+                "give that client a new one: kat-agent cert NAME; if it is unused: kat-agent cert \
+             revoke NAME",
+                "renew it, and restart the client: it cannot connect again after that time",
+            );
+            let health =
+                if left < late_seconds(ends - begins) { Health::Degraded } else { Health::Ok };
+            Some(Problem::new(
+                health,
+                format!("the client certificate of {name}{from} {when}"),
+                fix,
+            ))
+        };
+    let mut problems: Vec<_> = found.into_iter().filter_map(problem).collect();
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
+    problems.truncate(LINES_MAX);
+    problems
+}

@@ -1,0 +1,316 @@
+//! Checks members through etcd's API: those of stock etcd, and of kat 0.2.
+//!
+//! `Status` gives the facts, and a linearizable read shows that the member has applied all that is
+//! committed. No call writes to the log. Such a member keeps no record of how long its reads have
+//! failed, so they are repeated for as long as an election may take.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use jiff::Timestamp;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use super::verdict::UNCHECKED;
+use crate::admin::{Connection, Remote, cause, is_denied, query, report};
+use crate::context::facts::{Alarm, Checks, Fault, MemberState, NodeFacts, Role};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::kat::migration::{FinishRequest, FinishResponse};
+use kat_server::errors::Report;
+use kat_server::member::status::{APPLY_WITHIN, ELECTION_MAX, Program, Row, Unreached};
+
+/// The time in which a member has surveyed the others.
+pub(super) const SURVEY_WITHIN: Duration = Duration::from_secs(7);
+/// The pause between two reads.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The version of a member that has the service `Migration` and no queries.
+const EARLIER_RELEASE: &str = "0.2";
+
+/// The answers of the members at their client URLs.
+pub(super) struct Looks {
+    /// By member id.
+    found: BTreeMap<String, Look>,
+    /// By URL.
+    failed: BTreeMap<String, Status>,
+}
+
+/// The answers of one member.
+struct Look {
+    connection: Arc<Connection>,
+    status: pb::StatusResponse,
+    /// `None` for a learner, which serves no linearizable read.
+    read: Option<Result<(), Status>>,
+    /// For how many seconds its reads were tried.
+    tried_seconds: u64,
+    has_queries: bool,
+    /// Its answer to the call that only kat has.
+    migration: Result<FinishResponse, Status>,
+}
+
+/// Tells whether the linearizable read of a member has succeeded.
+pub(super) fn is_current(row: &Row) -> bool {
+    let checks = row.node.facts.as_ref().and_then(|facts| facts.checks.as_ref());
+    row.node.state == MemberState::Up && checks.is_some_and(|checks| checks.is_current)
+}
+
+/// Lists the members, which needs no quorum. A learner refuses that, so other endpoints are tried.
+pub(super) async fn members(
+    remote: &Remote,
+    first: &Arc<Connection>,
+) -> Result<(ClusterId, Vec<Row>), Report> {
+    let mut refusals = Vec::new();
+    let others = remote.connections.iter().filter(|other| !Arc::ptr_eq(other, first));
+    for connection in [first].into_iter().chain(others).collect::<Vec<_>>() {
+        let (method, request) =
+            ("/etcdserverpb.Cluster/MemberList", pb::MemberListRequest::default());
+        match connection.call(method, request, remote.timeout).await {
+            Ok(pb::MemberListResponse { header, members }) => {
+                let cluster = ClusterId(header.map_or(0, |header| header.cluster_id));
+                return Ok((cluster, members.iter().map(Row::of).collect()));
+            }
+            Err(why) => refusals.push((connection.url.clone(), why)),
+        }
+    }
+    Err(report("status", &refusals))
+}
+
+impl Looks {
+    /// Asks the `wanted` members of `all`, at the endpoints and at their own client URLs.
+    pub(super) async fn at(
+        remote: &Remote,
+        cluster: ClusterId,
+        wanted: &[Row],
+        all: &[Row],
+    ) -> Looks {
+        let begin = Instant::now();
+        let endpoints = remote.connections.iter().map(|connection| &connection.url);
+        let urls: BTreeSet<_> =
+            endpoints.chain(wanted.iter().flat_map(|row| &row.extra.client_urls)).collect();
+        let mut asked: FuturesUnordered<_> = urls
+            .into_iter()
+            .map(|url| look(remote.connect(url), cluster, remote.timeout / 2))
+            .collect();
+        let mut looks = Looks { found: BTreeMap::new(), failed: BTreeMap::new() };
+        while !wanted.iter().all(|row| looks.found.contains_key(&row.node.member))
+            && let Some((url, outcome)) = asked.next().await
+        {
+            match outcome {
+                Ok((id, look)) => drop(looks.found.insert(id, look)),
+                Err(why) => drop(looks.failed.insert(url, why)),
+            }
+        }
+        let first_read = begin.elapsed().saturating_sub(APPLY_WITHIN);
+        while looks.may_be_electing(all) {
+            let tried_seconds = begin.elapsed().saturating_sub(first_read).as_secs();
+            looks.found.values_mut().for_each(|look| look.tried_seconds = tried_seconds);
+            if tried_seconds >= ELECTION_MAX {
+                break;
+            }
+            sleep(RETRY_AFTER).await;
+            join_all(looks.found.values_mut().map(Look::repeat).collect::<Vec<_>>()).await;
+        }
+        looks
+    }
+
+    /// Whether a majority of the voters runs, and no read has succeeded.
+    fn may_be_electing(&self, all: &[Row]) -> bool {
+        let voters = all.iter().filter(|row| row.node.role == Role::Voter);
+        let runs = |row: &&Row| {
+            let has_answered = row.node.state == MemberState::Up && row.extra.program.is_some();
+            has_answered || self.found.contains_key(&row.node.member)
+        };
+        let is_decided = |look: &Look| match &look.read {
+            Some(read) => read.as_ref().err().is_none_or(is_denied),
+            None => false,
+        };
+        voters.clone().filter(runs).count() > voters.count() / 2
+            && !all.iter().any(is_current)
+            && !self.found.values().any(is_decided)
+    }
+
+    /// Returns a member that can survey the others, preferably one with a quorum.
+    pub(super) fn member_with_queries(&self) -> Option<Arc<Connection>> {
+        let able = self.found.values().filter(|look| look.has_queries);
+        let best = able.min_by_key(|look| !matches!(look.read, Some(Ok(()))))?;
+        Some(Arc::clone(&best.connection))
+    }
+
+    /// Fills all rows, and returns whether stock etcd can be a member.
+    pub(super) fn describe_all(
+        &self,
+        rows: &mut [Row],
+        asked: &Connection,
+    ) -> Result<bool, Report> {
+        let refusals = self.found.values().flat_map(|look| {
+            let read = look.read.as_ref().and_then(|read| read.as_ref().err());
+            read.into_iter()
+                .chain(look.migration.as_ref().err())
+                .map(move |why| (&look.connection.url, why))
+        });
+        let refusals = refusals.filter(|(_, why)| is_denied(why));
+        let failed = self.failed.iter().filter(|_| self.found.is_empty());
+        let refusals: Vec<_> =
+            refusals.chain(failed).map(|(url, why)| (url.clone(), why.clone())).collect();
+        if !refusals.is_empty() {
+            return Err(report("status", &refusals));
+        }
+        let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
+        for row in &mut *rows {
+            row.node.is_this = this.is_some_and(|(id, _)| *id == row.node.member);
+            if let Some(look) = self.found.get(&row.node.member) {
+                (row.extra.program, row.node.version) = look.program().unzip();
+                look.describe(row);
+            } else {
+                let Unreached { fault, reason } = self.failure(row);
+                let node = &mut row.node;
+                (node.state, node.fault, node.reason) =
+                    (MemberState::Down, Some(fault), Some(reason));
+            }
+        }
+        let is_finished = |look: &Look| look.migration.as_ref().is_ok_and(|it| it.was_finished);
+        Ok(!self.found.values().any(is_finished))
+    }
+
+    /// Adds the facts to the row of a member that has answered another member without them.
+    pub(super) fn complete(&self, row: &mut Row) {
+        match self.found.get(&row.node.member) {
+            Some(look) => look.describe(row),
+            None => {
+                let reason = self.failure(row).reason;
+                row.extra.notes.fact(UNCHECKED, &reason);
+            }
+        }
+    }
+
+    /// The reason for which a member was not found at its client URLs.
+    fn failure(&self, row: &Row) -> Unreached {
+        let urls = &row.extra.client_urls;
+        let Some((url, why)) = urls.iter().find_map(|url| self.failed.get_key_value(url)) else {
+            let (fault, reason) = match urls.first() {
+                Some(url) => (Fault::OtherMember, format!("{url}: another member answers there")),
+                None => (Fault::Unreachable, "it has no client URL".to_owned()),
+            };
+            return Unreached { fault, reason };
+        };
+        let Unreached { fault, reason } = io::Error::other(cause(why)).into();
+        let fault = if why.code() == Code::NotFound { Fault::OtherCluster } else { fault };
+        Unreached { fault, reason: format!("{url}: {reason}") }
+    }
+}
+
+/// Asks the member at one URL, and returns its id.
+async fn look(
+    connection: Arc<Connection>,
+    cluster: ClusterId,
+    limit: Duration,
+) -> (String, Result<(String, Look), Status>) {
+    let url = connection.url.clone();
+    let status = match status(&connection, limit).await {
+        Ok(status) => status,
+        Err(why) => return (url, Err(why)),
+    };
+    let header = status.header.unwrap_or_default();
+    if header.cluster_id != cluster.0 {
+        return (url, Err(Status::not_found("a member of another cluster answers there")));
+    }
+    // No cluster has the id 0, so this call changes nothing.
+    let finish = FinishRequest { cluster_id: 0 };
+    let (read, ping, migration) = tokio::join!(
+        read(&connection, status.is_learner),
+        query(&connection, "ping", Bytes::from_static(b"null"), limit),
+        connection.call("/kat.migration.Migration/Finish", finish, limit),
+    );
+    let has_queries = ping.is_ok();
+    let look = Look { connection, status, read, tried_seconds: 0, has_queries, migration };
+    (url, Ok((MemberId(header.member_id).to_string(), look)))
+}
+
+async fn status(connection: &Connection, limit: Duration) -> Result<pb::StatusResponse, Status> {
+    connection.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}, limit).await
+}
+
+async fn read(connection: &Connection, is_learner: bool) -> Option<Result<(), Status>> {
+    if is_learner {
+        return None;
+    }
+    let request = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    let read =
+        connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request, APPLY_WITHIN);
+    Some(read.await.map(drop))
+}
+
+impl Look {
+    async fn repeat(&mut self) {
+        self.read = read(&self.connection, self.status.is_learner).await;
+        if let Ok(status) = status(&self.connection, APPLY_WITHIN).await {
+            self.status = status;
+        }
+    }
+
+    /// The program and its version. A learner of kat refuses the call that shows it.
+    fn program(&self) -> Option<(Program, String)> {
+        match &self.migration {
+            Ok(_) => Some((Program::Kat, EARLIER_RELEASE.to_owned())),
+            Err(why) if why.code() == Code::Unimplemented => {
+                Some((Program::Etcd, format!("etcd {}", self.status.version)))
+            }
+            Err(_) => None,
+        }
+    }
+
+    fn describe(&self, Row { node, .. }: &mut Row) {
+        let status = &self.status;
+        let checks = self.read.as_ref().map(|read| Checks {
+            is_current: read.is_ok(),
+            stalled_seconds: read.is_err().then_some(self.tried_seconds),
+            ..Checks::default()
+        });
+        node.fault = None;
+        node.facts = Some(NodeFacts {
+            name: node.name.clone(),
+            member: node.member.clone(),
+            role: node.role,
+            version: node.version.clone().unwrap_or_default(),
+            now: Timestamp::now(),
+            term: status.raft_term,
+            raft_leader: (status.leader != 0).then(|| MemberId(status.leader).to_string()),
+            leaderless_seconds: (status.leader == 0).then_some(self.tried_seconds),
+            log_index: status.raft_index,
+            applied_index: status.raft_applied_index,
+            revision: status.header.map_or(0, |header| header.revision),
+            store_bytes: status.db_size,
+            quota_bytes: status.db_size_quota,
+            alarms: status.errors.iter().filter_map(|text| alarm(text)).collect(),
+            checks,
+            ..NodeFacts::default()
+        });
+    }
+}
+
+/// Reads an alarm from the errors of a status, which have it in protobuf's text format.
+fn alarm(text: &str) -> Option<Alarm> {
+    let field = |name| text.split_once(name)?.1.split_whitespace().next();
+    let member = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
+    Some(Alarm { kind: field("alarm:")?.to_owned(), member: MemberId(member).to_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_are_read_from_the_errors_of_a_status() {
+        let read = |text| alarm(text).map(|it| format!("{} {}", it.kind, it.member));
+        assert_eq!(read("memberID:255 alarm:NOSPACE ").as_deref(), Some("NOSPACE ff"));
+        assert_eq!(read("memberID: 16  alarm: CORRUPT").as_deref(), Some("CORRUPT 10"));
+        assert_eq!(read("alarm:CORRUPT").as_deref(), Some("CORRUPT 0"));
+        assert_eq!(read("etcdserver: no leader"), None);
+    }
+}

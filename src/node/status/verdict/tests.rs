@@ -1,0 +1,190 @@
+//! The verdict for given surveys of drop-in members and of stock etcd.
+
+use jiff::Timestamp;
+
+use super::migration::Phase;
+use super::*;
+use crate::context::facts::{Alarm, Checks, NodeFacts};
+use kat_proto::etcdserverpb::Member;
+use kat_server::member::status::Program;
+use kat_wire::api::ClientCertificate;
+
+const NOW: i64 = 1_800_000_000;
+const DAY: i64 = 24 * 3600;
+
+/// A member of kat whose checks have passed. The names are `a`, `b` and `c`; `a` leads.
+fn member(id: u64) -> Row {
+    let name = format!("{id:x}");
+    let mut row = Row::of(&Member { id, name: name.clone(), ..Member::default() });
+    let reached = ["a", "b", "c"].map(str::to_owned).into_iter().filter(|it| *it != name).collect();
+    row.node.facts = Some(NodeFacts {
+        name: name.clone(),
+        member: name,
+        raft_leader: Some("a".to_owned()),
+        checks: Some(Checks { is_current: true, reached, ..Checks::default() }),
+        ..NodeFacts::default()
+    });
+    row.node.is_this = id == 0xa;
+    (row.extra.program, row.extra.is_way_back_closed) = (Some(Program::Kat), Some(false));
+    row
+}
+
+fn stock(id: u64) -> Row {
+    let mut row = member(id);
+    facts(&mut row).checks = Some(Checks { is_current: true, ..Checks::default() });
+    (row.extra.program, row.extra.is_way_back_closed) = (Some(Program::Etcd), None);
+    row
+}
+
+fn down(id: u64) -> Row {
+    let mut row = Row::of(&Member { id, name: format!("{id:x}"), ..Member::default() });
+    (row.node.state, row.node.fault) = (MemberState::Down, Some(Fault::Refused));
+    row
+}
+
+fn facts(row: &mut Row) -> &mut NodeFacts {
+    row.node.facts.as_mut().unwrap()
+}
+
+fn judge(rows: &[Row], setup: Setup, is_compatible: bool) -> Verdict {
+    let (now, rows) = (Timestamp::from_second(NOW).unwrap(), rows.to_vec());
+    let survey = Survey { cluster: "c1".to_owned(), now, is_compatible, rows };
+    Verdict::of(survey, setup, "c1".to_owned(), "c1".to_owned())
+}
+
+fn lines(verdict: &Verdict) -> Vec<String> {
+    verdict.lines.iter().map(|line| format!("{}: {}", line.heading, line.text)).collect()
+}
+
+#[test]
+fn the_setup_changes_the_advice_and_not_the_verdict() {
+    let changed = |change: &dyn Fn(&mut NodeFacts)| {
+        let mut row = member(0xc);
+        change(facts(&mut row));
+        vec![member(0xa), member(0xb), row]
+    };
+    let alarm = |kind: &str| Alarm { kind: kind.to_owned(), member: "c".to_owned() };
+    let mut alone = member(0xa);
+    facts(&mut alone).checks = Some(Checks { stalled_seconds: Some(9), ..Checks::default() });
+    let mut stuck = member(0xc);
+    stuck.node.reason = Some("the store has applied nothing for 4s".to_owned());
+    for rows in [
+        vec![member(0xa), member(0xb)],
+        vec![member(0xa), member(0xb), down(0xc)],
+        vec![member(0xa), member(0xb), stuck],
+        vec![alone, down(0xb), down(0xc)],
+        changed(&|it| it.checks = Some(Checks::default())),
+        changed(&|it| {
+            (it.applied_index, it.alarms) = (1, vec![alarm("NOSPACE"), alarm("CORRUPT")])
+        }),
+        changed(&|it| (it.store_bytes, it.quota_bytes) = (90, 100)),
+        changed(&|it| (it.sync_p99_millis, it.heartbeat_millis) = (Some(200.0), 100)),
+        changed(&|it| (it.snapshot_room_bytes, it.snapshot_bytes) = (Some(1), 100)),
+        changed(&|it| it.certificate_ends = Timestamp::from_second(NOW - 1).ok()),
+    ] {
+        let [nodes, members] =
+            [Setup::Nodes, Setup::Members].map(|it| judge(&rows, it, false).status);
+        assert_eq!((&nodes.summary, nodes.tolerates), (&members.summary, members.tolerates));
+        assert_eq!(nodes.problems.len(), members.problems.len());
+        assert!(!members.problems.is_empty(), "{}", members.summary);
+        let advice = format!("{:?}", members.problems);
+        for word in [
+            "systemctl",
+            "journalctl",
+            "recover ",
+            "token",
+            " env ",
+            "storeP",
+            "backupP",
+            "themselves",
+        ] {
+            assert!(!advice.contains(word), "{advice}");
+        }
+    }
+}
+
+#[test]
+fn a_migration_shows_the_programs_and_the_way_back() {
+    let before = judge(&[stock(0xa), stock(0xb), stock(0xc)], Setup::EtcdApi, true);
+    assert_eq!(before.status.summary, "OK: 3 of 3 voters up, tolerates 1 more failure");
+    assert_eq!(
+        lines(&before),
+        [
+            "Migration: not started: etcd on a, b, c",
+            "Unchecked: the connections from a, b, c to the other voters"
+        ]
+    );
+    let mut closed = member(0xb);
+    closed.extra.is_way_back_closed = Some(true);
+    let rows = [member(0xa), closed.clone(), stock(0xc), down(0xd)];
+    let during = judge(&rows, Setup::Members, true);
+    assert_eq!(
+        lines(&during)[..2],
+        [
+            "Migration: compatible: kat on a, b; etcd on c; unknown on d",
+            "Way back: can still go back to etcd: a; can no longer go back: b; unknown: d"
+        ]
+    );
+    let json = json!(during);
+    let column = |field| json!((0..4).map(|at| &json["nodes"][at][field]).collect::<Vec<_>>());
+    assert_eq!(column("program"), json!(["kat", "kat", "etcd", null]));
+    assert_eq!(column("canGoBack"), json!([true, false, true, null]));
+    assert_eq!(json["migration"]["phase"], "compatible");
+    assert_eq!(json!(Verdict::try_from(json.clone()).unwrap()), json);
+    assert_eq!(judge(&[closed], Setup::Members, false).migration, Some(Phase::Finished));
+    assert_eq!(judge(&[member(0xa)], Setup::Members, false).migration, None);
+}
+
+#[test]
+fn a_stock_member_that_was_not_checked_does_not_count() {
+    let mut unchecked = stock(0xc);
+    (unchecked.node.facts, unchecked.node.fault) = (None, Some(Fault::Unreachable));
+    unchecked.extra.notes.fact(UNCHECKED, &"http://c:2379: timed out");
+    let status = judge(&[member(0xa), member(0xb), unchecked], Setup::Members, true).status;
+    assert_eq!((status.health, status.voters_up, status.tolerates), (Health::Degraded, 2, 0));
+    assert!(
+        status.summary.ends_with("client port: http://c:2379: timed out"),
+        "{}",
+        status.summary
+    );
+}
+
+#[test]
+fn the_notes_of_the_members_join_the_verdict() {
+    let mut rows = [member(0xb), member(0xa), member(0xc)];
+    for (row, age) in rows.iter_mut().zip(["2h", "1h"]) {
+        row.extra.notes.line("Scrub", format!("{age} ago"));
+        row.extra.notes.problem(Health::Degraded, "/a/ is closed", "delete keys");
+    }
+    let verdict = judge(&rows, Setup::Members, false);
+    assert_eq!(lines(&verdict), ["Scrub: a 1h ago, b 2h ago"]);
+    assert_eq!(verdict.status.problems.len(), 1);
+    assert!(
+        verdict
+            .status
+            .summary
+            .starts_with("DEGRADED: 3 of 3 voters up, tolerates 1 more failure; /a/")
+    );
+}
+
+#[test]
+fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
+    let check = |days_left: i64, days: i64| {
+        let ends = NOW + days_left * DAY;
+        let rows = [0xa, 0xb, 0xc].map(|id| {
+            let (mut row, name) = (member(id), "api".to_owned());
+            let address = (id != 0xc).then(|| [10, 0, 0, 5].into());
+            let certificate = ClientCertificate { name, address, begins: ends - days * DAY, ends };
+            row.extra.notes.certificates.push(certificate);
+            row
+        });
+        let status = judge(&rows, Setup::Members, false).status;
+        (status.health, status.problems.iter().map(|it| &*it.text).collect::<Vec<_>>().join("|"))
+    };
+    let text = |when: &str| format!("the client certificate of api at 10.0.0.5 {when}");
+    assert_eq!(check(31, 365), (Health::Ok, String::new()));
+    assert_eq!(check(20, 365), (Health::Ok, text("expires in 20d")));
+    assert_eq!(check(13, 365), (Health::Degraded, text("expires in 13d")));
+    assert_eq!(check(2, 3), (Health::Ok, text("expires in 2d")));
+    assert_eq!(check(-1, 3), (Health::Degraded, text("expired 1d ago")));
+}

@@ -1,0 +1,36 @@
+//! The observations behind `kat-agent status`, which every kind of member makes.
+//!
+//! ```text
+//!   timeline.rs ─ checks.rs ─▶ own.rs ─┐
+//!                           others.rs ─┴─▶ Survey ──▶ the verdict, in `kat_node`
+//! ```
+//!
+//! A member collects its own facts (`own.rs`), checks that it replicates and reaches the voters
+//! (`checks.rs`), and serves both on its peer port. For a status it asks all others
+//! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` keeps what
+//! only time shows, and `samples.rs` the last hour for the charts. The types that releases have
+//! exported are in [`facts`], the others in `survey.rs`.
+//!
+//! - A survey needs no quorum: it has the state of this member and of those that respond.
+//! - A member that does not respond, or does not replicate, delays it by a second or two.
+//! - An unknown value is `None`, never zero.
+//!
+//! Deliberately not here: the verdict. The command also reaches it for clusters of stock etcd.
+
+mod checks;
+pub mod facts;
+mod histogram;
+mod observer;
+mod others;
+mod own;
+mod samples;
+mod serve;
+mod survey;
+mod timeline;
+
+pub use checks::{APPLY_WITHIN, ELECTION_MAX, Unreached, reason};
+pub use facts::Health;
+pub use observer::Observer;
+pub use samples::Sample;
+pub(super) use serve::{for_members, register, run, try_reads};
+pub use survey::{EXPIRES_SOON_SECONDS, Extra, Line, Notes, Program, Row, Survey};

@@ -1,0 +1,100 @@
+//! [`Observer`]: the state that a member keeps for the status, and the way to add to it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::facts::NodeFacts;
+use super::samples::{Sample, Samples};
+use super::survey::Notes;
+use super::timeline::Timeline;
+use kat_core::replica::Replica;
+use kat_wire::api::{Api, Listener, Tls, Transport};
+
+type Source = dyn Fn(&mut Notes) + Send + Sync;
+type Completion = dyn Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync;
+
+/// Observes one member for the status.
+pub struct Observer {
+    pub(super) replica: Replica,
+    pub(super) peers: Transport,
+    pub(super) api: Api,
+    pub(super) data_dir: PathBuf,
+    pub(super) heartbeat: Duration,
+    pub(super) timeline: Timeline,
+    pub(super) samples: Samples,
+    additions: Mutex<Additions>,
+}
+
+/// The additions of the features and of the front end.
+#[derive(Clone, Default)]
+pub(super) struct Additions {
+    pub(super) sources: Vec<Arc<Source>>,
+    pub(super) completion: Option<Arc<Completion>>,
+    /// The TLS settings of the listeners.
+    pub(super) tls: Vec<Tls>,
+}
+
+impl Observer {
+    pub(in crate::member) fn new(
+        replica: Replica,
+        peers: Transport,
+        api: Api,
+        data_dir: &Path,
+        heartbeat: Duration,
+    ) -> Arc<Observer> {
+        Arc::new(Observer {
+            replica,
+            peers,
+            api,
+            data_dir: data_dir.to_owned(),
+            heartbeat,
+            timeline: Timeline::default(),
+            samples: Samples::default(),
+            additions: Mutex::default(),
+        })
+    }
+
+    /// Lets a feature add to each status. The source may be called on the thread that carries
+    /// raft's messages, so it must not wait for a disk.
+    pub fn add(&self, source: impl Fn(&mut Notes) + Send + Sync + 'static) {
+        self.additions.lock().sources.push(Arc::new(source));
+    }
+
+    /// Lets a node add the facts that only nodes have, such as backups.
+    pub fn complete_with(
+        &self,
+        completion: impl Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync + 'static,
+    ) {
+        self.additions.lock().completion = Some(Arc::new(completion));
+    }
+
+    /// Tells whether a node runs the member.
+    pub fn is_node(&self) -> bool {
+        self.additions.lock().completion.is_some()
+    }
+
+    /// Returns the samples after a time, in seconds since 1970.
+    pub fn samples_after(&self, time: i64) -> Vec<Sample> {
+        self.samples.after(time)
+    }
+
+    /// Includes the certificates of these listeners in the status.
+    pub(in crate::member) fn watch_certificates(&self, listeners: &[Listener]) {
+        let tls = listeners.iter().filter_map(|listener| listener.config().tls.clone());
+        self.additions.lock().tls.extend(tls);
+    }
+
+    pub(super) fn additions(&self) -> Additions {
+        self.additions.lock().clone()
+    }
+
+    /// Drops the additions, which may hold this observer.
+    pub(super) fn clear(&self) {
+        let additions = std::mem::take(&mut *self.additions.lock());
+        drop(additions);
+    }
+}

@@ -1,0 +1,134 @@
+//! Asks the other members about themselves, all at the same time.
+//!
+//! A member answers on its peer port, and runs its checks first. An earlier release may run none,
+//! or lack the route: its applied index shows whether it replicates. Stock etcd shows nothing on
+//! its peer port, so it is marked as unchecked, and the command asks its client port.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use jiff::Timestamp;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::checks::{APPLY_WITHIN, Unreached, reach};
+use super::facts::{Fault, MemberState};
+use super::observer::Observer;
+use super::own::{self, OwnReport};
+use super::survey::{Program, Row, Survey};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LogIndex, MemberId};
+
+/// The route on which a member reports its facts to the others.
+pub(super) const OWN_PAGE: &str = "/kat/node";
+/// The query that makes it run its checks. Older nodes do not wait that long, and do not send it.
+pub(super) const WITH_CHECKS: &str = "check";
+
+/// The time that a member has for its checks and its response.
+const ANSWER_WITHIN: Duration = Duration::from_millis(2500);
+/// The pause before a member is asked for its applied index again.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+impl Observer {
+    /// Runs the checks of this member, and asks all others for theirs.
+    pub async fn survey(self: &Arc<Observer>) -> Survey {
+        let (identity, reader) = (self.replica.identity(), self.replica.reader());
+        let (listed, others): (Vec<_>, Vec<_>) =
+            reader.members().into_iter().partition(|member| member.id == identity.member.0);
+        let asked = join_all(others.iter().map(|member| look(self, member)));
+        let (report, mut rows) = tokio::join!(own::checked_report(self), asked);
+        let mut own = Row::of(&listed.into_iter().next().unwrap_or_default());
+        let (node, facts) = (&mut own.node, &report.facts);
+        (node.name, node.member) = (facts.name.clone(), facts.member.clone());
+        (node.role, node.is_this, node.clock_ahead_millis) = (facts.role, true, Some(0));
+        accept(&mut own, report);
+        rows.push(own);
+        let (cluster, is_compatible) = (identity.cluster.to_string(), reader.is_compatible());
+        Survey { cluster, now: Timestamp::now(), is_compatible, rows }
+    }
+}
+
+fn accept(Row { node, extra }: &mut Row, report: OwnReport) {
+    let OwnReport { facts, stall, is_way_back_closed, notes } = report;
+    node.version = Some(facts.version.clone());
+    (node.facts, node.reason) = (Some(facts), stall);
+    extra.program = Some(Program::Kat);
+    (extra.is_way_back_closed, extra.notes) = (is_way_back_closed, notes);
+}
+
+async fn look(observer: &Observer, member: &Member) -> Row {
+    let mut row = Row::of(member);
+    let Err(Unreached { fault, reason }) = fill(observer, member, &mut row).await else {
+        return row;
+    };
+    let mut row = Row::of(member);
+    let (node, since) = (&mut row.node, observer.peers.lost_since(MemberId(member.id)));
+    (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
+    node.down_seconds = since.map(|since| since.elapsed().as_secs());
+    node.facts = observer.timeline.last_facts(&node.member);
+    node.version = node.facts.as_ref().map(|facts| facts.version.clone());
+    row
+}
+
+/// Adds the response of a member to its row.
+async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(), Unreached> {
+    let commit = observer.replica.status().commit;
+    let (url, found) = reach(observer, member).await?;
+    let answer = timeout(ANSWER_WITHIN, async {
+        if found.member.is_none() {
+            return describe_stock(observer, &url, row).await;
+        }
+        (row.node.version, row.extra.program) = (found.release, Some(Program::Kat));
+        describe(observer, &url, row).await?;
+        let has_checks = row.node.facts.as_ref().is_some_and(|facts| facts.checks.is_some());
+        if !has_checks && found.applied < commit && !catches_up(observer, member, commit).await {
+            row.node.fault = Some(Fault::Behind);
+        }
+        if row.node.facts.is_none() && observer.replica.reader().is_compatible() {
+            let is_open = observer.peers.is_way_back_open(MemberId(member.id)).await;
+            row.extra.is_way_back_closed = is_open.map(|is_open| !is_open);
+        }
+        Ok(())
+    });
+    Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
+}
+
+async fn describe_stock(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
+    let versions = observer.peers.version(&[url.to_owned()]).await;
+    let versions = versions.map_err(|why| io::Error::other(why.message().to_owned()))?;
+    observer.timeline.forget(&row.node.member);
+    row.node.version = Some(format!("etcd {}", versions.server));
+    (row.node.fault, row.extra.program) = (Some(Fault::Unreachable), Some(Program::Etcd));
+    Ok(())
+}
+
+async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
+    let (sent, begin) = (Timestamp::now(), Instant::now());
+    let path = format!("{OWN_PAGE}?{WITH_CHECKS}");
+    let Some(body) = observer.peers.read_route(url, &path, ANSWER_WITHIN).await? else {
+        return Ok(());
+    };
+    // The other clock was read at some time between the request and the response.
+    let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
+    let report: OwnReport = serde_json::from_slice(&body)
+        .map_err(|why| io::Error::other(format!("unexpected response: {why}")))?;
+    if report.facts.member != row.node.member {
+        return Err(io::Error::other(format!("{} answers there", report.facts.name)));
+    }
+    let ahead = report.facts.now.as_millisecond() - sent.as_millisecond() - half;
+    observer.timeline.keep(&report.facts);
+    row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
+    accept(row, report);
+    Ok(())
+}
+
+/// Whether a member applies the log up to an index in time.
+async fn catches_up(observer: &Observer, member: &Member, commit: LogIndex) -> bool {
+    let poll = async {
+        while !reach(observer, member).await.is_ok_and(|(_, found)| found.applied >= commit) {
+            sleep(POLL_EVERY).await;
+        }
+    };
+    timeout(APPLY_WITHIN, poll).await.is_ok()
+}

@@ -1,0 +1,139 @@
+//! The facts of a member about itself. They need no quorum.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use rustix::fs::statvfs;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::checks;
+use super::facts::{Alarm, DiskSpace, NodeFacts, Role};
+use super::observer::{Additions, Observer};
+use super::survey::{EXPIRES_SOON_SECONDS, Notes};
+use crate::member::monitor::alarm_name;
+use kat_proto::etcdserverpb::AlarmMember;
+use kat_wire::api::{Tls, Transport};
+
+/// How long the member waits for its own raft state, and for its disk.
+const OWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// A disk with less free space is nearly full. A node decides that by its reserve file.
+const FREE_BYTES_MIN: u64 = 32 << 20;
+/// The most client certificates in a report; those that expire first.
+const CERTIFICATES_MAX: usize = 20;
+
+/// The report of a member to the others. An earlier release reads it as [`NodeFacts`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct OwnReport {
+    #[serde(flatten)]
+    pub(super) facts: NodeFacts,
+    /// The part of the member that stands still, in words.
+    pub(super) stall: Option<String>,
+    pub(super) is_way_back_closed: Option<bool>,
+    #[serde(default)]
+    pub(super) notes: Notes,
+}
+
+/// The facts that are read from files.
+#[derive(Default)]
+struct OnDisk {
+    free_bytes: Option<u64>,
+    /// The begin and the end of the listeners' certificate that expires first.
+    certificate: Option<(i64, i64)>,
+    is_way_back_closed: Option<bool>,
+}
+
+/// Runs the checks of the member, and collects the facts after them.
+pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
+    let checks = Some(checks::run(observer).await);
+    let mut report = report(observer).await;
+    report.facts.checks = checks;
+    report
+}
+
+/// Collects the facts of the member, with those of its features and of its front end.
+pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
+    let Additions { sources, completion, tls } = observer.additions();
+    let (mut facts, on_disk) = tokio::join!(in_memory(observer), read_disk(observer, tls));
+    let OnDisk { free_bytes, certificate, is_way_back_closed } = on_disk;
+    facts.disk = free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < FREE_BYTES_MIN });
+    facts.snapshot_room_bytes = free_bytes.map(Transport::largest_snapshot);
+    if let Some((begins, ends)) = certificate {
+        facts.certificate_ends = Timestamp::from_second(ends).ok();
+        facts.certificate_days = u32::try_from((ends - begins) / (24 * 3600)).unwrap_or(0);
+    }
+    if let Some(complete) = completion {
+        facts = complete(facts).await;
+    }
+    let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
+    notes.certificates = observer.api.client_certificates();
+    sources.iter().for_each(|source| source(&mut notes));
+    notes.certificates.retain(|it| it.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);
+    notes.certificates.sort_by_key(|it| it.ends);
+    notes.certificates.truncate(CERTIFICATES_MAX);
+    let stall = observer.replica.stall().map(|stall| stall.to_string());
+    OwnReport { facts, stall, is_way_back_closed, notes }
+}
+
+impl Observer {
+    /// Returns the facts of this member, without its checks.
+    pub async fn facts(self: &Arc<Observer>) -> NodeFacts {
+        report(self).await.facts
+    }
+}
+
+async fn in_memory(observer: &Observer) -> NodeFacts {
+    let Observer { replica, timeline, heartbeat, .. } = observer;
+    let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
+    let matched = async { if raft.is_leader { replica.matched().await } else { None } };
+    let matched = timeout(OWN_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
+    let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();
+    let sizes = reader.sizes();
+    let alarm =
+        |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
+    NodeFacts {
+        name: listed.name,
+        member: me.to_string(),
+        role: if reader.is_learner(me) { Role::Learner } else { Role::Voter },
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        now: Timestamp::now(),
+        up_seconds: timeline.up_seconds(),
+        term: raft.term.0,
+        raft_leader: raft.leader.map(|id| id.to_string()),
+        leaderless_seconds: timeline.leaderless_seconds(),
+        log_index: raft.commit.0,
+        applied_index: reader.applied().0,
+        matched: matched.into_iter().map(|(id, index)| (id.to_string(), index.0)).collect(),
+        revision: reader.revision(),
+        sync_p99_millis: timeline.sync_p99_millis(&replica.counters().log_sync_times()),
+        heartbeat_millis: u32::try_from(heartbeat.as_millis()).unwrap_or(u32::MAX),
+        store_bytes: sizes.total,
+        quota_bytes: sizes.quota,
+        alarms: reader.alarms().iter().map(alarm).collect(),
+        snapshot_bytes: sizes.in_use.unsigned_abs(),
+        peer_urls: listed.peer_ur_ls,
+        ..NodeFacts::default()
+    }
+}
+
+/// Reads on another thread: the disk may hang, and this one may carry raft's messages.
+async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> OnDisk {
+    if observer.replica.stall().is_some() {
+        return OnDisk::default();
+    }
+    let (replica, data_dir) = (observer.replica.clone(), observer.data_dir.clone());
+    let read = spawn_blocking(move || {
+        // Some FUSE mounts report no blocks at all, which does not mean full.
+        let disk = statvfs(&data_dir).ok().filter(|disk| disk.f_blocks > 0);
+        let certificate = tls.iter().filter_map(Tls::certificate).min_by_key(|it| it.not_after);
+        OnDisk {
+            free_bytes: disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+            certificate: certificate.map(|it| (it.not_before, it.not_after)),
+            is_way_back_closed: Some(replica.is_way_back_closed()),
+        }
+    });
+    timeout(OWN_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_default()
+}

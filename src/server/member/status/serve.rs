@@ -1,0 +1,90 @@
+//! The routes, the queries and the tasks of the status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::routing::get;
+use axum::{Json, Router};
+use jiff::Timestamp;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::checks::{self, ELECTION_MAX};
+use super::observer::Observer;
+use super::others::{OWN_PAGE, WITH_CHECKS};
+use super::own::{self, OwnReport};
+use super::samples;
+
+/// The pause between two reads.
+const READ_EVERY: Duration = Duration::from_secs(2);
+
+/// The route of the peer port.
+pub(in crate::member) fn for_members(observer: &Arc<Observer>) -> Router {
+    Router::new().route(OWN_PAGE, get(own_report)).with_state(Arc::clone(observer))
+}
+
+async fn own_report(State(observer): State<Arc<Observer>>, uri: Uri) -> Json<OwnReport> {
+    Json(match uri.query() {
+        Some(WITH_CHECKS) => own::checked_report(&observer).await,
+        _ => own::report(&observer).await,
+    })
+}
+
+/// Registers the queries `status` and `samples`. A node replaces `status` with its verdict.
+pub(in crate::member) fn register(observer: &Arc<Observer>) {
+    let (queries, own) = (observer.peers.queries(), Arc::clone(observer));
+    queries.register("status", move |()| {
+        let observer = Arc::clone(&own);
+        async move { Ok(json!({ "survey": observer.survey().await })) }
+    });
+    let own = Arc::clone(observer);
+    // The argument is an age, because the clocks of the members may differ.
+    queries.register("samples", move |seconds: u32| {
+        let after = Timestamp::now().as_second() - i64::from(seconds);
+        std::future::ready(Ok(own.samples_after(after)))
+    });
+}
+
+/// Drops the handlers and the additions of a member: they hold the store open.
+struct Registered(Arc<Observer>);
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        self.0.peers.queries().clear();
+        self.0.clear();
+    }
+}
+
+/// Observes the member. Its queries and additions end when this future is dropped.
+pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
+    let registered = Registered(Arc::clone(observer));
+    async move {
+        let Observer { replica, api, timeline, samples, .. } = &*registered.0;
+        tokio::join!(timeline.run(replica), samples::run(replica, api, samples));
+        drop(registered);
+    }
+}
+
+/// Tries reads, so that a status can tell a member that is stuck from one that is late. It logs
+/// when a member with a raft leader stops and resumes replicating.
+pub(in crate::member) async fn try_reads(observer: Arc<Observer>) {
+    let (mut is_logged, mut had_leader) = (false, false);
+    loop {
+        sleep(READ_EVERY).await;
+        let is_current = checks::read(&observer).await;
+        let raft = observer.replica.status();
+        let has_lasted = observer.timeline.stalled_seconds().is_some_and(|it| it >= ELECTION_MAX);
+        if has_lasted && had_leader && raft.leader.is_some() && !is_logged {
+            let (event, applied, hint) = ("not_replicating", raft.applied.0, "kat-agent status");
+            let text = "this member has a raft leader, but has not caught up with its log";
+            tracing::warn!(event, applied, hint, "{text}");
+            is_logged = true;
+        }
+        if is_current && std::mem::take(&mut is_logged) {
+            tracing::info!(event = "replicating", "this member has caught up");
+        }
+        had_leader = raft.leader.is_some();
+    }
+}

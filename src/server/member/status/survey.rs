@@ -1,0 +1,144 @@
+//! [`Survey`]: all members as one of them sees them, and the [`Notes`] of their features.
+//!
+//! Members of different releases exchange these types: a missing field has its default.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::facts::{Health, MemberState, NodeStatus, Problem, Role};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_wire::api::ClientCertificate;
+
+/// A client certificate that expires within this time is in the status.
+pub const EXPIRES_SOON_SECONDS: i64 = 30 * 24 * 3600;
+
+/// All members, as one of them sees them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Survey {
+    /// The id of the cluster, in hexadecimal.
+    pub cluster: String,
+    /// The time of the survey.
+    pub now: Timestamp,
+    /// Whether stock etcd can be a member.
+    pub is_compatible: bool,
+    /// The members.
+    pub rows: Vec<Row>,
+}
+
+/// One member of a survey.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Row {
+    /// Its state and its facts.
+    pub node: NodeStatus,
+    /// The rest.
+    pub extra: Extra,
+}
+
+/// The part of a member's row that [`NodeStatus`] cannot get, because releases have exported it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Extra {
+    /// The program that it runs, if known.
+    pub program: Option<Program>,
+    /// Whether `migrate finish` has closed its way back to etcd, if known.
+    pub is_way_back_closed: Option<bool>,
+    /// Where clients connect to it.
+    pub client_urls: Vec<String>,
+    /// The notes of its features, if it has answered.
+    pub notes: Notes,
+}
+
+/// The program of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Program {
+    /// Any release of kat.
+    Kat,
+    /// Stock etcd.
+    Etcd,
+}
+
+/// The additions of a member's features to the status.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Notes {
+    #[serde(skip)]
+    name: String,
+    /// Facts for the JSON, by feature.
+    pub details: BTreeMap<String, Value>,
+    /// Lines for the text and the page.
+    pub lines: Vec<Line>,
+    /// Problems, which count for the verdict.
+    pub problems: Vec<Problem>,
+    /// The client certificates that expire soon.
+    pub certificates: Vec<ClientCertificate>,
+}
+
+/// A line of the status, below the table of members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Line {
+    /// Its subject, in a word.
+    pub heading: String,
+    /// The rest.
+    pub text: String,
+}
+
+impl Row {
+    /// The row of a listed member, before it has answered anything.
+    pub fn of(member: &Member) -> Row {
+        let node = NodeStatus {
+            name: member.name.clone(),
+            member: MemberId(member.id).to_string(),
+            role: if member.is_learner { Role::Learner } else { Role::Voter },
+            is_this: false,
+            state: MemberState::Up,
+            fault: None,
+            down_seconds: None,
+            reason: None,
+            peer_urls: member.peer_ur_ls.clone(),
+            version: None,
+            log_index: None,
+            lag: None,
+            clock_ahead_millis: None,
+            facts: None,
+        };
+        Row { node, extra: Extra { client_urls: member.client_ur_ls.clone(), ..Extra::default() } }
+    }
+
+    /// Returns the name of the member, or its id if it has never started.
+    pub fn name(&self) -> &str {
+        if self.node.name.is_empty() { &self.node.member } else { &self.node.name }
+    }
+}
+
+impl Notes {
+    /// Empty notes of the member with this name.
+    pub fn of(name: &str) -> Notes {
+        Notes { name: name.to_owned(), ..Notes::default() }
+    }
+
+    /// Returns the name of the member.
+    pub fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    /// Adds a fact to the member's `details` in the JSON.
+    pub fn fact(&mut self, name: &str, value: &impl Serialize) {
+        self.details.insert(name.to_owned(), serde_json::to_value(value).unwrap_or_default());
+    }
+
+    /// Adds the member's part of a line. The status puts its name before the text.
+    pub fn line(&mut self, heading: &str, text: impl Into<String>) {
+        self.lines.push(Line { heading: heading.to_owned(), text: text.into() });
+    }
+
+    /// Adds a problem. The status shows equal problems of several members once.
+    pub fn problem(&mut self, health: Health, text: impl Into<String>, fix: impl Into<String>) {
+        self.problems.push(Problem::new(health, text, fix));
+    }
+}

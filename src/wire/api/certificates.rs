@@ -1,0 +1,113 @@
+//! [`ClientCertificates`]: the certificates that clients use, for the warning before one expires.
+//!
+//! A connection outlives its certificate, so its client notices nothing until it connects again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// The most certificates in the table; then the one that expires last is dropped.
+const CERTIFICATES_MAX: usize = 1024;
+/// How long a certificate counts after its last connection.
+const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// The certificate of a client. Times are seconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// Its common name.
+    pub name: String,
+    /// The address of the client that has presented it.
+    pub address: Option<IpAddr>,
+    /// When it became valid.
+    pub begins: i64,
+    /// When it expires.
+    pub ends: i64,
+}
+
+/// The certificate that each client has presented last.
+#[derive(Default)]
+pub(crate) struct ClientCertificates(Mutex<BTreeMap<(String, Option<IpAddr>), Seen>>);
+
+struct Seen {
+    certificate: ClientCertificate,
+    connections: Weak<()>,
+    /// When it last had a connection, as far as known.
+    last: Instant,
+}
+
+impl ClientCertificates {
+    /// Records a handshake. The connection counts as open while the result exists.
+    pub(crate) fn see(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
+        let mut table = self.0.lock();
+        let key = (certificate.name.clone(), certificate.address);
+        let open = table.get(&key).and_then(|it| it.connections.upgrade()).unwrap_or_default();
+        table.insert(key, Seen { certificate, connections: Arc::downgrade(&open), last: now });
+        if table.len() > CERTIFICATES_MAX {
+            let rank = |seen: &Seen| (seen.connections.strong_count() == 0, seen.certificate.ends);
+            let dropped = table.iter().max_by_key(|(_, seen)| rank(seen)).map(|it| it.0.clone());
+            dropped.and_then(|key| table.remove(&key));
+        }
+        open
+    }
+
+    /// Returns the certificates that are in use. One without a connection counts as renewed if a
+    /// later one of the same name was presented after it: the client may have a new address.
+    pub(crate) fn in_use(&self, now: Instant) -> Vec<ClientCertificate> {
+        let mut table = self.0.lock();
+        let mut latest = BTreeMap::new();
+        for seen in table.values_mut() {
+            if seen.connections.strong_count() > 0 {
+                seen.last = now;
+            }
+            let known = latest.entry(seen.certificate.name.clone()).or_insert((i64::MIN, now));
+            *known = (*known).max((seen.certificate.ends, seen.last));
+        }
+        table.retain(|(name, _), seen| {
+            let (ends, last) = latest[name];
+            let is_renewed = ends > seen.certificate.ends && last > seen.last;
+            !is_renewed && now.saturating_duration_since(seen.last) < KEPT_FOR
+        });
+        table.values().map(|seen| seen.certificate.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn certificate(name: &str, host: u8, ends: i64) -> ClientCertificate {
+        let address = Some([10, 0, 0, host].into());
+        ClientCertificate { name: name.to_owned(), address, begins: 0, ends }
+    }
+
+    #[test]
+    fn a_certificate_counts_until_it_is_renewed_or_unused() {
+        let (table, begin) = (ClientCertificates::default(), Instant::now());
+        let at = |hours: u64| begin + Duration::from_secs(hours * 3600);
+        let ends = |hours| table.in_use(at(hours)).iter().map(|it| it.ends).collect::<Vec<_>>();
+        let old = table.see(certificate("api", 1, 10), at(0));
+        drop(table.see(certificate("job", 1, 30), at(0)));
+        let _new = table.see(certificate("api", 2, 20), at(1));
+        assert_eq!(ends(2), [10, 20, 30]);
+        assert_eq!(ends(100), [10, 20], "a connection is open");
+        drop(old);
+        assert_eq!(ends(101), [20]);
+        drop(table.see(certificate("api", 2, 40), at(102)));
+        assert_eq!(ends(102), [40]);
+    }
+
+    #[test]
+    fn a_full_table_keeps_the_certificates_that_expire_first() {
+        let (table, now) = (ClientCertificates::default(), Instant::now());
+        for ends in (0..1100).rev() {
+            drop(table.see(certificate(&format!("client-{ends}"), 1, ends), now));
+        }
+        let kept = table.in_use(now);
+        assert_eq!(kept.len(), CERTIFICATES_MAX);
+        assert!(kept.iter().all(|it| it.ends < 1024));
+    }
+}

@@ -1,0 +1,24 @@
+//! The service `Query`, through which an administrator asks the queries of a member.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::member::Member;
+use kat_proto::kat::query::query_server::Query;
+use kat_proto::kat::query::{QueryRequest, QueryResponse};
+
+/// The service `Query`.
+pub(crate) struct QueryService(pub(crate) Arc<Member>);
+
+#[tonic::async_trait]
+impl Query for QueryService {
+    async fn ask(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
+        let QueryService(member) = self;
+        member.may_administer(&Credentials::of(&request)).await?;
+        let QueryRequest { name, arguments } = request.into_inner();
+        let answer = member.peers.queries().answer(&name, &arguments).await?;
+        Ok(Response::new(QueryResponse { answer }))
+    }
+}

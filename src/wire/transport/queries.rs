@@ -1,0 +1,123 @@
+//! [`Queries`]: named questions to a member, with arguments and answers in JSON.
+//!
+//! A feature registers a handler once. Administrators reach it through the service `Query`, other
+//! members on the peer port, and local commands on a node's admin socket. Stock etcd and earlier
+//! releases have none of these, which is reported as `Unimplemented`, like an unknown name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::RwLock;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use kat_core::refusals;
+
+/// The size limit of the arguments.
+pub(super) const ARGUMENTS_BYTES_MAX: usize = 64 << 10;
+/// Queries that run at a time. Further ones are refused: they may wait for one another.
+const RUNNING_MAX: usize = 256;
+
+type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
+
+/// The handlers of a member, by name.
+pub struct Queries {
+    handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<Handler>)>>,
+    running: Semaphore,
+}
+
+impl Queries {
+    pub(super) fn new() -> Queries {
+        Queries { handlers: RwLock::default(), running: Semaphore::new(RUNNING_MAX) }
+    }
+
+    /// Sets the handler of a name. It runs on the runtime of this call, not on the thread that
+    /// carries raft's messages, and is aborted when its caller has gone.
+    pub fn register<Q, A, F>(
+        &self,
+        name: &'static str,
+        handler: impl Fn(Q) -> F + Send + Sync + 'static,
+    ) where
+        Q: DeserializeOwned,
+        A: Serialize,
+        F: Future<Output = Result<A, Status>> + Send + 'static,
+    {
+        let handler = move |arguments: &[u8]| {
+            let work = serde_json::from_slice(arguments).map(&handler);
+            let work = work.map_err(|why| Status::invalid_argument(format!("{name}: {why}")));
+            async move {
+                let work = work?;
+                let answer = work.await?;
+                encode(&answer)
+            }
+            .boxed()
+        };
+        self.handlers.write().insert(name, (Handle::current(), Arc::new(handler)));
+    }
+
+    /// Drops all handlers. They hold parts of the member, which could not close otherwise.
+    pub fn clear(&self) {
+        let handlers = std::mem::take(&mut *self.handlers.write());
+        drop(handlers);
+    }
+
+    /// Answers a query. The caller has checked who asks.
+    ///
+    /// # Errors
+    /// `Unimplemented` for an unknown name, `InvalidArgument`, or the error of the handler.
+    pub async fn answer(&self, name: &str, arguments: &[u8]) -> Result<Bytes, Status> {
+        if arguments.len() > ARGUMENTS_BYTES_MAX {
+            return Err(Status::invalid_argument("the arguments of the query are too large"));
+        }
+        let (runtime, handler) = self.find(name)?;
+        let Ok(_turn) = self.running.try_acquire() else {
+            return Err(Status::resource_exhausted("too many queries are running"));
+        };
+        let arguments = arguments.to_vec();
+        let work = AbortOnDropHandle::new(runtime.spawn(async move { handler(&arguments).await }));
+        Ok(work.await.map_err(|_cancelled| Status::from(refusals::STOPPED))??.into())
+    }
+
+    fn find(&self, name: &str) -> Result<(Handle, Arc<Handler>), Status> {
+        let handlers = self.handlers.read();
+        match handlers.get(name) {
+            Some(found) => Ok(found.clone()),
+            None if handlers.is_empty() => Err(Status::unavailable("it is starting or stopping")),
+            None => Err(Status::unimplemented("this release of kat does not know the query")),
+        }
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
+    serde_json::to_vec(value).map_err(|why| Status::internal(why.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_query_is_answered_until_its_handler_is_dropped() {
+        let (queries, held) = (Queries::new(), Arc::new(1));
+        let step = Arc::clone(&held);
+        queries.register("next", move |number: u32| std::future::ready(Ok(number + *step)));
+        assert_eq!(queries.answer("next", b"7").await.unwrap(), "8");
+        let code = async |name: &str, arguments: &[u8]| {
+            queries.answer(name, arguments).await.unwrap_err().code()
+        };
+        assert_eq!(code("next", b"seven").await, Code::InvalidArgument);
+        assert_eq!(code("other", b"7").await, Code::Unimplemented);
+        queries.clear();
+        assert_eq!(code("next", b"7").await, Code::Unavailable);
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+}

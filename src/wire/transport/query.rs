@@ -1,0 +1,171 @@
+//! Asks a query of one member or of all, and answers those of other members.
+
+use std::fmt;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+
+use super::identity;
+use super::queries::{ARGUMENTS_BYTES_MAX, encode};
+use super::raft_routes::read;
+use super::refused::Refused;
+use super::transport::Transport;
+use crate::net::respond::{JSON, respond};
+use kat_core::refusals;
+use kat_proto::ids::MemberId;
+
+/// The route on which a member answers the queries of other members.
+pub(super) const QUERY: &str = "/kat/query/{name}";
+
+/// The answer of one member to a query for all.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answered<A> {
+    /// The id of the member, in hexadecimal.
+    pub member: String,
+    /// Its name; empty if it has never started.
+    pub name: String,
+    /// Its answer.
+    pub answer: Result<A, Unanswered>,
+}
+
+/// The reason for which a member has given no answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unanswered {
+    /// It runs stock etcd, or a release of kat without this query.
+    Unsupported,
+    /// It is down, or the query has failed there.
+    Failed(String),
+}
+
+impl fmt::Display for Unanswered {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unanswered::Unsupported => f.write_str("it runs etcd or an earlier release of kat"),
+            Unanswered::Failed(why) => f.write_str(why),
+        }
+    }
+}
+
+impl Transport {
+    /// Asks one member, which may be this one.
+    ///
+    /// # Errors
+    /// `Unimplemented` if the member does not know the query, `Unavailable` if it does not answer
+    /// within `limit`, or the error of its handler.
+    #[doc(hidden)]
+    pub async fn query<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        to: MemberId,
+        name: &str,
+        arguments: &Q,
+        limit: Duration,
+    ) -> Result<A, Status> {
+        let arguments = encode(arguments)?;
+        let answer = timeout(limit, self.exchange(to, name, arguments, limit)).await;
+        let answer = answer.map_err(|_elapsed| Status::unavailable("timed out"))??;
+        serde_json::from_slice(&answer)
+            .map_err(|why| Status::internal(format!("unexpected answer: {why}")))
+    }
+
+    /// Asks all members at the same time, this one included. The answers are sorted by name.
+    #[doc(hidden)]
+    pub async fn query_all<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: &Q,
+        limit: Duration,
+    ) -> Vec<Answered<A>> {
+        let local = self.attached().ok();
+        let mut members = local.map(|it| it.replica.reader().members()).unwrap_or_default();
+        members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        let asked = members.iter().map(|it| self.query(MemberId(it.id), name, arguments, limit));
+        let answers = join_all(asked.collect::<Vec<_>>()).await;
+        let answered = members.into_iter().zip(answers).map(|(member, answer)| Answered {
+            member: MemberId(member.id).to_string(),
+            name: member.name,
+            answer: answer.map_err(|why| match why.code() {
+                Code::Unimplemented => Unanswered::Unsupported,
+                _ => Unanswered::Failed(why.message().to_owned()),
+            }),
+        });
+        answered.collect()
+    }
+
+    async fn exchange(
+        &self,
+        to: MemberId,
+        name: &str,
+        arguments: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Bytes, Status> {
+        let local = self.attached().map_err(|Refused(_, why)| Status::unavailable(why))?;
+        if to == local.id() {
+            return self.queries().answer(name, &arguments).await;
+        }
+        if name.is_empty()
+            || !name.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
+        {
+            return Err(Status::invalid_argument("this is not the name of a query"));
+        }
+        let urls = self.urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
+        let path = QUERY.replace("{name}", name);
+        // Pooled connections must belong to the runtime of the transport, not to the caller's.
+        let asking = self.runtime().spawn(async move {
+            let mut failure = "it has no peer URL".to_owned();
+            for url in urls {
+                let body = Body::from(arguments.clone());
+                match local.client.ask_long(&url, &path, local.post(JSON), body, limit).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(why) => failure = format!("{url} does not answer: {why}"),
+                }
+            }
+            Err(Status::unavailable(failure))
+        });
+        let answer = AbortOnDropHandle::new(asking).await;
+        let answer = answer.map_err(|_cancelled| Status::from(refusals::STOPPED))??;
+        match answer.status {
+            StatusCode::OK if is_from(&answer.headers, to) => Ok(answer.body),
+            StatusCode::OK => Err(Status::unavailable("another member has its address")),
+            StatusCode::NOT_FOUND => {
+                Err(Status::unimplemented(Unanswered::Unsupported.to_string()))
+            }
+            StatusCode::UNPROCESSABLE_ENTITY => {
+                let error = serde_json::from_slice::<(i32, String)>(&answer.body);
+                let (code, text) = error.unwrap_or_else(|_| (Code::Unknown.into(), answer.text()));
+                Err(Status::new(code.into(), text))
+            }
+            _ => Err(Status::unavailable(answer.text())),
+        }
+    }
+}
+
+fn is_from(headers: &http::HeaderMap, member: MemberId) -> bool {
+    identity::text(headers, &identity::FROM).and_then(identity::member_id) == Some(member)
+}
+
+/// Serves [`QUERY`]. The error of a handler keeps its code.
+pub(super) async fn serve(
+    State(transport): State<Transport>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Refused> {
+    transport.attached()?;
+    let arguments = read(request.into_body(), ARGUMENTS_BYTES_MAX).await?;
+    Ok(match transport.queries().answer(&name, &arguments).await {
+        Ok(answer) => respond(StatusCode::OK, JSON, answer),
+        Err(why) => {
+            let error = serde_json::json!([i32::from(why.code()), why.message()]);
+            respond(StatusCode::UNPROCESSABLE_ENTITY, JSON, error.to_string())
+        }
+    })
+}
