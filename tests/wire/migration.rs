@@ -34,6 +34,7 @@ mod refusals;
 mod releases;
 mod rolling;
 mod state;
+mod status;
 mod traffic;
 mod votes;
 mod wal;

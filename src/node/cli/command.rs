@@ -8,6 +8,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use super::cert::{self, CertArgs};
 use super::completion::{self, CompletionArgs};
 use super::config::{self, ConfigArgs};
+use super::dashboard::{self, DashboardArgs};
 use super::env::{self, EnvArgs};
 use super::etcd;
 use super::global::{Format, Global, print_error};
@@ -67,7 +68,9 @@ enum Command {
     /// Save, list or restore snapshots
     Snapshot(SnapshotArgs),
     /// Show the state of the cluster, or why this node does not run
-    Status(StatusArgs),
+    Status(Box<StatusArgs>),
+    /// Serve the status page of any cluster on this machine
+    Dashboard(Box<DashboardArgs>),
     /// Give this node the new address of another one, after all addresses have changed
     Reconnect(ReconnectArgs),
     /// Force a single-member cluster after a permanent loss of quorum
@@ -128,6 +131,7 @@ pub fn main() -> ExitCode {
             Ok(exit) => return exit,
             Err(failure) => Err(failure),
         },
+        Command::Dashboard(args) => dashboard::run(&args, &global),
         Command::Reconnect(args) => reconnect::run(&args, &global),
         Command::Recover(args) => recover::run(&args, &global),
         Command::Config(args) => return config::run(&args, &global),

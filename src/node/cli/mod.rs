@@ -20,6 +20,7 @@ mod command;
 mod completion;
 mod config;
 mod confirm;
+mod dashboard;
 mod endpoints;
 mod env;
 mod etcd;

@@ -2,7 +2,7 @@
 //
 // Text becomes text and never markup: a key or a value can hold anything.
 
-const SVG = new Set(['svg', 'path', 'line', 'circle', 'text']);
+const SVG = new Set(['svg', 'path', 'line', 'text']);
 
 /** Makes an element with attributes, listeners (functions), and children. */
 export function make(tag, attributes = {}, ...children) {
@@ -28,7 +28,7 @@ export const find = (id) => document.getElementById(id);
 /** Reads a page of the node. An error has the reason that the node gives. */
 export async function read(path, parameters = {}) {
   const query = new URLSearchParams(parameters).toString();
-  const signal = AbortSignal.timeout(10_000);
+  const signal = AbortSignal.timeout(20_000);
   const response = await fetch(query ? `${path}?${query}` : path, { signal });
   const body = await response.json();
   if (response.ok) return body;

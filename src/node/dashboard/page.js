@@ -6,6 +6,7 @@
 import * as charts from './charts.js';
 import { bytes, find, list, make, number, read, repeat, time } from './elements.js';
 import * as keys from './keys.js';
+import * as tables from './tables.js';
 
 const SIGNS = { ok: ['good', '●'], degraded: ['warn', '▲'], critical: ['bad', '■'] };
 
@@ -29,27 +30,35 @@ function state(node) {
     const down = known(node.downSeconds, duration).replace('unknown', '');
     return make('span', { class: 'bad' }, `■ DOWN ${down}`);
   }
-  const fault = node.reason ? 'STUCK' : node.fault?.toUpperCase();
+  const unchecked = node.fault === 'unreachable' && 'UNCHECKED';
+  const fault = node.reason ? 'STUCK' : unchecked || node.fault?.toUpperCase();
   if (fault) return make('span', { class: 'warn' }, `▲ ${fault}`);
   return make('span', { class: 'good' }, '● up');
 }
 
-function cells(node) {
+function cells(node, hasNodes) {
   const { facts } = node;
   const isUp = node.state === 'up';
+  const self = hasNodes ? ' (this node)' : ' (asked)';
   const lag = node.lag === null ? '' : ` (${number(node.lag)} behind)`;
   return [
-    [node.name || '(never started)', node.isThis ? ' (this node)' : ''].join(''),
+    [node.name || '(never started)', node.isThis ? self : ''].join(''),
     node.peerUrls.map((url) => url.replace(/^\w+:\/\//, '')).join(', ') || 'unknown',
     node.role,
     state(node),
     known(node.logIndex, (index) => number(index) + lag),
     isUp ? known(facts?.syncP99Millis, (millis) => `${number(millis)} ms`) : '–',
     isUp ? known(facts?.storeBytes, bytes) : '–',
+    memory(node.details?.memory),
     facts?.certificateEnds ? duration(seconds(facts.certificateEnds) - now()) : '–',
-    facts?.version || 'unknown',
-    backup(facts?.backup),
+    node.version || 'unknown',
+    ...(hasNodes ? [backup(facts?.backup)] : []),
   ];
+}
+
+function memory(use) {
+  if (!use) return '–';
+  return bytes(use.usedBytes) + (use.limitBytes ? ` of ${bytes(use.limitBytes)}` : '');
 }
 
 function backup(made) {
@@ -58,8 +67,8 @@ function backup(made) {
 }
 
 const COLUMNS = [
-  'Name', 'Address', 'Role', 'State', 'Log', 'Sync p99', 'Database', 'Certificate', 'Version',
-  'Backup',
+  'Name', 'Address', 'Role', 'State', 'Log', 'Sync p99', 'Database', 'Memory', 'Certificate',
+  'Version',
 ];
 
 function show(status) {
@@ -77,9 +86,11 @@ function show(status) {
   });
   find('problems').replaceChildren(...problems);
 
-  const head = make('tr', {}, COLUMNS.map((name) => make('th', { scope: 'col' }, name)));
+  const hasNodes = status.setup === 'nodes';
+  const columns = hasNodes ? [...COLUMNS, 'Backup'] : COLUMNS;
+  const head = make('tr', {}, columns.map((name) => make('th', { scope: 'col' }, name)));
   const rows = status.nodes.map((node) =>
-    make('tr', {}, cells(node).map((cell) => make('td', {}, cell))),
+    make('tr', {}, cells(node, hasNodes).map((cell) => make('td', {}, cell))),
   );
   const table = make('table', {}, make('thead', {}, head), make('tbody', {}, rows));
   find('nodes').replaceChildren(table);
@@ -88,11 +99,13 @@ function show(status) {
   const { katLeader, raftLeader } = status;
   const leads = katLeader?.since ? ` for ${duration(now() - seconds(katLeader.since))}` : '';
   const facts = [
-    ['KAT Leader', katLeader ? katLeader.name + leads : 'none'],
+    ...(hasNodes ? [['KAT Leader', katLeader ? katLeader.name + leads : 'none']] : []),
     ['Raft leader', `${raftLeader ?? 'none'} (term ${number(status.term)})`],
     ['Revision', known(own?.revision, number)],
-    ['Quota', own?.quotaBytes > 0 ? bytes(own.quotaBytes) : 'none'],
-    ['Cluster UID', status.uid],
+    ['Quota', own?.quotaBytes > 0 ? bytes(own.quotaBytes) : own?.quotaBytes ? 'none' : 'unknown'],
+    ...(hasNodes ? [['Cluster UID', status.uid]] : []),
+    // The memory has a column.
+    ...status.lines.filter((it) => it.heading !== 'Memory').map((it) => [it.heading, it.text]),
   ];
   find('facts').replaceChildren(list(facts));
 }
@@ -110,11 +123,12 @@ async function update() {
     find('health').className = 'bad';
     find('health').textContent = error.isRefusal
       ? `■ ${error.message}`
-      : '■ This node does not answer. On its machine: kat-agent status';
+      : '■ The server of this page does not answer. On its machine: kat-agent status';
     find('updated').textContent = answered ? `last answer ${time(answered)}` : '';
   }
 }
 
 repeat(update, 3);
 charts.start();
-keys.start();
+tables.start();
+if (!find('keys').hidden) keys.start();

@@ -1,89 +1,51 @@
-//! The routes of the status page, and their access control.
+//! The routes of a node's status page, and their access control.
 //!
 //! The routes of the metrics listener are for browsers and monitoring on this machine: the
-//! listener checks host and origin (`api/http/guard.rs`). Here, the headers keep scripts of
-//! other pages out, and [`refusal`] decides whether keys are shown.
+//! listener checks host and origin (`api/http/guard.rs`). The headers of `responses.rs` keep
+//! scripts of other pages out, and [`refusal`] decides whether keys are shown.
+
+use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Request, State};
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::extract::State;
+use axum::middleware;
+use axum::response::Response;
 use axum::routing::get;
-use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{StatusCode, Uri};
 use serde::Serialize;
-use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::{events, keys, value};
+use super::responses::{Query, files, malformed, protect, refuse, respond};
+use super::{events, keys, tables, value};
+use crate::admin::{Admin, Target};
 use crate::context::node::NodeContext;
 use crate::status;
 use kat_core::store::{Reader, Rejection};
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::config::Config;
 
-/// The files of the page: path, content type, contents.
-const FILES: [(&str, &str, &str); 6] = [
-    ("/", "text/html; charset=utf-8", include_str!("page.html")),
-    ("/page/page.css", "text/css; charset=utf-8", include_str!("page.css")),
-    ("/page/page.js", SCRIPT, include_str!("page.js")),
-    ("/page/charts.js", SCRIPT, include_str!("charts.js")),
-    ("/page/keys.js", SCRIPT, include_str!("keys.js")),
-    ("/page/elements.js", SCRIPT, include_str!("elements.js")),
-];
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-
-/// The headers of all responses. The browser loads nothing but the files above, and turns no
-/// text into markup.
-const HEADERS: [(&str, &str); 5] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src \
-         data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-         require-trusted-types-for 'script'; trusted-types 'none'",
-    ),
-    ("x-content-type-options", "nosniff"),
-    ("referrer-policy", "no-referrer"),
-    ("cross-origin-resource-policy", "same-origin"),
-    ("cross-origin-opener-policy", "same-origin"),
-];
+/// The same as [`refusal`] for the tables, which name keys and clients.
+const WITHOUT_LOGIN: &str = "This page has no login, and the store needs one. To see this table, \
+                             run on this node: kat-agent dashboard";
 
 /// How many requests read the store at a time. Further ones wait.
 static READS: Semaphore = Semaphore::const_new(2);
 
 /// The status page and what its scripts read.
-pub(crate) fn routes() -> Router<NodeContext> {
-    let mut routes = Router::new();
-    for (path, kind, text) in FILES {
-        // A new version of the program may have new files.
-        let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
-        routes = routes.route(path, get(async move || (headers, text)));
-    }
-    routes
+pub(crate) fn routes(local: &NodeContext) -> Router {
+    let (config, replica) = (Arc::clone(&local.config), local.replica.clone());
+    let guard = move |_: &Query<'_>| refusal(&config, replica.reader()).and(Some(WITHOUT_LOGIN));
+    Router::new()
         .route("/page/samples", get(samples))
         .route("/page/keys", get(list_keys))
         .route("/page/key", get(read_key))
         .route("/page/events", get(read_events))
         .merge(status::routes())
+        .with_state(local.clone())
+        .merge(files(true))
+        .merge(tables::routes(Target::Node(Admin::of(&local.paths.data_dir)), Arc::new(guard)))
         .layer(middleware::from_fn(protect))
-}
-
-/// Refuses requests that another site has caused, and adds the headers.
-async fn protect(request: Request, next: Next) -> Response {
-    let site = request.headers().get("sec-fetch-site");
-    let is_ours = site.is_none_or(|site| site == "same-origin" || site == "none");
-    let mut response = if is_ours || request.uri().path() == "/" {
-        next.run(request).await
-    } else {
-        refuse(StatusCode::FORBIDDEN, "only the status page itself may read this")
-    };
-    for (name, value) in HEADERS {
-        let (name, value) = (HeaderName::from_static(name), HeaderValue::from_static(value));
-        response.headers_mut().insert(name, value);
-    }
-    response
 }
 
 async fn samples(State(local): State<NodeContext>, uri: Uri) -> Response {
@@ -167,58 +129,9 @@ fn is_open(url: &Endpoint) -> bool {
     !url.is_secure && matches!(url.socket, Socket::Tcp(..))
 }
 
-fn respond(status: StatusCode, body: &impl Serialize) -> Response {
-    let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
-    match serde_json::to_string(body) {
-        Ok(body) => (status, headers, body).into_response(),
-        Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, headers, why.to_string()).into_response(),
-    }
-}
-
-fn refuse(status: StatusCode, reason: &str) -> Response {
-    respond(status, &json!({ "error": reason }))
-}
-
-fn malformed() -> Response {
-    refuse(StatusCode::BAD_REQUEST, "a parameter is missing or malformed")
-}
-
-/// The parameters of a request: numbers, and bytes as hexadecimal digits.
-struct Query<'a>(&'a str);
-
-impl<'a> Query<'a> {
-    fn of(uri: &'a Uri) -> Query<'a> {
-        Query(uri.query().unwrap_or(""))
-    }
-
-    fn text(&self, name: &str) -> Option<&'a str> {
-        let mut pairs = self.0.split('&').filter_map(|pair| pair.split_once('='));
-        pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
-    }
-
-    fn number(&self, name: &str) -> Option<i64> {
-        self.text(name)?.parse().ok()
-    }
-
-    fn bytes(&self, name: &str) -> Option<Bytes> {
-        hex::decode(self.text(name)?).ok().map(Bytes::from)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parameters_are_numbers_and_bytes() {
-        let uri = Uri::from_static("/page/keys?prefix=2F61ff&from=&at=-7&odd=abc&other=zz");
-        let query = Query::of(&uri);
-        assert_eq!(query.bytes("prefix").unwrap(), &b"/a\xff"[..]);
-        assert_eq!(query.bytes("from").unwrap(), &b""[..]);
-        assert_eq!(query.number("at"), Some(-7));
-        let absent = ["odd", "other", "missing"].map(|name| query.bytes(name));
-        assert_eq!((absent, query.number("prefix")), ([None, None, None], None));
-    }
 
     #[test]
     fn only_plaintext_ports_are_open_to_every_user() {

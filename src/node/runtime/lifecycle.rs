@@ -31,7 +31,7 @@ use crate::moves::{self};
 use crate::options::{api_options, history, quota, replica_options};
 use crate::pki::{Access, NodeTls};
 use crate::ports::{Ports, Served};
-use crate::{access, certificates, space};
+use crate::{access, certificates};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
 use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences};
@@ -131,8 +131,7 @@ impl Node {
         let Listeners { clients, peers, metrics } = listeners;
         let upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
         member.connect();
-        space::yield_to_snapshots(&local);
-        crate::status::add_facts(&local);
+        tasks::prepare(&local);
         let lifecycle =
             Lifecycle::start(member, lock, peers, metrics, &web_routes(&local), &upkeep);
         let member = &lifecycle.member;

@@ -6,6 +6,12 @@ use crate::{access, backup, certificates, join, moves, space, status};
 use kat_server::config::Inputs;
 use kat_server::member::{Lifecycle, watch_health};
 
+/// Adds the parts of a node that other members meet from their first request on.
+pub(crate) fn prepare(local: &NodeContext) {
+    space::yield_to_snapshots(local);
+    status::add_facts(local);
+}
+
 /// Starts the tasks. They end when the member stops serving.
 pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) {
     lifecycle.spawn(moves::search(local.clone()));

@@ -10,7 +10,7 @@ use kat_server::member::Routes;
 /// The routes of a node.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
-        local: dashboard::routes().with_state(local.clone()),
+        local: dashboard::routes(local),
         peers: moves::for_members()
             .merge(access::for_members())
             .merge(survivors::for_members())

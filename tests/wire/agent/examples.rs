@@ -31,6 +31,7 @@ const WAYS: &[(&str, Way)] = &[
     ("kat-agent init", Way::Serves("Became leader: ")),
     ("kat-agent run --endpoints", Way::ServesBeside("Using an external store")),
     ("kat-agent run", Way::Serves("Became leader: ")),
+    ("kat-agent dashboard", Way::ServesBeside("Ctrl-C stops it")),
     ("kat-agent recover", Way::Stopped),
     ("kat-agent join", Way::Joins),
     ("kat-agent member remove node-c", Way::Refused("the cluster has no member node-c")),

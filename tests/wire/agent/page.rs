@@ -10,16 +10,20 @@ use serde_json::Value;
 
 use super::Host;
 use super::access::{GUIDE, etcdctl, must};
-use crate::process::{Process, free_ports};
+use crate::cluster::Cluster;
+use crate::migration::retry;
+use crate::process::{Folder, Process, free_ports};
+use crate::server::{Program, connect};
 use crate::skip::skip;
 use crate::wait::{block_on, until};
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "/",
     "/page/page.css",
     "/page/page.js",
     "/page/charts.js",
     "/page/keys.js",
+    "/page/tables.js",
     "/page/elements.js",
 ];
 
@@ -40,19 +44,8 @@ impl Node {
         Node { host, agent, port }
     }
 
-    /// Sends a request: the status, the headers in lower case, and the body.
     fn ask(&self, what: &str, head: &str) -> (u16, String, String) {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let host = if head.contains("Host: ") { "" } else { "Host: 127.0.0.1\r\n" };
-        let request = format!("{what} HTTP/1.1\r\n{host}{head}Connection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).unwrap();
-        let answer = String::from_utf8_lossy(&answer);
-        let (head, body) = answer.split_once("\r\n\r\n").expect("the head ends");
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, head.to_lowercase(), body.to_owned())
+        ask(self.port, what, head)
     }
 
     fn read(&self, path: &str) -> Value {
@@ -70,6 +63,35 @@ impl Node {
         });
         (entries.collect(), page["next"].clone())
     }
+}
+
+/// Sends a request: the status, the headers in lower case, and the body.
+fn ask(port: u16, what: &str, head: &str) -> (u16, String, String) {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let host = if head.contains("Host: ") { "" } else { "Host: 127.0.0.1\r\n" };
+    let request = format!("{what} HTTP/1.1\r\n{host}{head}Connection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).unwrap();
+    let answer = String::from_utf8_lossy(&answer);
+    let (head, body) = answer.split_once("\r\n\r\n").expect("the head ends");
+    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, head.to_lowercase(), body.to_owned())
+}
+
+/// Starts `kat-agent dashboard`, and returns the URL that it prints, and its port.
+fn dashboard(mut command: Command, folder: &Folder) -> (Process, String, u16) {
+    command.args(["--listen", "127.0.0.1:0"]);
+    let out = std::fs::File::create(folder.path("dashboard.out")).unwrap();
+    let mut process = Process::start_with(&mut command, out.into(), folder.path("dashboard.log"));
+    let url = until("the dashboard prints its URL", || {
+        assert!(!process.has_ended(), "{}", process.log());
+        let out = std::fs::read_to_string(folder.path("dashboard.out")).unwrap();
+        Some(out.strip_prefix("The status page is at ")?.strip_suffix('\n')?.to_owned())
+    });
+    let port = url.split([':', '/']).nth(4).unwrap().parse().unwrap();
+    (process, url, port)
 }
 
 fn hex(text: &str) -> String {
@@ -235,33 +257,121 @@ fn with_authentication_the_page_shows_no_keys() {
     }
     assert_eq!(node.ask("GET /status", "").0, 200);
     assert!(node.read("/page/samples?after=0").is_array());
+
+    // The command has the permissions of root, and passes them on only with its secret.
+    let (folder, endpoint) = (Folder::new(), node.host.endpoint());
+    let command = |more: &[&str]| {
+        let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.args(["dashboard", "--endpoints", &endpoint]).args(more);
+        command
+    };
+    let exit = |listen| command(&["--listen", listen]).output().unwrap().status.code();
+    assert_eq!((exit("127.0.0.1:0"), exit("0.0.0.0:0")), (Some(4), Some(2)));
+    let (mut process, url, port) = dashboard(command(&["--user", "root:secret"]), &folder);
+    let (_, secret) = url.split_once('#').unwrap();
+    for path in ["/page/du?prefix=", "/page/top?by=prefix"] {
+        let (status, _, body) = node.ask(&format!("GET {path}"), "");
+        assert!(status == 403 && body.contains("kat-agent dashboard"), "{path}: {body}");
+        for (secret, expected) in [("", 403), ("0123", 403), (secret, 200)] {
+            assert_eq!(ask(port, &format!("GET {path}&secret={secret}"), "").0, expected);
+        }
+    }
+    let (_, _, status) = ask(port, "GET /status", "");
+    assert!(status.contains(r#""cluster":"home""#), "a node gives its own verdict: {status}");
+    assert_eq!(ask(port, "GET /status", "Host: a.example\r\n").0, 421);
+    assert_eq!(ask(port, "GET /page/keys?prefix=&from=", "").0, 404);
+    assert!(process.terminate().success());
     node.agent.stop();
 }
 
+/// A prefix that a careless page would turn into an element.
+const MARKUP: &str = "/<img src=x id=injected>/";
+
 /// Without a browser there is nothing to test, and `make test` says so.
-#[test]
-fn a_browser_shows_cluster_and_keys() {
+fn has_browser() -> bool {
     let installed = Command::new("chromium").arg("--version").stdin(Stdio::null()).output();
     if installed.is_err() {
-        return skip("chromium is not installed");
+        skip("chromium is not installed");
+    }
+    installed.is_ok()
+}
+
+/// Loads a page in the browser, and returns its elements as the scripts have made them.
+fn render(url: &str, profile: &Folder) -> String {
+    let mut command = Command::new("chromium");
+    if rustix::process::geteuid().is_root() {
+        command.arg("--no-sandbox");
+    }
+    command
+        .args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"])
+        .args(["--disable-background-networking", "--disable-component-update"])
+        .arg("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+        .args(["--disable-sync", "--virtual-time-budget=2000", "--dump-dom"])
+        .arg(format!("--user-data-dir={}", profile.path("browser").display()))
+        .arg(url);
+    let output = command.stdin(Stdio::null()).output().expect("the browser can be started");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Writes keys with [`MARKUP`], and waits until each part of the page, named by its id, has its
+/// text, and both tables have that prefix as text.
+fn await_page(url: &str, endpoint: &str, parts: &[(&str, &str)]) -> String {
+    let (profile, text) = (Folder::new(), MARKUP.replace('<', "&lt;").replace('>', "&gt;"));
+    let page = retry("the page is complete", || {
+        for key in ["a", "b"] {
+            etcdctl(endpoint, &["put", &format!("{MARKUP}{key}"), "a secret value"]);
+        }
+        let page = render(url, &profile);
+        let has = |(id, text): &&(&str, &str)| {
+            let part = page.split(&format!(r#"id="{id}""#)).nth(1).unwrap_or_default();
+            part.split("</section>").next().unwrap_or_default().contains(text)
+        };
+        let tables = [("top", text.as_str()), ("du", text.as_str())];
+        let missing: Vec<_> = parts.iter().chain(&tables).filter(|part| !has(part)).collect();
+        if missing.is_empty() { Ok(page.clone()) } else { Err(format!("{missing:?}: {page}")) }
+    });
+    assert!(!page.contains(r#"id="injected""#), "{page}");
+    page
+}
+
+#[test]
+fn a_browser_shows_cluster_and_keys() {
+    if !has_browser() {
+        return;
     }
     let mut node = Node::start();
-    let profile = node.host.path("browser");
-    until("the page is complete", || {
-        let mut command = Command::new("chromium");
-        if rustix::process::geteuid().is_root() {
-            command.arg("--no-sandbox");
-        }
-        command
-            .args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"])
-            .args(["--disable-background-networking", "--disable-component-update"])
-            .args(["--disable-sync", "--virtual-time-budget=5000", "--dump-dom"])
-            .arg(format!("--user-data-dir={}", profile.display()))
-            .arg(format!("http://127.0.0.1:{}/", node.port));
-        let output = command.stdin(Stdio::null()).output().expect("the browser can be started");
-        let page = String::from_utf8_lossy(&output.stdout).into_owned();
-        let is_complete = ["node-a", "/kat/"].iter().all(|text| page.contains(text));
-        is_complete.then_some(())
-    });
+    let parts = [("nodes", "node-a (this node)"), ("legend", "node-a"), ("tree", "/kat/")];
+    await_page(&format!("http://127.0.0.1:{}/", node.port), &node.host.endpoint(), &parts);
     node.agent.stop();
+}
+
+#[test]
+fn a_browser_shows_the_dashboard_of_drop_in_members() {
+    if !has_browser() {
+        return;
+    }
+    let (folder, cluster) = (Folder::new(), Cluster::start(Program::Kat, 3, &[]));
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    command.arg("dashboard").env("ETCDCTL_ENDPOINTS", cluster[0].endpoint());
+    let (mut process, url, port) = dashboard(command, &folder);
+    // The load is on another member than the one that the page asks.
+    until("all members have samples, and one has the latency of a write", || {
+        block_on(async { connect(&cluster[2].endpoint()).await.put("a", "b", None).await.ok() });
+        let all: Value =
+            serde_json::from_str(&ask(port, "GET /page/members?seconds=600", "").2).ok()?;
+        let samples = |member: usize| all[member]["answer"]["Ok"].as_array();
+        samples(0)?.first().and(samples(1)?.first())?;
+        samples(2)?.iter().find_map(|sample| sample["write"].as_f64())
+    });
+    let parts = [
+        ("health", "3 of 3 voters up"),
+        ("nodes", "m0 (asked)"),
+        ("legend", "● m2"),
+        ("strips", "Write p99"),
+        ("strips", r#"member-0" d="M"#),
+        ("strips", r#"member-2" d="M"#),
+    ];
+    let page = await_page(&url, &cluster[2].endpoint(), &parts);
+    assert!(page.contains(r#"id="keys" hidden"#) && !page.contains("a secret value"), "{page}");
+    assert!(process.terminate().success());
 }

@@ -89,7 +89,7 @@ impl Certificates {
     }
 
     /// A client's certificate with a common name, changed in some way.
-    pub(super) fn client_with(
+    pub(crate) fn client_with(
         &self,
         file: &str,
         name: &str,

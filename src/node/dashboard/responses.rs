@@ -1,0 +1,131 @@
+//! The files of the status page, and the form of its requests and responses.
+
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
+use http::{StatusCode, Uri};
+use serde::Serialize;
+use serde_json::json;
+
+use kat_server::errors::Failure;
+
+/// The files of the page: path, content type, contents.
+const FILES: [(&str, &str, &str); 7] = [
+    ("/", "text/html; charset=utf-8", include_str!("page.html")),
+    ("/page/page.css", "text/css; charset=utf-8", include_str!("page.css")),
+    ("/page/page.js", SCRIPT, include_str!("page.js")),
+    ("/page/charts.js", SCRIPT, include_str!("charts.js")),
+    ("/page/keys.js", SCRIPT, include_str!("keys.js")),
+    ("/page/tables.js", SCRIPT, include_str!("tables.js")),
+    ("/page/elements.js", SCRIPT, include_str!("elements.js")),
+];
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The headers of all responses. The browser loads nothing but the files above, and turns no
+/// text into markup.
+const HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src \
+         data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+];
+
+/// The routes of the files. Only the page of a node has the browser for keys.
+pub(super) fn files(has_keys: bool) -> Router {
+    let mut routes = Router::new();
+    for (path, kind, text) in FILES {
+        let text = match has_keys {
+            true => Bytes::from_static(text.as_bytes()),
+            false => text.replace(r#"id="keys""#, r#"id="keys" hidden"#).into(),
+        };
+        // A new version of the program may have new files.
+        let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
+        routes = routes.route(path, get(async move || (headers, text)));
+    }
+    routes
+}
+
+/// Refuses requests that another site has caused, and adds the headers.
+pub(super) async fn protect(request: Request, next: Next) -> Response {
+    let site = request.headers().get("sec-fetch-site");
+    let is_ours = site.is_none_or(|site| site == "same-origin" || site == "none");
+    let mut response = if is_ours || request.uri().path() == "/" {
+        next.run(request).await
+    } else {
+        refuse(StatusCode::FORBIDDEN, "only the status page itself may read this")
+    };
+    for (name, value) in HEADERS {
+        let (name, value) = (HeaderName::from_static(name), HeaderValue::from_static(value));
+        response.headers_mut().insert(name, value);
+    }
+    response
+}
+
+/// Responds with the reason why the cluster has not answered.
+pub(super) fn failed(failure: &Failure) -> Response {
+    refuse(StatusCode::BAD_GATEWAY, failure.summary().trim_end_matches(": "))
+}
+
+pub(super) fn respond(status: StatusCode, body: &impl Serialize) -> Response {
+    let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
+    match serde_json::to_string(body) {
+        Ok(body) => (status, headers, body).into_response(),
+        Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, headers, why.to_string()).into_response(),
+    }
+}
+
+pub(super) fn refuse(status: StatusCode, reason: &str) -> Response {
+    respond(status, &json!({ "error": reason }))
+}
+
+pub(super) fn malformed() -> Response {
+    refuse(StatusCode::BAD_REQUEST, "a parameter is missing or malformed")
+}
+
+/// The parameters of a request: numbers, and bytes as hexadecimal digits.
+pub(super) struct Query<'a>(&'a str);
+
+impl<'a> Query<'a> {
+    pub(super) fn of(uri: &'a Uri) -> Query<'a> {
+        Query(uri.query().unwrap_or(""))
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<&'a str> {
+        let mut pairs = self.0.split('&').filter_map(|pair| pair.split_once('='));
+        pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+    }
+
+    pub(super) fn number(&self, name: &str) -> Option<i64> {
+        self.text(name)?.parse().ok()
+    }
+
+    pub(super) fn bytes(&self, name: &str) -> Option<Bytes> {
+        hex::decode(self.text(name)?).ok().map(Bytes::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_numbers_and_bytes() {
+        let uri = Uri::from_static("/page/keys?prefix=2F61ff&from=&at=-7&odd=abc&other=zz");
+        let query = Query::of(&uri);
+        assert_eq!(query.bytes("prefix").unwrap(), &b"/a\xff"[..]);
+        assert_eq!(query.bytes("from").unwrap(), &b""[..]);
+        assert_eq!(query.number("at"), Some(-7));
+        let absent = ["odd", "other", "missing"].map(|name| query.bytes(name));
+        assert_eq!((absent, query.number("prefix")), ([None, None, None], None));
+    }
+}

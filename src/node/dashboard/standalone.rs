@@ -1,0 +1,128 @@
+//! The status page of `kat-agent dashboard`, which asks a cluster with the operator's credentials.
+//!
+//! Every user of this machine can connect to it. So if the command has permissions that they lack,
+//! the names of keys and clients need a secret, which is in the URL that it prints.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::get;
+use http::StatusCode;
+use http::header::HOST;
+use sha2::{Digest as _, Sha256};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::responses::{Query, failed, files, protect, refuse, respond};
+use super::tables;
+use crate::admin::Target;
+use crate::status::{Verdict, at_endpoints};
+use kat_server::errors::{Failure, Kind, Report};
+use kat_wire::api::serve_pages;
+
+const WITHOUT_SECRET: &str = "This table needs the whole address that the command has printed, \
+                              with the part after the #.";
+
+/// Serves the page until `stop`, once the cluster has answered. `on_ready` gets its URL.
+pub(crate) async fn serve(
+    target: Target,
+    address: SocketAddr,
+    stop: CancellationToken,
+    on_ready: impl FnOnce(&str),
+) -> Result<(), Failure> {
+    if !address.ip().is_loopback() {
+        let what = format!("{address} is not a loopback address, and the page has no login");
+        let fix =
+            "use 127.0.0.1:PORT; to open it from another machine, forward that port with ssh -L";
+        return Err(Report::usage(what, fix).into());
+    }
+    let taken = |why: std::io::Error| {
+        let fix = "name another port with --listen; 127.0.0.1:0 takes a free one";
+        Kind::PORT_TAKEN.report(format!("cannot listen on {address}"), fix).because(why)
+    };
+    let listener = TcpListener::bind(address).await.map_err(taken)?;
+    let bound = listener.local_addr().map_err(taken)?;
+    let Some(first) = stop.run_until_cancelled(verdict(&target)).await else { return Ok(()) };
+    first?;
+    let is_privileged = match &target {
+        Target::Node(_) => true,
+        Target::Remote(remote) => {
+            remote.has_credentials || remote.connections.iter().any(|it| it.url.starts_with("unix"))
+        }
+    };
+    let secret = is_privileged.then(|| uuid::Uuid::new_v4().simple().to_string());
+    let fragment = secret.as_ref().map_or(String::new(), |secret| format!("#{secret}"));
+    on_ready(&format!("http://{bound}/{fragment}"));
+    serve_pages(listener.into(), routes(target, secret), stop).await;
+    Ok(())
+}
+
+fn routes(target: Target, secret: Option<String>) -> Router {
+    // Hashes are compared, so that the time of a comparison shows nothing of the secret.
+    let expected = secret.map(Sha256::digest);
+    let guard = move |query: &Query<'_>| {
+        let given = Sha256::digest(query.text("secret").unwrap_or_default());
+        expected.as_ref().is_some_and(|expected| *expected != given).then_some(WITHOUT_SECRET)
+    };
+    Router::new()
+        .route("/status", get(status))
+        .with_state(target.clone())
+        .merge(files(false))
+        .merge(tables::routes(target, Arc::new(guard)))
+        .layer(middleware::from_fn(protect))
+        .layer(middleware::from_fn(admit))
+}
+
+async fn verdict(target: &Target) -> Result<Verdict, Failure> {
+    match target {
+        Target::Node(admin) => admin.get("/status").await,
+        Target::Remote(remote) => Ok(Box::pin(at_endpoints(remote)).await?),
+    }
+}
+
+async fn status(State(target): State<Target>) -> Response {
+    match verdict(&target).await {
+        Ok(verdict) => respond(StatusCode::OK, &verdict),
+        Err(failure) => failed(&failure),
+    }
+}
+
+/// Refuses a name that another site controls, and could point to this machine.
+async fn admit(request: Request, next: Next) -> Response {
+    let is_served = match request.headers().get_all(HOST).iter().collect::<Vec<_>>()[..] {
+        [host] => host.to_str().is_ok_and(is_local),
+        _ => false,
+    };
+    match is_served {
+        true => next.run(request).await,
+        false => refuse(StatusCode::MISDIRECTED_REQUEST, "only localhost is served"),
+    }
+}
+
+fn is_local(host: &str) -> bool {
+    let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let name = name.map_or(host, |(name, _)| name);
+    name.eq_ignore_ascii_case("localhost")
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_of_this_machine_are_served() {
+        for host in ["localhost", "LOCALHOST:80", "127.0.0.2:2382", "[::1]:2382", "[::1]"] {
+            assert!(is_local(host), "{host}");
+        }
+        for host in
+            ["", "a.example", "localhost.a.example:80", "127.0.0.1.a.example", "10.0.0.1:80"]
+        {
+            assert!(!is_local(host), "{host}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The parts of the page that come from queries: the samples of all members, `du` and `top`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::get;
+use http::{StatusCode, Uri};
+use serde_json::{Map, Value, json};
+
+use super::keys::is_hidden;
+use super::responses::{Query, failed, malformed, refuse, respond};
+use crate::admin::Target;
+
+/// The time that a member has for its samples, and for a table.
+const SAMPLES_WITHIN: Duration = Duration::from_secs(2);
+const TABLE_WITHIN: Duration = Duration::from_secs(12);
+/// The rows of a table.
+const ROWS_MAX: usize = 15;
+
+/// Returns the reason why a request must not see the names of keys and clients, if there is one.
+pub(super) type Guard = dyn Fn(&Query<'_>) -> Option<&'static str> + Send + Sync;
+
+#[derive(Clone)]
+struct Tables {
+    target: Target,
+    guard: Arc<Guard>,
+}
+
+/// The routes, which ask this member.
+pub(super) fn routes(target: Target, guard: Arc<Guard>) -> Router {
+    Router::new()
+        .route("/page/members", get(samples))
+        .route("/page/du", get(usage))
+        .route("/page/top", get(load))
+        .with_state(Tables { target, guard })
+}
+
+async fn samples(State(tables): State<Tables>, uri: Uri) -> Response {
+    let seconds = Query::of(&uri).number("seconds").and_then(|it| u32::try_from(it).ok());
+    let Some(seconds) = seconds else { return malformed() };
+    match tables.target.ask_all::<_, Value>("samples", &seconds, SAMPLES_WITHIN).await {
+        Ok(answers) => respond(StatusCode::OK, &answers),
+        Err(failure) => failed(&failure),
+    }
+}
+
+async fn usage(State(tables): State<Tables>, uri: Uri) -> Response {
+    let prefix = Query::of(&uri).bytes("prefix").and_then(|it| String::from_utf8(it.into()).ok());
+    let Some(prefix) = prefix else { return malformed() };
+    tables.read("du", json!({ "prefix": prefix, "limit": ROWS_MAX }), &uri).await
+}
+
+async fn load(State(tables): State<Tables>, uri: Uri) -> Response {
+    let is_known = |by: &&str| ["prefix", "client", "key", "watch"].contains(by);
+    let Some(by) = Query::of(&uri).text("by").filter(is_known) else { return malformed() };
+    tables.read("top", json!({ "by": by, "limit": ROWS_MAX }), &uri).await
+}
+
+impl Tables {
+    async fn read(&self, name: &str, arguments: Value, uri: &Uri) -> Response {
+        let refusal = || (self.guard)(&Query::of(uri)).map(|it| refuse(StatusCode::FORBIDDEN, it));
+        if let Some(refused) = refusal() {
+            return refused;
+        }
+        let table = self.target.ask(name, &arguments, TABLE_WITHIN).await;
+        // Checked again: authentication may have been enabled in between.
+        refusal().unwrap_or_else(|| match table {
+            Ok(table) => respond(StatusCode::OK, &without_tokens(table)),
+            Err(failure) => failed(&failure),
+        })
+    }
+}
+
+/// Removes the rows that name the join tokens of nodes.
+fn without_tokens(mut table: Value) -> Value {
+    let names_token = |row: &Value| {
+        let mut names = ["prefix", "key"].into_iter().filter_map(|field| row[field].as_str());
+        names.any(|name| is_hidden(name.as_bytes()))
+    };
+    let fields = table.as_object_mut().into_iter().flat_map(Map::values_mut);
+    for rows in fields.filter_map(Value::as_array_mut) {
+        rows.retain(|row| !names_token(row));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_table_names_a_join_token() {
+        let (token, other) = ("/kat/join/tokens/abc", json!({"prefix": "/kat/"}));
+        let table = json!({"rows": [{"prefix": token}, other], "longHistories": [{"key": token}]});
+        assert_eq!(without_tokens(table), json!({"rows": [other], "longHistories": []}));
+    }
+}
