@@ -69,6 +69,7 @@ impl Store {
         let (applied, to) = (self.reader().applied(), newer.reader().applied());
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
+        newer.shared.set_policy(self.shared.policy.read().clone());
         // A snapshot in etcd's form does not name the release of the stock members.
         let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
         newer.follow(stock, &mut batch);
@@ -133,6 +134,7 @@ impl Store {
         let flips = state.keyspace.settle();
         drop(state);
         drop(flips);
+        self.shared.review_prefixes();
         done
     }
 
@@ -317,7 +319,9 @@ impl Store {
     /// Gives back the space of a slice of what was compacted; true while there
     /// is more to do.
     pub fn purge(&mut self) -> bool {
-        self.jobs.purge(&self.shared)
+        let has_more = self.jobs.purge(&self.shared);
+        self.shared.review_prefixes();
+        has_more
     }
 
     /// Called once the committed entries of the log have been applied again: the

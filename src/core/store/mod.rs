@@ -61,6 +61,9 @@ mod events;
 mod read;
 mod reader;
 
+// The space that prefixes take, and their quotas.
+mod usage;
+
 // Alarms, accounts, leases and members.
 mod alarm;
 mod auth;
@@ -81,14 +84,19 @@ mod tests;
 pub use self::events::{Changes, Event, History, Previous};
 pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
-pub use self::read::prefixes::PrefixSize;
-pub use self::read::prefixes::Usage;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::read::weight::Weight;
 pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, Imported};
 pub use self::snapshot::verify::verify_snapshot;
+pub use self::usage::group::{group_of, key_text, parse_key_text};
+pub use self::usage::growth::{Growth, SizeSample};
+pub use self::usage::limits::{OverQuota, QuotaState};
+pub use self::usage::listing::{Listing, LongHistory, PrefixRow};
+pub use self::usage::quotas::{PrefixQuotas, parse_size};
+pub use self::usage::sizes::Sums;
+pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,

@@ -14,7 +14,6 @@ use super::index::keyspace::SLICE_KEYS_MAX;
 use super::key_range::KeyRange;
 use super::outcome::{Hashed, LeaseView, Membership, Sizes};
 use super::permissions::Access;
-use super::read::prefixes::{self, PrefixSize, Usage};
 use super::read::range;
 use super::read::range_rows::RangeRows;
 use super::read::range_stream::RangeStream;
@@ -510,18 +509,6 @@ impl Reader {
     /// Keys alive.
     pub fn keys_total(&self) -> u64 {
         self.shared().state.read().keyspace.len() as u64
-    }
-
-    /// The prefixes whose live keys take the most space, the largest first. This walks over all
-    /// keys, in slices.
-    pub fn largest_prefixes(&self) -> Vec<PrefixSize> {
-        self.usage().largest
-    }
-
-    /// The same, and what the history takes.
-    #[doc(hidden)]
-    pub fn usage(&self) -> Usage {
-        self.view(0).map(|view| prefixes::usage(view.source())).unwrap_or_default()
     }
 
     /// Whether a request would not fit into the quota (etcd's cost estimate).

@@ -100,6 +100,9 @@ pub(super) struct Version {
     pub(super) deleted: bool,
 }
 
+/// What a row of [`REVISIONS`] takes besides its body, in etcd's file and about so in ours.
+pub(super) const ROW_BYTES: usize = 33;
+
 /// The end of the key of a deletion.
 const TOMBSTONE: u8 = b't';
 

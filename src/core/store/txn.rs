@@ -68,6 +68,15 @@ impl<'a> Decided<'a> {
         }
     }
 
+    /// The puts on the way.
+    pub(super) fn puts(&self) -> Vec<&'a PutRequest> {
+        let mut steps = Vec::new();
+        self.steps(&mut steps);
+        let put =
+            |step: &DecidedOp<'a>| if let DecidedOp::Put(put) = step { Some(*put) } else { None };
+        steps.into_iter().filter_map(put).collect()
+    }
+
     /// Whether everything on the way can be done; the first that cannot decides,
     /// as in etcd. `current` is what is readable before the txn.
     pub(super) fn check(&self, source: Source<'_>, current: Published) -> Result<(), Rejection> {

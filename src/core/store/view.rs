@@ -34,6 +34,7 @@ use super::pins::Pins;
 use super::rejection::Rejection;
 use super::schema::{REVISIONS, Version};
 use super::stock::Release;
+use super::usage::policy::Policy;
 use super::work::Work;
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
@@ -63,6 +64,10 @@ pub(super) struct Shared {
     pub(super) is_compatible: AtomicBool,
     /// Counts the bounded steps in which entries are applied.
     pub(super) steps: AtomicU64,
+    /// Whether `policy` has any quota: every write asks.
+    pub(super) has_policy: AtomicBool,
+    /// The quotas of prefixes on this member.
+    pub(super) policy: RwLock<Policy>,
     pub(super) state: RwLock<State>,
     pub(super) hashes: Mutex<Kept>,
     pub(super) pins: Mutex<Pins>,
@@ -118,6 +123,8 @@ impl Shared {
             has_learner: AtomicBool::new(state.members.has_learner()),
             is_compatible: AtomicBool::new(state.members.is_compatible),
             steps: AtomicU64::new(0),
+            has_policy: AtomicBool::new(false),
+            policy: RwLock::default(),
             state: RwLock::new(state),
             hashes: Mutex::new(Kept::default()),
             pins: Mutex::new(Pins::default()),

@@ -292,13 +292,19 @@ impl Member {
 
     /// Refuses a request that would exceed the quota, and raises the alarm `NOSPACE`. All
     /// members then refuse writes until an operator disarms it. So the alarm is raised only
-    /// for a valid request of a caller who may make it.
+    /// for a valid request of a caller who may make it. The quota of a prefix raises none.
     pub(crate) async fn check_space(
         &self,
         credentials: &Credentials,
         request: &Request,
     ) -> Result<(), Status> {
-        if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
+        if *credentials == Credentials::Agent {
+            return Ok(());
+        }
+        if self.reader().may_exceed_prefix_quota(request).is_some() {
+            Box::pin(self.check_prefix_quotas(credentials, request)).await?;
+        }
+        if !self.reader().exceeds_quota(request) {
             return Ok(());
         }
         self.proposer(credentials, request).await?;

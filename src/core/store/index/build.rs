@@ -229,10 +229,9 @@ fn above<V: Stamped>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
         let branch = |number| {
             let share = len * (number + 1) / branches - len * number / branches;
             let (mut starts, children): (Vec<_>, Vec<_>) = below.by_ref().take(share).unzip();
-            let counts = children.iter().map(Node::marked).collect();
-            let stamps = children.iter().map(Node::stamp).collect();
+            let summaries = children.iter().map(Node::summary).collect();
             let separators = SortedKeys::of(starts[1..].iter().map(Vec::as_slice));
-            (starts.swap_remove(0), Node::Branch(Branch { separators, children, counts, stamps }))
+            (starts.swap_remove(0), Node::Branch(Branch { separators, children, summaries }))
         };
         nodes = (0..branches).map(branch).collect();
     }

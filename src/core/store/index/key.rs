@@ -5,8 +5,8 @@
 //! it needs here, and most keys have no other.
 
 use super::cache::Ticket;
-use super::tree::Stamped;
-use crate::store::schema::Version;
+use super::tree::{Held, Stamped};
+use crate::store::schema::{ROW_BYTES, Version};
 
 /// A key: its versions, and what the newest one says.
 ///
@@ -17,13 +17,11 @@ use crate::store::schema::Version;
 ///   few keys have is stored apart.
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
-    main: i64,
-    sub: u32,
-    deleted: bool,
+    newest: Row,
     pub(crate) create_revision: i64,
     pub(crate) version: i64,
-    /// The length of the row of the newest version.
-    pub(crate) row_len: u32,
+    /// The bytes of the older versions, or `u32::MAX` if they have to be added up.
+    older_bytes: u32,
     /// Finds the row of the newest version, while the cache has it.
     pub(crate) ticket: Ticket,
     rare: Option<Box<Rare>>,
@@ -33,7 +31,42 @@ pub(crate) struct KeyIndex {
 #[derive(Debug, Default)]
 struct Rare {
     lease: i64,
-    older: Vec<Version>,
+    older: Vec<Row>,
+}
+
+/// A version and the length of its row, in the memory of a [`Version`].
+#[derive(Clone, Copy, Debug)]
+struct Row {
+    main: i64,
+    sub: u32,
+    /// The length, and [`DELETED`].
+    bits: u32,
+}
+
+/// No row is as long as this bit says: a message is shorter than 2 GiB.
+const DELETED: u32 = 1 << 31;
+
+impl Row {
+    fn new(Version { main, sub, deleted }: Version, len: u32) -> Row {
+        Row { main, sub, bits: len.min(!DELETED) | if deleted { DELETED } else { 0 } }
+    }
+
+    fn version(self) -> Version {
+        Version { main: self.main, sub: self.sub, deleted: self.bits & DELETED != 0 }
+    }
+
+    /// Returns the bytes that the row takes of the quota.
+    fn bytes(self) -> i64 {
+        ROW_BYTES as i64 + i64::from(self.bits & !DELETED)
+    }
+}
+
+fn bytes_of(rows: &[Row]) -> i64 {
+    rows.iter().map(|row| row.bytes()).sum()
+}
+
+fn saturated(bytes: i64) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 /// What a purge does with a row.
@@ -49,15 +82,24 @@ pub(crate) enum Fate {
 
 /// What becomes of a key when a version is behind it.
 pub(crate) enum Trimmed {
-    /// Some of it stays.
-    Kept,
-    /// Nothing is left.
+    /// Some of it stays, with so many bytes less.
+    Kept(i64),
+    /// Nothing is of use any more. The index is unchanged, and the caller removes it.
     Gone,
 }
 
 impl Stamped for KeyIndex {
     fn stamp(&self) -> i64 {
-        self.main
+        self.newest.main
+    }
+
+    fn held(&self) -> Held {
+        let older = match self.older_bytes {
+            u32::MAX => bytes_of(self.older()),
+            known => i64::from(known),
+        };
+        let live = self.live_bytes();
+        Held { live, history: older + self.newest.bytes() - live }
     }
 }
 
@@ -65,12 +107,10 @@ impl KeyIndex {
     /// A key of one version.
     pub(crate) fn new(latest: Version) -> KeyIndex {
         KeyIndex {
-            main: latest.main,
-            sub: latest.sub,
-            deleted: latest.deleted,
+            newest: Row::new(latest, 0),
             create_revision: 0,
             version: 0,
-            row_len: 0,
+            older_bytes: 0,
             ticket: Ticket::default(),
             rare: None,
         }
@@ -78,7 +118,27 @@ impl KeyIndex {
 
     /// The newest version.
     pub(crate) fn latest(&self) -> Version {
-        Version { main: self.main, sub: self.sub, deleted: self.deleted }
+        self.newest.version()
+    }
+
+    /// The length of the row of the newest version.
+    pub(crate) fn row_len(&self) -> u32 {
+        self.newest.bits & !DELETED
+    }
+
+    /// Sets the length of the row of the newest version.
+    pub(super) fn set_row_len(&mut self, len: u32) {
+        self.newest = Row::new(self.latest(), len);
+    }
+
+    /// The bytes of the newest version, unless that is a deletion.
+    pub(crate) fn live_bytes(&self) -> i64 {
+        if self.is_alive() { self.newest.bytes() } else { 0 }
+    }
+
+    /// The number of versions that are history, deletions included.
+    pub(crate) fn old_versions(&self) -> usize {
+        self.older().len() + usize::from(!self.is_alive())
     }
 
     /// The lease that the newest version is attached to, or 0.
@@ -94,7 +154,7 @@ impl KeyIndex {
         }
     }
 
-    fn older(&self) -> &[Version] {
+    fn older(&self) -> &[Row] {
         self.rare.as_ref().map_or(&[], |rare| &rare.older)
     }
 
@@ -107,8 +167,9 @@ impl KeyIndex {
             // Most keys have few versions; a vector would begin with four.
             older.reserve_exact(older.len().max(1));
         }
-        older.push(latest);
-        (self.main, self.sub, self.deleted) = (version.main, version.sub, version.deleted);
+        older.push(self.newest);
+        self.older_bytes = saturated(i64::from(self.older_bytes) + self.newest.bytes());
+        self.newest = Row::new(version, 0);
     }
 
     /// Takes all versions of another index of the same key, none of which this one has.
@@ -116,10 +177,12 @@ impl KeyIndex {
         if self.latest() < other.latest() {
             std::mem::swap(self, &mut other);
         }
-        let latest = other.latest();
+        let latest = other.newest;
+        let bytes = i64::from(self.older_bytes) + i64::from(other.older_bytes) + latest.bytes();
+        self.older_bytes = saturated(bytes);
         let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
         let older = &mut self.rare.get_or_insert_default().older;
-        let is_in_order = older.first().is_none_or(|first| latest < *first);
+        let is_in_order = older.first().is_none_or(|first| latest.version() < first.version());
         // A long history is merged many times, so it grows by doubling.
         if versions.len() < 1024 {
             versions.reserve_exact(1 + older.len());
@@ -127,7 +190,7 @@ impl KeyIndex {
         versions.push(latest);
         versions.append(older);
         if !is_in_order {
-            versions.sort();
+            versions.sort_by_key(|row| row.version());
         }
         *older = versions;
     }
@@ -141,17 +204,17 @@ impl KeyIndex {
 
     /// Whether the newest version is no deletion.
     pub(crate) fn is_alive(&self) -> bool {
-        !self.deleted
+        !self.latest().deleted
     }
 
     /// The newest version at a revision, deletions included.
     pub(crate) fn newest(&self, at: i64) -> Option<Version> {
-        if self.main <= at {
+        if self.newest.main <= at {
             return Some(self.latest());
         }
         let older = self.older();
         let count = older.partition_point(|version| version.main <= at);
-        older[..count].last().copied()
+        older[..count].last().map(|row| row.version())
     }
 
     /// The version that a read at a revision finds.
@@ -191,43 +254,33 @@ impl KeyIndex {
 
     /// Forgets what a compaction has made unreadable, but for what lists read.
     pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> Trimmed {
-        if listed.is_empty() {
-            return self.trim_all(compacted);
-        }
-        let mut retained = self.retained(compacted, listed);
-        if self.main <= compacted && retained.pop().is_none() {
+        let (survivor, several);
+        let mut retained = if listed.is_empty() {
+            survivor = self.survivor(compacted);
+            survivor.as_slice()
+        } else {
+            several = self.retained(compacted, listed);
+            several.as_slice()
+        };
+        if self.newest.main <= compacted && retained.split_off_last().is_none() {
             return Trimmed::Gone;
         }
-        if let Some(rare) = &mut self.rare {
-            let newer = rare.older.partition_point(|version| version.main <= compacted);
-            // A purge calls this for each row that goes. Only the first call may copy the history.
-            if newer > retained.len() {
-                retained.extend_from_slice(&rare.older[newer..]);
-                retained.shrink_to_fit();
-                rare.older = retained;
+        let Some(rare) = &mut self.rare else { return Trimmed::Kept(0) };
+        let (older, mut freed) = (&mut rare.older, 0);
+        // A purge calls this for each row that goes. Only the first call may copy the history.
+        if older.partition_point(|row| row.main <= compacted) > retained.len() {
+            older.retain(|row| {
+                let stays = row.main > compacted || retained.contains(&row.version());
+                freed += if stays { 0 } else { row.bytes() };
+                stays
+            });
+            if older.capacity() > 2 * older.len() {
+                older.shrink_to_fit();
             }
+            self.older_bytes = saturated(bytes_of(older));
+            self.tidy();
         }
-        self.tidy();
-        Trimmed::Kept
-    }
-
-    fn trim_all(&mut self, compacted: i64) -> Trimmed {
-        let survives = self.survivor(compacted).is_some();
-        let is_newest_old = self.main <= compacted;
-        if let Some(rare) = &mut self.rare {
-            if is_newest_old {
-                rare.older = Vec::new();
-            } else {
-                let older = &mut rare.older;
-                let count = older.partition_point(|version| version.main <= compacted);
-                older.drain(..count - usize::from(survives));
-                if older.capacity() > 2 * older.len() {
-                    older.shrink_to_fit();
-                }
-            }
-        }
-        self.tidy();
-        if is_newest_old && !survives { Trimmed::Gone } else { Trimmed::Kept }
+        Trimmed::Kept(freed)
     }
 
     /// The versions from a revision on.
@@ -235,7 +288,7 @@ impl KeyIndex {
         let older = self.older();
         let first = older.partition_point(|version| version.main < from);
         let latest = Some(self.latest()).filter(|latest| latest.main >= from);
-        older[first..].iter().copied().chain(latest)
+        older[first..].iter().map(|row| row.version()).chain(latest)
     }
 }
 
@@ -270,12 +323,12 @@ mod tests {
     fn a_key_with_a_lease_keeps_it_through_compactions_and_overwrites() {
         let mut key = key(&[2, 4]);
         key.set_lease(7);
-        assert!(matches!(key.trim(4, &[]), Trimmed::Kept));
+        assert!(matches!(key.trim(4, &[]), Trimmed::Kept(_)));
         assert_eq!((key.lease(), key.older().len()), (7, 0));
         key.push(Version { main: 5, sub: 0, deleted: false });
         key.set_lease(0);
         assert_eq!((key.lease(), key.older().len()), (0, 1));
-        assert!(matches!(key.trim(5, &[]), Trimmed::Kept));
+        assert!(matches!(key.trim(5, &[]), Trimmed::Kept(_)));
         assert!(key.rare.is_none());
     }
 
@@ -285,11 +338,23 @@ mod tests {
     }
 
     #[test]
+    fn a_history_of_more_than_4_gib_is_counted_exactly() {
+        let (mut key, row) = (key(&[1]), (1 << 30) + ROW_BYTES as i64);
+        for main in 2..=9 {
+            key.set_row_len(1 << 30);
+            key.push(Version { main, sub: 0, deleted: false });
+        }
+        assert_eq!(key.held().history, 8 * row);
+        assert!(matches!(key.trim(7, &[]), Trimmed::Kept(freed) if freed == 6 * row));
+        assert_eq!((key.held().history, key.old_versions()), (2 * row, 2));
+    }
+
+    #[test]
     fn a_compaction_leaves_what_can_still_be_read() {
         let left = |versions: &[i64], compacted| {
             let mut key = key(versions);
             match key.trim(compacted, &[]) {
-                Trimmed::Kept => key.since(0).map(|version| version.main).collect(),
+                Trimmed::Kept(_) => key.since(0).map(|version| version.main).collect(),
                 Trimmed::Gone => vec![],
             }
         };
@@ -347,7 +412,7 @@ mod tests {
             })
             .collect();
         let kept: Vec<Version> = match after.trim(compacted, listed) {
-            Trimmed::Kept => after.since(0).collect(),
+            Trimmed::Kept(_) => after.since(0).collect(),
             Trimmed::Gone => Vec::new(),
         };
         assert_eq!(kept, stays, "{versions:?} {listed:?}");

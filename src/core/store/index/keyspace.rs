@@ -11,17 +11,15 @@ use bytes::Bytes;
 
 use super::cache::Cache;
 use super::key::{Fate, KeyIndex, Trimmed};
-use super::tree::Tree;
+use super::tree::{Held, Tree};
 use crate::store::body;
 use crate::store::events::Previous;
 use crate::store::key_range::{KeyRange, successor};
-use crate::store::schema::{Version, signed};
+use crate::store::schema::{ROW_BYTES, Version, signed};
 use kat_proto::mvccpb::KeyValue;
 
 /// Keys looked at under one lock.
 pub(crate) const SLICE_KEYS_MAX: usize = 1024;
-/// What a row takes besides its body, in etcd's file and about so in ours.
-pub(crate) const ROW_BYTES: usize = 33;
 
 /// What the cache may take in any case. Beyond, it takes a quarter of what the
 /// rows take, as far as the store's options let it.
@@ -103,6 +101,11 @@ impl Keyspace {
         self.bytes
     }
 
+    /// The tree of all keys, for its sums. They include the entry that is being applied.
+    pub(crate) fn tree(&self) -> &Tree<KeyIndex> {
+        &self.tree
+    }
+
     /// Readers now see everything. The caller drops what was counted until here
     /// once it has released the lock: an entry may delete any number of keys.
     #[must_use]
@@ -140,6 +143,7 @@ impl Keyspace {
                 kv.version = index.version + 1;
             }
             body = body::encode(&mut kv, key);
+            let was = found.as_ref().map_or(0, |index| index.live_bytes());
             let mut created = None;
             let index = match found {
                 Some(index) => {
@@ -150,7 +154,8 @@ impl Keyspace {
             };
             index.fill(head(&kv, &body));
             index.ticket = self.cache.put(version, &body, limit);
-            created
+            let grown = Held { live: index.live_bytes() - was, history: was };
+            (created, grown)
         });
         self.account(version, &kv.key, body.len(), &past);
         Written { kv, body, previous: past.previous, lease: past.lease }
@@ -158,14 +163,17 @@ impl Keyspace {
 
     /// Deletes a key that lives: what it held, and its lease.
     pub(crate) fn delete(&mut self, version: Version, key: &Bytes) -> (Previous, i64) {
+        let row = body::tombstone_len(key);
         let past = self.tree.update(key, |index| {
             assert!(index.is_alive(), "only what lives is deleted");
+            let was = index.live_bytes();
             let past = index.overwrite(version, &mut self.cache);
-            index.fill(Head::default());
-            (past, false)
+            let row_len = u32::try_from(row).expect("a key fits into a message");
+            index.fill(Head { row_len, ..Head::default() });
+            (past, false, Held { live: -was, history: was + signed((ROW_BYTES + row) as u64) })
         });
         let past = past.expect("only what lives is deleted");
-        self.account(version, key, body::tombstone_len(key), &past);
+        self.account(version, key, row, &past);
         (past.previous, past.lease)
     }
 
@@ -301,8 +309,13 @@ impl Keyspace {
             return Fate::Retained;
         }
         self.bytes -= ROW_BYTES + row;
-        if let Trimmed::Gone = index.trim(to, listed) {
-            self.tree.remove(key);
+        match index.trim(to, listed) {
+            Trimmed::Kept(0) => {}
+            Trimmed::Kept(freed) => {
+                let grown = Held { live: 0, history: -freed };
+                self.tree.update(key, |index| ((), index.is_alive(), grown));
+            }
+            Trimmed::Gone => drop(self.tree.remove(key)),
         }
         Fate::Goes
     }
@@ -318,7 +331,7 @@ impl Pick {
             create_revision: index.create_revision,
             version: index.version,
             lease: index.lease(),
-            row_len: index.row_len,
+            row_len: index.row_len(),
         };
         let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
         Pick { key, version, head: Some(head), body }
@@ -334,7 +347,7 @@ impl Pick {
 impl KeyIndex {
     /// Says what the newest version holds.
     pub(crate) fn fill(&mut self, head: Head) {
-        self.row_len = head.row_len;
+        self.set_row_len(head.row_len);
         self.create_revision = head.create_revision;
         self.version = head.version;
         self.set_lease(head.lease);

@@ -19,14 +19,14 @@ use parking_lot::Mutex;
 
 use super::chunk::{Chunk, Sorted};
 use super::key::KeyIndex;
-use super::keyspace::{Keyspace, ROW_BYTES};
+use super::keyspace::Keyspace;
 use super::newest::Newest;
 use super::tree::Run;
 use crate::engine::Engine;
 use crate::store::body::Body;
 use crate::store::lease::Leases;
 use crate::store::outcome::Damaged;
-use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::schema::{REVISIONS, ROW_BYTES, Version, revision_start};
 
 /// Runs a worker on one or more threads at once, and returns when all have ended.
 pub(crate) type Workers = fn(&(dyn Fn() + Sync));

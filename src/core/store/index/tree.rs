@@ -18,16 +18,21 @@
 //! of what a mark means.
 //!
 //! Every branch also knows the highest stamp below each of its children, so a
-//! search for what was stamped since some number skips all the rest.
+//! search for what was stamped since some number skips all the rest. And it
+//! knows their bytes, which `sums.rs` adds up for any range.
 
 #[path = "build.rs"]
 mod build;
+#[path = "sums.rs"]
+mod sums;
 #[path = "walk.rs"]
 mod walk;
 
 use std::ops::ControlFlow;
 
 pub(super) use self::build::{Builder, Run};
+pub(crate) use self::sums::Held;
+use self::sums::Summary;
 use self::walk::Range;
 use super::sorted_keys::{GROWTH, Key, SortedKeys, common_length};
 
@@ -35,6 +40,9 @@ use super::sorted_keys::{GROWTH, Key, SortedKeys, common_length};
 pub(crate) trait Stamped {
     /// The number.
     fn stamp(&self) -> i64;
+
+    /// The bytes that the value stands for.
+    fn held(&self) -> Held;
 }
 
 /// Entries of a leaf. One less than a power of two, here and below, so that
@@ -78,26 +86,25 @@ struct Leaf<V> {
 /// Nodes side by side, ascending.
 ///
 /// - All keys of child `i` are below `separators[i]`; none of child `i + 1` is.
-/// - `counts[i]` is the number of marked entries in child `i`.
-/// - No stamp in child `i` is above `stamps[i]`; it may be lower after a removal.
+/// - `summaries[i]` is that of child `i`; its stamp may be too high after a removal.
 /// - There are two children at least.
 struct Branch<V> {
     separators: SortedKeys,
     children: Vec<Node<V>>,
-    counts: Vec<usize>,
-    stamps: Vec<i64>,
+    summaries: Vec<Summary>,
 }
 
 /// The right half of a node that split, and its separator.
 type Split<V> = Option<(Vec<u8>, Node<V>)>;
 
-/// How one entry's mark changed, and its stamp now; an entry that is not there has
-/// neither.
+/// How one entry's mark and bytes changed, and its stamp now; an entry that is not there has
+/// none of them.
 #[derive(Clone, Copy)]
 struct Change {
     was: bool,
     is: bool,
     stamp: i64,
+    grown: Held,
 }
 
 impl<V: Stamped> Tree<V> {
@@ -119,7 +126,7 @@ impl<V: Stamped> Tree<V> {
         Some(&leaf.values[at])
     }
 
-    /// Finds the value of a key to change it; its mark stays, and so must its stamp.
+    /// Finds the value of a key to change it; its mark stays, and so must its stamp and bytes.
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
         let mut node = &mut self.root;
         loop {
@@ -138,8 +145,13 @@ impl<V: Stamped> Tree<V> {
 
     /// Changes or creates a marked entry in one descent.
     ///
-    /// `write` gets the value if there is one. Otherwise it returns the new one.
-    pub(crate) fn upsert(&mut self, key: &[u8], write: impl FnOnce(Option<&mut V>) -> Option<V>) {
+    /// `write` gets the value if there is one. Otherwise it returns the new one. It also returns
+    /// by how much the bytes of the entry grew.
+    pub(crate) fn upsert(
+        &mut self,
+        key: &[u8],
+        write: impl FnOnce(Option<&mut V>) -> (Option<V>, Held),
+    ) {
         let len = &mut self.len;
         let (_, split) = self.root.upsert(key, |value| {
             *len += usize::from(value.is_none());
@@ -153,12 +165,12 @@ impl<V: Stamped> Tree<V> {
 
     /// Changes the value and the mark of an entry in one descent.
     ///
-    /// `change` returns the caller's result and the new mark; it is not called
-    /// if there is no such key.
+    /// `change` returns the caller's result, the new mark, and by how much the bytes grew; it is
+    /// not called if there is no such key.
     pub(crate) fn update<R>(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(&mut V) -> (R, bool),
+        change: impl FnOnce(&mut V) -> (R, bool, Held),
     ) -> Option<R> {
         self.root.update(key, change).map(|(result, _)| result)
     }
@@ -235,15 +247,7 @@ impl<V: Stamped> Node<V> {
     fn marked(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.marked_before(leaf.keys.len()),
-            Node::Branch(branch) => branch.counts.iter().sum(),
-        }
-    }
-
-    /// The highest stamp, or more.
-    fn stamp(&self) -> i64 {
-        match self {
-            Node::Leaf(leaf) => leaf.values.iter().map(V::stamp).max().unwrap_or(i64::MIN),
-            Node::Branch(branch) => branch.stamps.iter().copied().max().unwrap_or(i64::MIN),
+            Node::Branch(branch) => branch.summaries.iter().map(|it| it.marked).sum(),
         }
     }
 
@@ -257,7 +261,7 @@ impl<V: Stamped> Node<V> {
             Node::Branch(branch) => {
                 let last = to.map_or(branch.separators.len(), |to| branch.child(to));
                 for at in branch.child(from)..=last {
-                    if branch.stamps[at] >= since {
+                    if branch.summaries[at].stamp >= since {
                         branch.children[at].stamped((from, to), since, visit)?;
                     }
                 }
@@ -279,7 +283,7 @@ impl<V: Stamped> Node<V> {
             match node {
                 Node::Branch(branch) => {
                     let at = branch.child(key);
-                    sum += branch.counts[..at].iter().sum::<usize>();
+                    sum += branch.summaries[..at].iter().map(|it| it.marked).sum::<usize>();
                     node = &branch.children[at];
                 }
                 Node::Leaf(leaf) => return sum + leaf.marked_before(leaf.position(key)),
@@ -316,15 +320,15 @@ impl<V: Stamped> Node<V> {
     fn upsert(
         &mut self,
         key: &[u8],
-        write: impl FnOnce(Option<&mut V>) -> Option<V>,
+        write: impl FnOnce(Option<&mut V>) -> (Option<V>, Held),
     ) -> (Change, Split<V>) {
         match self {
             Node::Leaf(leaf) => match leaf.find(key) {
                 Ok(at) => {
-                    write(Some(&mut leaf.values[at]));
-                    (leaf.mark(at, true), None)
+                    let (_, grown) = write(Some(&mut leaf.values[at]));
+                    (leaf.mark(at, true, grown), None)
                 }
-                Err(at) => leaf.insert(at, key, write(None).expect("a new entry gets a value")),
+                Err(at) => leaf.insert(at, key, write(None).0.expect("a new entry gets a value")),
             },
             Node::Branch(branch) => {
                 let at = branch.child(key);
@@ -338,13 +342,13 @@ impl<V: Stamped> Node<V> {
     fn update<R>(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(&mut V) -> (R, bool),
+        change: impl FnOnce(&mut V) -> (R, bool, Held),
     ) -> Option<(R, Change)> {
         match self {
             Node::Leaf(leaf) => {
                 let at = leaf.find(key).ok()?;
-                let (result, is) = change(&mut leaf.values[at]);
-                Some((result, leaf.mark(at, is)))
+                let (result, is, grown) = change(&mut leaf.values[at]);
+                Some((result, leaf.mark(at, is, grown)))
             }
             Node::Branch(branch) => {
                 let at = branch.child(key);
@@ -399,8 +403,7 @@ impl<V: Stamped> Node<V> {
                 left.separators.insert(left.separators.len(), separator);
                 left.separators.append(&right.separators);
                 left.children.append(&mut right.children);
-                left.counts.append(&mut right.counts);
-                left.stamps.append(&mut right.stamps);
+                left.summaries.append(&mut right.summaries);
             }
             _ => unreachable!("all leaves are equally deep"),
         }
@@ -425,10 +428,10 @@ impl<V: Stamped> Leaf<V> {
         (self.marks & below(at)).count_ones() as usize
     }
 
-    fn mark(&mut self, at: usize, is: bool) -> Change {
+    fn mark(&mut self, at: usize, is: bool, grown: Held) -> Change {
         let was = self.marks >> at & 1 == 1;
         self.marks = self.marks & !(1 << at) | u64::from(is) << at;
-        Change { was, is, stamp: self.values[at].stamp() }
+        Change { was, is, stamp: self.values[at].stamp(), grown }
     }
 
     fn insert(&mut self, at: usize, key: &[u8], value: V) -> (Change, Split<V>) {
@@ -439,7 +442,7 @@ impl<V: Stamped> Leaf<V> {
         self.values.insert(at, value);
         let (low, high) = (self.marks & below(at), self.marks & !below(at));
         self.marks = low | high << 1;
-        let change = self.mark(at, true);
+        let change = self.mark(at, true, self.values[at].held());
         let len = self.keys.len();
         if len <= LEAF_MAX {
             return (change, None);
@@ -449,7 +452,7 @@ impl<V: Stamped> Leaf<V> {
     }
 
     fn remove(&mut self, at: usize) -> (V, Change) {
-        let change = self.mark(at, false);
+        let change = self.mark(at, false, Held::default() - self.values[at].held());
         let (low, high) = (self.marks & below(at), self.marks & !below(at));
         self.marks = low | high >> 1;
         self.keys.remove(at);
@@ -480,10 +483,9 @@ impl<V: Stamped> Leaf<V> {
 
 impl<V: Stamped> Branch<V> {
     fn of(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
-        let counts = vec![left.marked(), right.marked()];
-        let stamps = vec![left.stamp(), right.stamp()];
+        let summaries = vec![left.summary(), right.summary()];
         let separators = SortedKeys::of([separator].into_iter());
-        Self { separators, children: vec![left, right], counts, stamps }
+        Self { separators, children: vec![left, right], summaries }
     }
 
     /// Which child a key belongs to.
@@ -492,8 +494,10 @@ impl<V: Stamped> Branch<V> {
     }
 
     fn recount(&mut self, at: usize, change: Change) {
-        self.counts[at] = self.counts[at] + usize::from(change.is) - usize::from(change.was);
-        self.stamps[at] = self.stamps[at].max(change.stamp);
+        let summary = &mut self.summaries[at];
+        summary.marked = summary.marked + usize::from(change.is) - usize::from(change.was);
+        summary.stamp = summary.stamp.max(change.stamp);
+        summary.held = summary.held + change.grown;
     }
 
     /// Takes in the right half of child `at`, which has split.
@@ -516,8 +520,8 @@ impl<V: Stamped> Branch<V> {
         let separator = self.separators.get(at).to_vec();
         self.separators.remove(at);
         let right = self.children.remove(at + 1);
-        self.counts[at] += self.counts.remove(at + 1);
-        self.stamps[at] = self.stamps[at].max(self.stamps.remove(at + 1));
+        let joined = self.summaries.remove(at + 1);
+        self.summaries[at] = self.summaries[at].and(joined);
         let left = &mut self.children[at];
         left.join(&separator, right);
         if left.is_too_large() {
@@ -528,11 +532,8 @@ impl<V: Stamped> Branch<V> {
 
     /// Places the right half of child `at` behind it.
     fn share(&mut self, at: usize, separator: &[u8], right: Node<V>) {
-        let moved = right.marked();
-        self.counts[at] -= moved;
-        self.counts.insert(at + 1, moved);
-        self.stamps[at] = self.children[at].stamp();
-        self.stamps.insert(at + 1, right.stamp());
+        self.summaries[at] = self.children[at].summary();
+        self.summaries.insert(at + 1, right.summary());
         self.separators.insert(at, separator);
         self.children.insert(at + 1, right);
     }
@@ -541,8 +542,7 @@ impl<V: Stamped> Branch<V> {
         let right = Self {
             separators: self.separators.split_off(at),
             children: self.children.split_off(at),
-            counts: self.counts.split_off(at),
-            stamps: self.stamps.split_off(at),
+            summaries: self.summaries.split_off(at),
         };
         let separator = self.separators.get(at - 1).to_vec();
         self.separators.remove(at - 1);

@@ -2,12 +2,11 @@
 //!
 //! `range.rs` answers a Range, `range_rows.rs` a long one while it is sent, and `range_stream.rs`
 //! a RangeStream. `weight.rs` estimates the memory of a response. `history.rs` reads past events,
-//! `hash.rs` computes HashKV, and `prefixes.rs` finds the largest prefixes.
+//! and `hash.rs` computes HashKV.
 
 pub(super) mod cursor;
 pub(super) mod hash;
 pub(super) mod history;
-pub(super) mod prefixes;
 pub(super) mod range;
 pub(super) mod range_rows;
 pub(super) mod range_stream;

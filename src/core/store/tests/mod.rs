@@ -9,7 +9,7 @@
 //! made by hand. `rights.rs` measures large requests of users. `lists.rs` reads
 //! long lists in pieces, `history.rs` what happened to ranges. `import.rs` makes
 //! stores of snapshots, also of each script's store. `model.rs` compares random
-//! commands with a simple model.
+//! commands with a simple model, and `prefixes.rs` the sizes of prefixes with a scan.
 
 mod accounts;
 mod corners;
@@ -17,6 +17,7 @@ mod history;
 mod import;
 mod lists;
 mod model;
+mod prefix_quotas;
 mod prefixes;
 mod rights;
 mod script;

@@ -1,7 +1,16 @@
 //! Which keys take the most space.
 
-use super::corners::{Fixture, delete, put};
-use crate::store::Options;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+
+use super::corners::{Fixture, compact, delete, put};
+use crate::engine::{Engine as _, Memory};
+use crate::store::read::hash::parse;
+use crate::store::schema::{REVISIONS, ROW_BYTES};
+use crate::store::{ENGINE, Growth, Options, PrefixRow, SizeSample, Store, Sums, key_text};
+use kat_proto::ids::ClusterId;
 
 /// The largest prefixes of a store with these keys, each with so many bytes.
 fn largest(keys: &[(&str, usize)]) -> Vec<String> {
@@ -31,7 +40,7 @@ fn the_largest_prefixes_are_as_long_as_is_of_use() {
     let mut keys: Vec<_> = keys.iter().map(|key| (key.as_str(), 10)).collect();
     keys.push(("small", 1));
     assert_eq!(largest(&keys), ["big/", "small"]);
-    assert_eq!(largest(&[("one", 1000), ("two/x", 10)]), ["one", "two/x"]);
+    assert_eq!(largest(&[("one", 1000), ("two/x", 10)]), ["one", "two/"]);
 }
 
 #[test]
@@ -63,4 +72,135 @@ fn the_history_is_measured_apart_from_the_live_keys() {
         fixture.one(put(&format!("/users/{round}"), &value)).unwrap();
     });
     assert_eq!(live, (false, String::new()));
+}
+
+/// The key of each row in the engine, its bytes, and whether it is live.
+fn scan(fixture: &Fixture) -> Vec<(Vec<u8>, u64, bool)> {
+    let mut rows = Vec::new();
+    fixture.engine.scan(REVISIONS, &[], None, &mut |key, row| {
+        let (version, body) = parse(key, row);
+        rows.push((body.key.to_vec(), (ROW_BYTES + row.len()) as u64, !version.deleted));
+        ControlFlow::Continue(())
+    });
+    let mut newer = std::collections::BTreeSet::new();
+    rows.iter_mut().rev().for_each(|(key, _, is_live)| *is_live &= newer.insert(key.clone()));
+    rows
+}
+
+/// Compares the listing of a prefix with a scan, and those of all its groups.
+fn check_listing(store: &Store, scanned: &[(Vec<u8>, u64, bool)], prefix: &[u8]) {
+    let listing = store.reader().list_prefixes(prefix);
+    for row in listing.rows.iter().chain([&listing.total]) {
+        let mut sums = Sums::default();
+        for (key, bytes, is_live) in scanned {
+            if *key == row.prefix || !row.is_key && key.starts_with(&row.prefix) {
+                sums.keys += u64::from(*is_live);
+                *(if *is_live { &mut sums.live } else { &mut sums.history }) += bytes;
+            }
+        }
+        assert_eq!(row.sums, sums, "{}", key_text(&row.prefix));
+    }
+    let listed: u64 = listing.rows.iter().map(|row| row.sums.bytes()).sum();
+    assert_eq!((listed, listing.is_complete), (listing.total.sums.bytes(), true));
+    for row in listing.rows.iter().filter(|row| !row.is_key) {
+        assert!(row.prefix.len() > prefix.len());
+        check_listing(store, scanned, &row.prefix);
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Entry(Vec<(String, Option<usize>)>),
+    Compact(u8),
+    Purge,
+    Restart,
+    Snapshot,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let parts = ["/registry/", "a", "b.io/", "/", ":", "-", "1"];
+    let key = prop::collection::vec(prop::sample::select(parts.to_vec()), 1..5);
+    let change = (key.prop_map(|parts| parts.concat()), prop::option::weighted(0.7, 0..300_usize));
+    prop_oneof![
+        5 => prop::collection::vec(change, 1..60).prop_map(Step::Entry),
+        2 => any::<u8>().prop_map(Step::Compact),
+        2 => Just(Step::Purge),
+        1 => Just(Step::Restart),
+        1 => Just(Step::Snapshot),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..<_>::default() })]
+
+    #[test]
+    fn every_listing_equals_a_full_scan(steps in prop::collection::vec(step(), 1..30)) {
+        let options = Options { compaction_rows: 40, ..Options::default() };
+        let mut fixture = Fixture::new(&options);
+        for step in steps {
+            let reader = fixture.store.reader();
+            match step {
+                Step::Entry(changes) => {
+                    let request = |(key, bytes): (String, Option<usize>)| match bytes {
+                        Some(bytes) => put(&key, &"v".repeat(bytes)),
+                        None => delete(&key),
+                    };
+                    fixture.apply(changes.into_iter().map(request).collect());
+                }
+                Step::Compact(back) => {
+                    fixture.one(compact(reader.revision() - i64::from(back / 4))).ok();
+                }
+                Step::Purge => drop(fixture.store.purge()),
+                Step::Restart => {
+                    fixture.store = Store::open(fixture.engine.clone(), &options).unwrap();
+                }
+                Step::Snapshot => {
+                    let (mut stream, engine) = (Vec::new(), Arc::new(Memory::new(ENGINE)));
+                    reader.write_stream(&mut stream).unwrap();
+                    Store::import_stream(&*engine, &*stream, ClusterId(1)).unwrap();
+                    let store = Store::open(engine.clone(), &options).unwrap();
+                    fixture = Fixture { engine, store };
+                }
+            }
+        }
+        while fixture.store.purge() {}
+        check_listing(&fixture.store, &scan(&fixture), &[]);
+    }
+}
+
+#[test]
+fn large_groups_and_long_histories_are_found_among_very_many() {
+    let mut fixture = Fixture::new(&Options::default());
+    for _ in 0..2 {
+        fixture.apply((0..5000).map(|user| put(&format!("/users/{user:04}/name"), "v")).collect());
+    }
+    fixture.apply((0..40).map(|photo| put(&format!("/users/4321/{photo}"), "v")).collect());
+    fixture.apply((0..30).map(|_| put("/users/4500/name", "v")).collect());
+    let reader = fixture.store.reader();
+    let listing = reader.list_prefixes(b"/users/");
+    let first = listing.rows.iter().take(2).map(|row| (key_text(&row.prefix), row.sums.keys));
+    assert_eq!(
+        Vec::from_iter(first),
+        [("/users/4321/".to_owned(), 41), ("/users/4500/".to_owned(), 1)]
+    );
+    assert!(!listing.is_complete && listing.rows.len() <= 2049);
+    let long = reader.long_histories(&[]).into_iter().map(|it| (key_text(&it.key), it.versions));
+    assert_eq!(Vec::from_iter(long), [("/users/4500/name".to_owned(), 31)]);
+}
+
+#[test]
+fn growth_is_exact_for_groups_and_estimated_within_them() {
+    let mut fixture = Fixture::new(&Options::default());
+    fixture.apply((0..5000).map(|job| put(&format!("/jobs/{job:04}/log"), "v")).collect());
+    let reader = fixture.store.reader();
+    let sample = SizeSample::of(&reader);
+    let row = |prefix: &str| -> PrefixRow { reader.list_prefixes(prefix.as_bytes()).total };
+    let before = row("/jobs/").sums.bytes();
+    fixture.apply(vec![put("/jobs/3333/more", &"v".repeat(90_000)), put("/new/a", "v")]);
+    let exact = |bytes: u64| Growth { bytes: bytes.cast_signed(), is_estimate: false };
+    assert_eq!(sample.growth(&row("/jobs/")), exact(row("/jobs/").sums.bytes() - before));
+    assert_eq!(sample.growth(&row("/new/")), exact(row("/new/").sums.bytes()));
+    let estimate = sample.growth(&row("/jobs/3333/"));
+    assert!(estimate.is_estimate && (85_000..91_000).contains(&estimate.bytes), "{estimate:?}");
+    assert_eq!(sample.growth(&row("/jobs/4444/")).bytes, 0);
 }

@@ -12,7 +12,7 @@ use axum::response::Response;
 use axum::routing::{any, post};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderMap, HeaderValue};
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderValue};
 use http::{Method, StatusCode, Uri};
 use hyper::body::Incoming;
 use tower::ServiceExt as _;
@@ -24,6 +24,7 @@ use crate::api::client::ClientInfo;
 use crate::api::gateway::{Gateway, websocket};
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
+use crate::api::metrics::prefixes;
 use crate::net::respond::{not_allowed, not_found, refuse, respond};
 use crate::transport::version_response;
 
@@ -168,13 +169,18 @@ async fn variables(State(member): Here, method: Method) -> Response {
     respond(StatusCode::OK, "application/json; charset=utf-8", body.to_string())
 }
 
-async fn metrics(State(member): Here, headers: HeaderMap) -> Response {
+async fn metrics(State(member): Here, request: Request) -> Response {
     let scrapes = &member.metrics.scrapes;
     scrapes.running.inc();
-    let text = member.metrics.text(&member.replica, &member.options, member.peers.metrics());
+    // Clients without permissions reach this route too, and must not learn the names of keys.
+    let is_for_clients = request.extensions().get::<Gateway>().is_some();
+    let may_name = !(is_for_clients && member.reader().is_auth_on());
+    let mut families = member.peers.metrics();
+    families.extend(prefixes::take(member.reader(), may_name));
+    let text = member.metrics.text(&member.replica, &member.options, families);
     scrapes.running.dec();
     scrapes.answered.inc();
-    let accepted = headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    let accepted = request.headers().get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if !accepted.is_some_and(accepts_gzip) {
         return respond(StatusCode::OK, METRICS, text);
     }

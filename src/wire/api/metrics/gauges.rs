@@ -362,7 +362,7 @@ fn octets_of(table: &str, name: &str) -> Option<u64> {
 }
 
 /// A number that can be the value of a metric.
-trait Number {
+pub(super) trait Number {
     fn float(self) -> f64;
 }
 
@@ -398,7 +398,7 @@ fn counter(name: &str, help: &str, value: impl Number) -> MetricFamily {
     family(name, help, MetricType::COUNTER, vec![metric])
 }
 
-fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
+pub(super) fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
     let mut pairs: Vec<_> = labels
         .iter()
         .map(|(name, value)| {
@@ -416,7 +416,12 @@ fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
     metric
 }
 
-fn family(name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) -> MetricFamily {
+pub(super) fn family(
+    name: &str,
+    help: &str,
+    kind: MetricType,
+    metrics: Vec<Metric>,
+) -> MetricFamily {
     let mut family = MetricFamily::default();
     family.set_name(name.to_owned());
     family.set_help(help.to_owned());

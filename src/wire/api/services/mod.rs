@@ -4,6 +4,7 @@
 //! - `validate.rs` checks the fields of requests, with `ranges.rs` for keys that a txn writes
 //!   twice. `txn_size.rs` counts the operations of a txn before it is decoded, and `outline.rs`
 //!   detects whether it writes. `quorum.rs` decides which members may be added and removed.
+//! - `prefix_quota.rs` refuses writes to a prefix that is over its quota.
 //! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`.
 //! - `leader.rs` passes calls on to the raft leader.
 //! - Passwords are hashed in `password_queue.rs`, unless `known_passwords.rs` remembers them.
@@ -23,6 +24,7 @@ pub(super) mod maintenance;
 pub(super) mod migration;
 pub(super) mod outline;
 pub(super) mod password_queue;
+mod prefix_quota;
 pub(super) mod query;
 pub(super) mod queue;
 pub(super) mod quorum;

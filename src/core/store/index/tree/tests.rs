@@ -5,7 +5,7 @@ use std::ops::{Bound, ControlFlow};
 
 use proptest::prelude::*;
 
-use super::{BRANCH_MAX, Builder, LEAF_MAX, Node, Run, Stamped, Tree};
+use super::{BRANCH_MAX, Builder, Held, LEAF_MAX, Node, Run, Stamped, Tree};
 
 /// How many stamps there are.
 const STAMPS: u32 = 1000;
@@ -14,6 +14,10 @@ const STAMPS: u32 = 1000;
 impl Stamped for u32 {
     fn stamp(&self) -> i64 {
         i64::from(self % STAMPS)
+    }
+
+    fn held(&self) -> Held {
+        Held { live: self.stamp(), history: self.stamp() % 7 }
     }
 }
 
@@ -76,14 +80,15 @@ fn put(tree: &mut Tree<u32>, key: &[u8], value: u32) -> Option<u32> {
     let mut old = None;
     tree.upsert(key, |held| {
         old = held.map(|held| std::mem::replace(held, value));
-        old.is_none().then_some(value)
+        let before = old.map(|old| old.held()).unwrap_or_default();
+        (old.is_none().then_some(value), value.held() - before)
     });
     old
 }
 
 fn insert(tree: &mut Tree<u32>, model: &mut Model, key: Vec<u8>, value: u32, marked: bool) {
     let old = put(tree, &key, value);
-    tree.update(&key, |_| ((), marked)).unwrap();
+    tree.update(&key, |_| ((), marked, Held::default())).unwrap();
     assert_eq!(old, model.insert(key, (value, marked)).map(|(value, _)| value));
 }
 
@@ -97,11 +102,14 @@ fn play(tree: &mut Tree<u32>, model: &mut Model, step: Step) {
         Step::Mark(key, marked) => {
             if let Some((_, mark)) = model.get_mut(&key) {
                 *mark = marked;
-                tree.update(&key, |_| ((), marked)).unwrap();
+                tree.update(&key, |_| ((), marked, Held::default())).unwrap();
             }
         }
         Step::Update(key, new, marked) => {
-            let old = tree.update(&key, |value| (std::mem::replace(value, new), marked));
+            let old = tree.update(&key, |value| {
+                let old = std::mem::replace(value, new);
+                (old, marked, new.held() - old.held())
+            });
             let expected = model.get_mut(&key).map(|entry| std::mem::replace(entry, (new, marked)));
             assert_eq!(old, expected.map(|(value, _)| value));
         }
@@ -137,6 +145,15 @@ fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
         expected.iter().filter(|(_, (_, marked))| *marked).count(),
         "count from {from:?} to {to:?}"
     );
+    let held = expected.iter().fold(Held::default(), |sum, (_, (value, _))| sum + value.held());
+    assert_eq!(tree.sum(from, to), (tree.count(from, to), held), "sum from {from:?} to {to:?}");
+    let (skip, mut passed) = (held.history / 2, 0);
+    let reached = inside(model, from, None).into_iter().find(|(_, (value, _))| {
+        passed += value.held().history;
+        passed > skip
+    });
+    let sought = tree.seek(from, skip, |held| held.history).map(|(key, _)| key.to_vec());
+    assert_eq!(sought.as_ref(), reached.map(|(key, _)| key), "seek from {from:?}");
     let found: Vec<_> = tree.range(from, to).map(|(key, value)| (key.to_vec(), *value)).collect();
     let expected: Vec<_> = expected.into_iter().map(|(key, (v, _))| (key.clone(), *v)).collect();
     assert_eq!(found, expected, "range from {from:?} to {to:?}");
@@ -175,8 +192,7 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
         Node::Branch(branch) => {
             let len = branch.children.len();
             assert!((2..=BRANCH_MAX).contains(&len));
-            assert_eq!((branch.separators.len() + 1, branch.counts.len()), (len, len));
-            assert_eq!(branch.stamps.len(), len);
+            assert_eq!((branch.separators.len() + 1, branch.summaries.len()), (len, len));
             let mut depths = Vec::new();
             let separators: Vec<_> =
                 (1..len).map(|i| branch.separators.get(i - 1).to_vec()).collect();
@@ -184,12 +200,13 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
                 let low = if i == 0 { low } else { &separators[i - 1] };
                 let high = separators.get(i).map(|high| &high[..]).or(high);
                 let (depth, marked) = check(child, low, high, false);
-                assert_eq!(marked, branch.counts[i]);
-                assert!(child.stamp() <= branch.stamps[i], "a stamp above that of the branch");
+                let (is, known) = (child.summary(), branch.summaries[i]);
+                assert_eq!((marked, is.held), (known.marked, known.held));
+                assert!(is.stamp <= known.stamp, "a stamp above that of the branch");
                 depths.push(depth);
             }
             assert!(depths.iter().all(|depth| *depth == depths[0]), "leaves are equally deep");
-            (depths[0] + 1, branch.counts.iter().sum())
+            (depths[0] + 1, node.marked())
         }
     }
 }
@@ -295,7 +312,7 @@ fn a_range_that_ends_before_it_begins_is_empty() {
 
 #[test]
 fn a_search_for_what_is_new_passes_over_what_is_old() {
-    let (mut tree, old) = (Tree::new(), 1);
+    let (mut tree, old) = (Tree::new(), 1_u32);
     for number in 0..100_000_u32 {
         let key = number.wrapping_mul(0x9e37_79b1).to_be_bytes();
         put(&mut tree, &key, old);
@@ -303,7 +320,7 @@ fn a_search_for_what_is_new_passes_over_what_is_old() {
     assert!(stamped(&tree, &[], None, 2).is_empty());
     for number in 0..10_u32 {
         let key = (number * 7919).wrapping_mul(0x9e37_79b1).to_be_bytes();
-        tree.update(&key, |value| (*value = 2, true)).unwrap();
+        tree.update(&key, |value| (*value = 2, true, 2_u32.held() - old.held())).unwrap();
     }
     let seen = stamped(&tree, &[], None, 2);
     assert_eq!(seen.iter().filter(|(_, value)| *value == 2).count(), 10);

@@ -1,0 +1,128 @@
+//! The bytes of any range of a tree, in two walks from the root, and the entry at a given byte.
+
+use std::ops::{Add, Sub};
+
+use super::{Key, Node, Stamped, Tree};
+
+/// The bytes that rows take of the quota, or a change of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Held {
+    /// The newest versions of keys that exist.
+    pub(crate) live: i64,
+    /// Older versions, and deletions.
+    pub(crate) history: i64,
+}
+
+impl Held {
+    /// Both parts.
+    pub(crate) fn all(self) -> i64 {
+        self.live + self.history
+    }
+}
+
+impl Add for Held {
+    type Output = Held;
+
+    fn add(self, other: Held) -> Held {
+        Held { live: self.live + other.live, history: self.history + other.history }
+    }
+}
+
+impl Sub for Held {
+    type Output = Held;
+
+    fn sub(self, other: Held) -> Held {
+        Held { live: self.live - other.live, history: self.history - other.history }
+    }
+}
+
+/// A branch's knowledge of one child. A write changes all of it, so it is kept side by side.
+#[derive(Clone, Copy)]
+pub(super) struct Summary {
+    pub(super) marked: usize,
+    /// The highest stamp, or more.
+    pub(super) stamp: i64,
+    pub(super) held: Held,
+}
+
+impl Summary {
+    const EMPTY: Summary =
+        Summary { marked: 0, stamp: i64::MIN, held: Held { live: 0, history: 0 } };
+
+    pub(super) fn and(self, other: Summary) -> Summary {
+        let (marked, held) = (self.marked + other.marked, self.held + other.held);
+        Summary { marked, stamp: self.stamp.max(other.stamp), held }
+    }
+}
+
+impl<V: Stamped> Tree<V> {
+    /// Counts the marked entries from `from` until before `to`, or to the end, and adds up the
+    /// bytes of all entries there.
+    pub(crate) fn sum(&self, from: &[u8], to: Option<&[u8]>) -> (usize, Held) {
+        let until = to.map_or_else(|| self.root.summary(), |to| self.root.before(to.max(from)));
+        let before = self.root.before(from);
+        (until.marked - before.marked, until.held - before.held)
+    }
+
+    /// Finds the entry that holds the byte which comes `skip` bytes after `from`. Only the bytes
+    /// that `measure` selects count.
+    pub(crate) fn seek(
+        &self,
+        from: &[u8],
+        skip: i64,
+        measure: fn(Held) -> i64,
+    ) -> Option<(Key<'_>, &V)> {
+        let mut left = measure(self.root.before(from).held) + skip;
+        let mut is_inside = |held| {
+            let is_inside = left < measure(held);
+            left -= if is_inside { 0 } else { measure(held) };
+            is_inside
+        };
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Branch(branch) => {
+                    let at = branch.summaries.iter().position(|it| is_inside(it.held))?;
+                    node = &branch.children[at];
+                }
+                Node::Leaf(leaf) => {
+                    let at = leaf.values.iter().position(|value| is_inside(value.held()))?;
+                    return Some((leaf.keys.get(at), &leaf.values[at]));
+                }
+            }
+        }
+    }
+}
+
+impl<V: Stamped> Node<V> {
+    /// Sums up all entries.
+    pub(super) fn summary(&self) -> Summary {
+        self.first_parts(self.len())
+    }
+
+    /// Sums up the first entries of a leaf, or the first children of a branch.
+    fn first_parts(&self, count: usize) -> Summary {
+        match self {
+            Node::Leaf(leaf) => {
+                let of =
+                    |value: &V| Summary { marked: 0, stamp: value.stamp(), held: value.held() };
+                let marks = Summary { marked: leaf.marked_before(count), ..Summary::EMPTY };
+                leaf.values[..count].iter().map(of).fold(marks, Summary::and)
+            }
+            Node::Branch(branch) => {
+                branch.summaries[..count].iter().copied().fold(Summary::EMPTY, Summary::and)
+            }
+        }
+    }
+
+    /// Sums up the entries below a key.
+    fn before(&self, key: &[u8]) -> Summary {
+        match self {
+            Node::Leaf(leaf) => self.first_parts(leaf.position(key)),
+            Node::Branch(branch) => {
+                let at = branch.child(key);
+                self.first_parts(at).and(branch.children[at].before(key))
+            }
+        }
+    }
+}

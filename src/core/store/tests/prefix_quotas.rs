@@ -1,0 +1,115 @@
+//! The quotas of prefixes, and the decisions of `auto`.
+
+use super::corners::{Fixture, compact, delete, put};
+use crate::store::{Options, Request, key_text};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{RequestOp, TxnRequest};
+
+const STORE_QUOTA: i64 = 1_000_000;
+
+fn fixture(quotas: &str) -> Fixture {
+    let fixture = Fixture::new(&Options { quota_bytes: STORE_QUOTA, ..Options::default() });
+    fixture.store.reader().set_prefix_quotas(quotas.parse().unwrap());
+    fixture
+}
+
+/// Writes a key as a member does; false if a quota of a prefix refuses it.
+fn write(fixture: &mut Fixture, key: &str, bytes: usize) -> bool {
+    let (request, reader) = (put(key, &"v".repeat(bytes)), fixture.store.reader());
+    if reader.may_exceed_prefix_quota(&request).is_some() {
+        return false;
+    }
+    assert!(!reader.exceeds_quota(&request), "{key} would raise NOSPACE");
+    fixture.one(request).is_ok()
+}
+
+/// Creates up to so many keys of 1,000 bytes, and returns how many were taken.
+fn fill(fixture: &mut Fixture, prefix: &str, keys: usize) -> usize {
+    (0..keys).take_while(|key| write(fixture, &format!("{prefix}{key}"), 1000)).count()
+}
+
+fn closed(fixture: &Fixture) -> Vec<String> {
+    let quotas = fixture.store.reader().prefix_quotas();
+    quotas.iter().filter(|it| it.is_closed()).map(|it| key_text(&it.prefix)).collect()
+}
+
+fn percent(fixture: &Fixture) -> i64 {
+    fixture.store.reader().sizes().in_use * 100 / STORE_QUOTA
+}
+
+#[test]
+fn a_full_prefix_takes_updates_up_to_a_quarter_more_and_opens_with_a_deletion() {
+    let mut fixture = fixture("/a/=10KB");
+    assert_eq!((fill(&mut fixture, "/a/", 99), fill(&mut fixture, "/ab/", 99)), (10, 99));
+    assert_eq!(closed(&fixture), ["/a/"]);
+    assert!(write(&mut fixture, "/a/0", 2900) && !write(&mut fixture, "/a/1", 1200));
+    // A lower quota still lets updates pass that add nothing.
+    fixture.store.reader().set_prefix_quotas("/a/=9KB".parse().unwrap());
+    assert!((0..200).all(|_| write(&mut fixture, "/a/1", 1000)));
+    fixture.apply(vec![delete("/a/0"), delete("/a/1")]);
+    assert!(closed(&fixture).is_empty());
+    assert!(!write(&mut fixture, "/a/large", 9000) && write(&mut fixture, "/a/small", 10));
+}
+
+#[test]
+fn a_txn_is_refused_only_for_the_branch_that_it_takes() {
+    let reader = fixture("/a/=0").store.reader();
+    let Request::Put(create) = put("/a/new", "") else { unreachable!() };
+    let ops = |op| vec![RequestOp { request: Some(op) }];
+    let nested =
+        ops(Op::RequestTxn(TxnRequest { success: ops(Op::RequestPut(create)), ..<_>::default() }));
+    let taken = TxnRequest { success: nested.clone(), ..TxnRequest::default() };
+    let refusal = reader.txn_exceeds_prefix_quota(&taken).unwrap().to_string();
+    assert!(refusal.contains("/a/ holds 0 of 0 bytes"), "{refusal}");
+    let not_taken = TxnRequest { failure: nested, ..TxnRequest::default() };
+    assert_eq!(reader.txn_exceeds_prefix_quota(&not_taken), None);
+    assert!(reader.may_exceed_prefix_quota(&Request::Txn(not_taken)).is_some());
+}
+
+#[test]
+fn auto_closes_the_prefix_that_grows_and_not_a_larger_one_that_rests() {
+    let (mut fixture, runaway) = (fixture("auto"), "/registry/a.io/reports/");
+    assert_eq!(fill(&mut fixture, "/registry/pods/default/", 420), 420);
+    let taken = fill(&mut fixture, &format!("{runaway}default/"), 999);
+    assert_eq!((closed(&fixture), percent(&fixture)), (vec![runaway.to_owned()], 85));
+    assert!(write(&mut fixture, "/registry/pods/default/new", 1000));
+    assert!(write(&mut fixture, &format!("{runaway}default/0"), 1000));
+    for key in 0..taken {
+        fixture.one(delete(&format!("{runaway}default/{key}"))).unwrap();
+    }
+    assert!(closed(&fixture).is_empty());
+    // The history still fills the store, so a writer that goes on is stopped again.
+    let again = fill(&mut fixture, &format!("{runaway}other/"), 999);
+    assert!((10..30).contains(&again), "{again}");
+    fixture.one(compact(fixture.store.reader().revision())).unwrap();
+    while fixture.store.purge() {}
+    assert!(closed(&fixture).is_empty());
+}
+
+#[test]
+fn auto_stops_updates_before_their_history_raises_the_alarm() {
+    let mut fixture = fixture("auto");
+    while write(&mut fixture, "/app/locks/a", 1000) {}
+    assert_eq!((closed(&fixture), percent(&fixture)), (vec!["/app/locks/".to_owned()], 95));
+    assert!(write(&mut fixture, "/app/users/a", 1000));
+}
+
+#[test]
+fn auto_spares_leases_the_agent_and_prefixes_below_a_third() {
+    for prefix in ["/registry/leases/kube-node-lease/", "/kat/nodes/"] {
+        let mut fixture = fixture("auto");
+        assert_eq!(fill(&mut fixture, prefix, 850), 850);
+        assert!(percent(&fixture) > 88 && closed(&fixture).is_empty());
+    }
+    let mut fixture = fixture("auto");
+    assert_eq!((fill(&mut fixture, "/old/", 650), fill(&mut fixture, "/new/", 230)), (650, 230));
+    assert!(percent(&fixture) > 88 && closed(&fixture).is_empty());
+}
+
+#[test]
+fn quotas_outlast_a_snapshot() {
+    let (mut fixture, mut newer) = (fixture("/a/=1KB"), fixture(""));
+    assert_eq!(fill(&mut newer, "/a/", 2), 2);
+    fixture.store.replace(newer.store);
+    assert_eq!(closed(&fixture), ["/a/"]);
+}

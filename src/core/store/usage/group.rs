@@ -1,0 +1,189 @@
+//! Groups keys by their own separators and by Kubernetes' resources, and writes keys as text.
+//!
+//! A group is always a prefix of its keys. `/`, `:` and `|` end a part. A name without them is
+//! divided at `-`, `_`, `.` or a space, and a key without any of these before its first digit.
+
+use std::fmt::Write as _;
+
+/// The longest result of [`group_of`].
+const GROUP_BYTES_MAX: usize = 128;
+/// The prefixes under which kube-apiserver and OpenShift keep their resources.
+const KUBERNETES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+
+/// Returns the group of a key, or of the first key of a range: a Kubernetes resource, or up to two
+/// parts without the last one. It has at most 128 bytes.
+pub fn group_of(key: &[u8]) -> &[u8] {
+    let key = &key[..key.len().min(GROUP_BYTES_MAX)];
+    let end = match (root_end(key), part_end(key, 0)) {
+        (Some(root), _) => resource_end(key, root).or_else(|| part_end(key, root)).unwrap_or(root),
+        // A part after a colon, or with a digit at its start, is an id more often than a kind.
+        (None, Some(first)) if key[first - 1] != b'/' => first,
+        (None, Some(first)) if key.get(first).is_some_and(u8::is_ascii_digit) => first,
+        (None, Some(first)) => part_end(key, first).unwrap_or(first),
+        (None, None) => stem_end(key, 0).unwrap_or(key.len()),
+    };
+    &key[..end]
+}
+
+/// The group of a key that is one level below a prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Child<'a> {
+    /// A part that ends with a separator, or a Kubernetes resource.
+    Part(&'a [u8]),
+    /// The beginning of the last part, which other keys may share.
+    Stem(&'a [u8]),
+    /// The key cannot be divided further.
+    Key,
+}
+
+/// Returns the group of a key that is one level below its first `from` bytes.
+pub(super) fn child(key: &[u8], from: usize) -> Child<'_> {
+    let root = root_end(key);
+    let resource = root.and_then(|root| resource_end(key, root)).filter(|end| from < *end);
+    let from = from.max(root.unwrap_or(0));
+    match resource.or_else(|| part_end(key, from)) {
+        Some(end) => Child::Part(&key[..end]),
+        None => stem_end(key, from).map_or(Child::Key, |end| Child::Stem(&key[..end])),
+    }
+}
+
+/// Whether a key belongs to Kubernetes.
+pub(super) fn is_kubernetes(key: &[u8]) -> bool {
+    root_end(key).is_some()
+}
+
+/// Whether a cluster stops without writes to this key or prefix: the agent's keys, and the leases
+/// of Kubernetes under any `--etcd-prefix` of one part.
+pub(super) fn is_vital(key: &[u8]) -> bool {
+    let rest = part_end(key, 0).map_or(&[][..], |end| &key[end..]);
+    key.starts_with(b"/kat/") || rest.starts_with(b"leases/") || rest.starts_with(b"masterleases/")
+}
+
+fn root_end(key: &[u8]) -> Option<usize> {
+    KUBERNETES.iter().find(|root| key.starts_with(root)).map(|root| root.len())
+}
+
+/// A resource has two parts if the first is an API group, which has a dot, or `services`.
+fn resource_end(key: &[u8], root: usize) -> Option<usize> {
+    let first = part_end(key, root)?;
+    let part = &key[root..first];
+    if part.contains(&b'.') || part == b"services/" { part_end(key, first) } else { Some(first) }
+}
+
+/// Returns the end of the part that begins at `from`. A separator at its start belongs to it.
+fn part_end(key: &[u8], from: usize) -> Option<usize> {
+    let at = key.get(from + 1..)?.iter().position(|byte| matches!(byte, b'/' | b':' | b'|'))?;
+    Some(from + at + 2)
+}
+
+fn stem_end(key: &[u8], from: usize) -> Option<usize> {
+    let rest = key.get(from + 1..)?;
+    let separator = rest.iter().position(|byte| matches!(byte, b'-' | b'_' | b'.' | b' '));
+    let word = key.iter().take_while(|byte| byte.is_ascii_alphabetic()).count();
+    let is_numbered = from < word && key.get(word).is_some_and(u8::is_ascii_digit);
+    separator.map(|at| from + at + 2).or(is_numbered.then_some(word))
+}
+
+/// Returns the first key after all that have a prefix; `None` is the end of all keys.
+pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
+/// Writes a key as text that is safe in a terminal, a log and a label. Backslashes, control and
+/// invisible characters and invalid UTF-8 become `\xNN`, so different keys differ as text.
+pub fn key_text(key: &[u8]) -> String {
+    fn escape(text: &mut String, bytes: &[u8]) {
+        for byte in bytes {
+            write!(text, "\\x{byte:02x}").expect("a string grows");
+        }
+    }
+    let mut text = String::with_capacity(key.len());
+    for chunk in key.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            let is_invisible = matches!(
+                letter,
+                '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}'
+            );
+            if letter == '\\' || letter.is_control() || is_invisible || letter == '\u{feff}' {
+                escape(&mut text, letter.encode_utf8(&mut [0; 4]).as_bytes());
+            } else {
+                text.push(letter);
+            }
+        }
+        escape(&mut text, chunk.invalid());
+    }
+    text
+}
+
+/// Reads a key that [`key_text`] wrote. A backslash that begins no `\xNN` is itself.
+pub fn parse_key_text(text: &str) -> Vec<u8> {
+    let (mut key, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, tail @ ..] = rest {
+        let digits = rest.strip_prefix(b"\\x").and_then(|after| after.get(..2));
+        match digits.and_then(|digits| hex::decode(digits).ok()) {
+            Some(byte) => {
+                key.extend(byte);
+                rest = &rest[4..];
+            }
+            None => {
+                key.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_follow_separators_and_resources() {
+        for (key, group) in [
+            ("/registry/pods/default/web-0", "/registry/pods/"),
+            ("/registry/pods/", "/registry/pods/"),
+            ("/registry/kyverno.io/reports/default/a", "/registry/kyverno.io/reports/"),
+            ("/registry/kyverno.io/", "/registry/kyverno.io/"),
+            ("/registry/services/specs/default/a", "/registry/services/specs/"),
+            ("/registry/health", "/registry/"),
+            ("/app/users/1/name", "/app/users/"),
+            ("/app/x", "/app/"),
+            ("/jobs/17/log", "/jobs/"),
+            ("my-app/x", "my-app/"),
+            ("user:ann:name", "user:"),
+            ("key-0001", "key-"),
+            ("key0001", "key"),
+            ("foo", "foo"),
+            ("/", "/"),
+            ("", ""),
+        ] {
+            assert_eq!(key_text(group_of(key.as_bytes())), group, "{key}");
+        }
+        assert_eq!(group_of(&[b'k'; 1000]).len(), GROUP_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_child_is_one_level_below_any_prefix() {
+        let key = b"/registry/a.io/jobs/default/web-0";
+        let children = [0, 3, 15, 20, 28, 32, 33].map(|from| child(key, from));
+        let (resource, stem) = (Child::Part(&key[..20]), Child::Stem(&key[..32]));
+        let namespace = Child::Part(&key[..28]);
+        assert_eq!(
+            children,
+            [resource, resource, resource, namespace, stem, Child::Key, Child::Key]
+        );
+        assert_eq!(child(b"/registry/health", 0), Child::Key);
+    }
+
+    #[test]
+    fn every_key_is_safe_text_that_reads_back() {
+        let key = b"a\x1b[2J\n\\x41\xff\xc3\xa4\xe2\x80\xae";
+        let text = key_text(key);
+        assert_eq!(text, "a\\x1b[2J\\x0a\\x5cx41\\xff\u{e4}\\xe2\\x80\\xae");
+        assert_eq!(parse_key_text(&text), key);
+        assert_eq!(parse_key_text("a\\b\\xzz\\x4"), b"a\\b\\xzz\\x4");
+        assert_eq!((prefix_end(b"a\xff"), prefix_end(b"\xff")), (Some(b"b".to_vec()), None));
+    }
+}

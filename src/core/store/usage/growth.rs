@@ -1,0 +1,84 @@
+//! [`SizeSample`]: the sizes of a store at one time, with which a later size of any prefix can be
+//! compared.
+//!
+//! A sample has the bytes before each of a bounded number of keys: the bounds of the largest
+//! groups, and keys at even distances. The earlier size of a range is exact if the sample has its
+//! bounds. Otherwise it lies between the sizes of the next smaller and the next larger range.
+
+use super::listing::{PrefixRow, list, overview, walk};
+use super::sizes::Sums;
+use crate::store::index::tree::Held;
+use crate::store::key_range::successor;
+use crate::store::reader::Reader;
+
+/// Steps of the walks over groups and over keys, and of those below the largest groups.
+const STEPS: i64 = 256;
+const CHILD_STEPS: i64 = 32;
+const PARENTS: usize = 8;
+/// Longer keys are cut. A sample has at most 4,000 keys or so, and takes less than 700 KiB.
+const KEY_BYTES_MAX: usize = 128;
+
+/// The bytes before some keys of a store.
+#[derive(Debug)]
+pub struct SizeSample {
+    /// Ascending, and beginning with the empty key.
+    points: Vec<(Box<[u8]>, u64)>,
+    total: u64,
+}
+
+/// The change of a size since a sample.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// Live bytes and history. An estimate is the smallest change that fits the sample.
+    pub bytes: i64,
+    /// Whether the sample lacks a bound of the range.
+    pub is_estimate: bool,
+}
+
+impl SizeSample {
+    /// Takes a sample, in short steps.
+    pub fn of(reader: &Reader) -> SizeSample {
+        let (shared, mut keys) = (reader.shared(), vec![Box::<[u8]>::default()]);
+        let mut add = |key: &[u8]| keys.push(key[..key.len().min(KEY_BYTES_MAX)].into());
+        let groups = overview(&shared, STEPS).rows;
+        let parents = groups.iter().filter(|row| !row.is_key).take(PARENTS);
+        let children = parents.flat_map(|row| list(&shared, &row.prefix, CHILD_STEPS).rows);
+        for row in children.chain(groups.iter().cloned()) {
+            add(&row.prefix);
+            add(&row.end().unwrap_or_default());
+        }
+        walk(&shared, &[], STEPS, Held::all, |_, key, _| {
+            let next = successor(key);
+            add(key);
+            add(&next);
+            Some(next.into())
+        });
+        keys.sort_unstable();
+        keys.dedup();
+        // Each range is measured at one moment, so a write meanwhile shifts no other range.
+        let (mut total, mut before) = (0, Vec::with_capacity(keys.len()));
+        for (at, key) in keys.iter().enumerate() {
+            before.push(total);
+            let end = keys.get(at + 1).map(|end| &**end);
+            total += Sums::of_range(shared.state.read().keyspace.tree(), key, end).bytes();
+        }
+        SizeSample { points: keys.into_iter().zip(before).collect(), total }
+    }
+
+    /// Compares a row with its size at the time of the sample.
+    pub fn growth(&self, row: &PrefixRow) -> Growth {
+        let from = self.before(&row.prefix);
+        let to = row.end().map_or((self.total, self.total), |end| self.before(&end));
+        let (least, most, now) = (to.0.saturating_sub(from.1), to.1 - from.0, row.sums.bytes());
+        let bytes = now.cast_signed() - now.clamp(least, most).cast_signed();
+        Growth { bytes, is_estimate: least != most }
+    }
+
+    /// Returns the least and the most bytes that were before a key.
+    fn before(&self, key: &[u8]) -> (u64, u64) {
+        match self.points.binary_search_by(|(point, _)| (**point).cmp(key)) {
+            Ok(at) => (self.points[at].1, self.points[at].1),
+            Err(at) => (self.points[at - 1].1, self.points.get(at).map_or(self.total, |it| it.1)),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Checks a write against the quotas of prefixes, before it is proposed.
+//!
+//! A quota limits the live bytes, so a deletion makes room at once. Writes that are under way are
+//! not counted yet, and a command that is in the log is applied whatever the quotas say.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+
+use prost::Message as _;
+
+use super::group::{is_vital, key_text};
+use super::policy::Policy;
+use super::quotas::PrefixQuotas;
+use super::sizes::Sums;
+use crate::store::command::Request;
+use crate::store::reader::Reader;
+use crate::store::schema::ROW_BYTES;
+use crate::store::txn::Decided;
+use crate::store::view::{Shared, State};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
+use kat_proto::mvccpb::KeyValue;
+
+/// Percent of the store's quota from which on a prefix that `auto` closed takes no updates either.
+/// Their history would otherwise raise NOSPACE.
+const FREEZE_PERCENT: i64 = 95;
+
+/// A prefix with a quota.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuotaState {
+    /// The prefix.
+    pub prefix: Vec<u8>,
+    /// The bytes of its live keys.
+    pub live: u64,
+    /// Its quota. For `auto`, the live bytes when the prefix was closed.
+    pub quota: u64,
+    /// Whether `auto` has closed it.
+    pub is_auto: bool,
+}
+
+impl QuotaState {
+    /// Whether the prefix takes no new keys.
+    pub fn is_closed(&self) -> bool {
+        self.is_auto || self.live >= self.quota
+    }
+}
+
+/// The reason why the quota of a prefix refuses a write. Its text is for the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverQuota {
+    state: QuotaState,
+    is_store_full: bool,
+}
+
+impl fmt::Display for OverQuota {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let QuotaState { prefix, live, quota, is_auto } = &self.state;
+        write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
+        match (is_auto, self.is_store_full) {
+            (false, _) => write!(formatter, "holds {live} of {quota} bytes; delete keys below it"),
+            (true, false) => {
+                write!(formatter, "fills the store and is closed; delete keys below it")
+            }
+            (true, true) => write!(formatter, "fills the store; delete keys below it, and compact"),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Reader {
+    /// Changes the quotas of prefixes on this member.
+    pub fn set_prefix_quotas(&self, quotas: PrefixQuotas) {
+        let shared = self.shared();
+        let policy = shared.policy.read().with(quotas);
+        shared.set_policy(policy);
+        shared.review_prefixes();
+    }
+
+    /// The prefixes that have a quota, and those that `auto` has closed.
+    pub fn prefix_quotas(&self) -> Vec<QuotaState> {
+        let shared = self.shared();
+        let (policy, state) = (shared.policy.read(), shared.state.read());
+        limits(&policy).map(|limit| limit.state(&state)).collect()
+    }
+
+    /// Checks a request cheaply: of a txn, the puts of all branches count.
+    pub fn may_exceed_prefix_quota(&self, request: &Request) -> Option<OverQuota> {
+        let shared = self.shared();
+        if !shared.has_policy.load(Ordering::Relaxed) {
+            return None;
+        }
+        match request {
+            Request::Put(put) => check(&shared, &[put]),
+            Request::Txn(txn) => {
+                let mut puts = Vec::new();
+                all_puts(txn, &mut puts);
+                check(&shared, &puts)
+            }
+            _ => None,
+        }
+    }
+
+    /// Checks the puts that a txn would make now. Its compares may read many keys.
+    pub fn txn_exceeds_prefix_quota(&self, txn: &TxnRequest) -> Option<OverQuota> {
+        let view = self.view(0).ok()?;
+        check(view.shared(), &Decided::new(view.source(), txn).ok()?.puts())
+    }
+}
+
+impl Shared {
+    /// Replaces the policy.
+    pub(crate) fn set_policy(&self, policy: Policy) {
+        let mut current = self.policy.write();
+        self.has_policy.store(!policy.quotas.is_off(), Ordering::Relaxed);
+        *current = policy;
+    }
+
+    /// Closes and opens prefixes, after the store has changed.
+    pub(crate) fn review_prefixes(&self) {
+        if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
+            let (mut policy, state) = (self.policy.write(), self.state.read());
+            policy.review(
+                state.keyspace.tree(),
+                state.in_use(),
+                self.quota.load(Ordering::Relaxed),
+            );
+        }
+    }
+}
+
+/// One quota of a policy.
+#[derive(Clone, Copy)]
+struct Limit<'a> {
+    prefix: &'a [u8],
+    quota: u64,
+    is_auto: bool,
+}
+
+impl Limit<'_> {
+    fn covers(self, put: &PutRequest) -> bool {
+        put.key.starts_with(self.prefix) && !(self.is_auto && is_vital(&put.key))
+    }
+
+    fn state(self, state: &State) -> QuotaState {
+        let live = Sums::of_prefix(state.keyspace.tree(), self.prefix).live;
+        QuotaState { prefix: self.prefix.to_vec(), live, quota: self.quota, is_auto: self.is_auto }
+    }
+}
+
+fn limits(policy: &Policy) -> impl Iterator<Item = Limit<'_>> {
+    [(&policy.quotas.prefixes, false), (&policy.closed, true)].into_iter().flat_map(
+        |(list, is_auto)| {
+            list.iter().map(move |(prefix, quota)| Limit { prefix, quota: *quota, is_auto })
+        },
+    )
+}
+
+fn all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Op::RequestPut(put)) => puts.push(put),
+            Some(Op::RequestTxn(nested)) => all_puts(nested, puts),
+            _ => {}
+        }
+    }
+}
+
+fn check(shared: &Shared, puts: &[&PutRequest]) -> Option<OverQuota> {
+    let policy = shared.policy.read();
+    let mut concerned = limits(&policy).filter(|limit| puts.iter().any(|put| limit.covers(put)));
+    concerned.find_map(|limit| {
+        let (mut creates, mut growth) = (false, 0);
+        for put in puts.iter().filter(|put| limit.covers(put)) {
+            let (is_new, bytes) = effect(&shared.state.read(), put);
+            (creates, growth) = (creates || is_new, growth + bytes);
+        }
+        let store = shared.state.read();
+        let (state, store_quota) = (limit.state(&store), shared.quota.load(Ordering::Relaxed));
+        let is_store_full = limit.is_auto
+            && store_quota > 0
+            && store.in_use() >= store_quota / 100 * FREEZE_PERCENT;
+        let overflows = growth > 0 && state.live + growth > state.quota + state.quota / 4;
+        let is_refused = creates && state.is_closed() || overflows || is_store_full;
+        is_refused.then_some(OverQuota { state, is_store_full })
+    })
+}
+
+/// Returns whether a put creates a key, and by how much the live bytes grow. An update is measured
+/// with the revisions of the old version, so that a value of the same length adds nothing.
+fn effect(state: &State, put: &PutRequest) -> (bool, u64) {
+    let mut kv = KeyValue { key: put.key.clone(), value: put.value.clone(), ..KeyValue::default() };
+    match state.keyspace.get(&put.key).filter(|index| index.is_alive()) {
+        // Such a put keeps its value, or it fails because the key is missing.
+        _ if put.ignore_value => (false, 0),
+        None if put.ignore_lease => (false, 0),
+        None => (true, (ROW_BYTES + kv.encoded_len()) as u64),
+        Some(index) => {
+            (kv.create_revision, kv.mod_revision) = (index.create_revision, index.latest().main);
+            (kv.version, kv.lease) = (index.version, index.lease());
+            (false, (kv.encoded_len() as u64).saturating_sub(index.row_len().into()))
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! [`Listing`]: the groups below a prefix with their sizes, and the keys with the longest history.
+//!
+//! A walk goes from group to group, and each step takes a few descents of the tree under a short
+//! lock. After [`STEPS`] groups, each step also skips that share of all bytes. So a walk ends after
+//! twice as many steps, and misses only groups that are smaller than that share.
+
+use std::cmp::Reverse;
+
+use super::group::{Child, child, is_kubernetes, prefix_end};
+use super::sizes::Sums;
+use crate::store::index::key::KeyIndex;
+use crate::store::index::tree::{Held, Stamped as _, Tree};
+use crate::store::key_range::successor;
+use crate::store::reader::Reader;
+use crate::store::view::Shared;
+
+/// Groups that a walk visits one by one.
+const STEPS: i64 = 1024;
+/// Bytes of a name after the prefix. Longer keys are grouped by these, which bounds the memory.
+const NAME_BYTES_MAX: usize = 256;
+/// The overview may show the children of so many of its largest rows, if a row has at most
+/// [`SPLIT_STEPS`].
+const SPLIT_ROWS: usize = 8;
+const SPLIT_STEPS: i64 = 128;
+/// A history is long from so many versions on, or with a tenth of the bytes below the prefix.
+const LONG_VERSIONS: u64 = 10;
+
+/// The keys with a prefix, or one key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PrefixRow {
+    /// The prefix or the key.
+    pub prefix: Vec<u8>,
+    /// Whether it is one key, without the longer ones that begin with it.
+    pub is_key: bool,
+    /// Their size.
+    pub sums: Sums,
+}
+
+impl PrefixRow {
+    /// The first key after the row; `None` is the end of all keys.
+    pub(super) fn end(&self) -> Option<Vec<u8>> {
+        if self.is_key { Some(successor(&self.prefix).into()) } else { prefix_end(&self.prefix) }
+    }
+}
+
+/// The groups below a prefix.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// The prefix itself.
+    pub total: PrefixRow,
+    /// Groups that do not overlap, the largest first. Each has exact sums.
+    pub rows: Vec<PrefixRow>,
+    /// Whether every key is in a row. If not, small groups are missing.
+    pub is_complete: bool,
+}
+
+/// A key with many old versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LongHistory {
+    /// The key, or the beginning of a very long one.
+    pub key: Vec<u8>,
+    /// The number of old versions.
+    pub versions: u64,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+#[doc(hidden)]
+impl Reader {
+    /// Lists the groups one level below a prefix. Without a prefix, a large group of a few parts
+    /// is shown as those parts.
+    pub fn list_prefixes(&self, prefix: &[u8]) -> Listing {
+        let shared = self.shared();
+        if prefix.is_empty() {
+            return overview(&shared, STEPS);
+        }
+        let mut listing = list(&shared, prefix, STEPS);
+        // A stem that all keys share says nothing.
+        if let [only] = &listing.rows[..]
+            && !only.is_key
+            && !matches!(child(&only.prefix, prefix.len()), Child::Part(_))
+        {
+            listing = Listing { total: listing.total, ..list(&shared, &only.prefix, STEPS) };
+        }
+        listing
+    }
+
+    /// Returns the keys below a prefix whose history is long, the largest history first.
+    pub fn long_histories(&self, prefix: &[u8]) -> Vec<LongHistory> {
+        let mut found = Vec::new();
+        let visit = |_: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
+            let name = key[..key.len().min(prefix.len() + NAME_BYTES_MAX)].to_vec();
+            let (versions, bytes) = (index.old_versions() as u64, index.held().history);
+            found.push(LongHistory { key: name, versions, bytes: bytes.unsigned_abs() });
+            Some(successor(key).into())
+        };
+        let (total, _) = walk(&self.shared(), prefix, STEPS, |held| held.history, visit);
+        let is_heavy = |it: &LongHistory| it.versions > 2 && it.bytes >= total.bytes() / 10;
+        found.retain(|it| it.versions >= LONG_VERSIONS || is_heavy(it));
+        found.sort_by_key(|it| Reverse(it.bytes));
+        found
+    }
+}
+
+/// Lists the groups of the whole store.
+pub(super) fn overview(shared: &Shared, steps: i64) -> Listing {
+    let mut listing = list(shared, &[], steps);
+    for (place, row) in std::mem::take(&mut listing.rows).into_iter().enumerate() {
+        let may_split = place < SPLIT_ROWS && !row.is_key && !is_kubernetes(&row.prefix);
+        let parts = may_split.then(|| list(shared, &row.prefix, SPLIT_STEPS));
+        let is_dominant = |part: &PrefixRow| {
+            part.prefix.ends_with(b"/") && part.sums.bytes() >= row.sums.bytes() / 4
+        };
+        match parts {
+            Some(parts) if parts.is_complete && parts.rows.first().is_some_and(is_dominant) => {
+                listing.rows.extend(parts.rows);
+            }
+            _ => listing.rows.push(row),
+        }
+    }
+    listing.rows.sort_by_key(|row| Reverse(row.sums.bytes()));
+    listing
+}
+
+/// Lists the groups one level below a prefix.
+pub(super) fn list(shared: &Shared, prefix: &[u8], steps: i64) -> Listing {
+    let mut rows: Vec<PrefixRow> = Vec::new();
+    let visit = |tree: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
+        let row = row_of(tree, prefix.len(), key, index);
+        // A stem also covers the groups before it that begin with it.
+        while rows.pop_if(|last| !row.is_key && last.prefix.starts_with(&row.prefix)).is_some() {}
+        let end = row.end();
+        rows.push(row);
+        end
+    };
+    let (sums, is_complete) = walk(shared, prefix, steps, Held::all, visit);
+    rows.sort_by_key(|row| Reverse(row.sums.bytes()));
+    Listing { total: PrefixRow { prefix: prefix.to_vec(), is_key: false, sums }, rows, is_complete }
+}
+
+/// Returns the row of a key below a prefix of `from` bytes.
+fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> PrefixRow {
+    let group = |prefix: &[u8]| PrefixRow {
+        prefix: prefix.to_vec(),
+        is_key: false,
+        sums: Sums::of_prefix(tree, prefix),
+    };
+    let Held { live, history } = index.held();
+    let (live, history) = (live.unsigned_abs(), history.unsigned_abs());
+    let own = Sums { keys: index.is_alive().into(), live, history };
+    let name = &key[..key.len().min(from + NAME_BYTES_MAX)];
+    let shared = match child(name, from) {
+        Child::Part(part) => return group(part),
+        Child::Stem(stem) => Some(group(stem)).filter(|row| row.sums != own),
+        Child::Key => None,
+    };
+    shared.unwrap_or_else(|| match name.len() < key.len() {
+        true => group(name),
+        false => PrefixRow { prefix: key.to_vec(), is_key: true, sums: own },
+    })
+}
+
+/// Visits keys below a prefix that have some of the measured bytes. `visit` returns the key at
+/// which the walk continues. Returns the sums of the prefix, and whether nothing was skipped.
+pub(super) fn walk(
+    shared: &Shared,
+    prefix: &[u8],
+    steps: i64,
+    measure: fn(Held) -> i64,
+    mut visit: impl FnMut(&Tree<KeyIndex>, &[u8], &KeyIndex) -> Option<Vec<u8>>,
+) -> (Sums, bool) {
+    let total = Sums::of_prefix(shared.state.read().keyspace.tree(), prefix);
+    let held = Held { live: total.live.cast_signed(), history: total.history.cast_signed() };
+    let mut from = prefix.to_vec();
+    for step in 0..=2 * steps {
+        let skip = if step <= steps { 0 } else { measure(held) / steps };
+        let state = shared.state.read();
+        let tree = state.keyspace.tree();
+        let found = tree.seek(&from, skip, measure).map(|(key, index)| (key.to_vec(), index));
+        let found = found.filter(|(key, _)| key.starts_with(prefix));
+        match found.and_then(|(key, index)| visit(tree, &key, index)) {
+            Some(next) => from = next,
+            None => return (total, step <= steps),
+        }
+    }
+    (total, false)
+}

@@ -1,0 +1,32 @@
+//! [`Sums`]: the size of a range of keys.
+
+use super::group::prefix_end;
+use crate::store::index::key::KeyIndex;
+use crate::store::index::tree::{Held, Tree};
+
+/// The keys of a range, and the bytes that they take of the quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sums {
+    /// Keys that exist.
+    pub keys: u64,
+    /// Bytes of their newest versions.
+    pub live: u64,
+    /// Bytes of older versions and of deletions, which a compaction frees.
+    pub history: u64,
+}
+
+impl Sums {
+    /// Live bytes and history.
+    pub fn bytes(self) -> u64 {
+        self.live + self.history
+    }
+
+    pub(super) fn of_range(tree: &Tree<KeyIndex>, from: &[u8], to: Option<&[u8]>) -> Sums {
+        let (keys, Held { live, history }) = tree.sum(from, to);
+        Sums { keys: keys as u64, live: live.unsigned_abs(), history: history.unsigned_abs() }
+    }
+
+    pub(super) fn of_prefix(tree: &Tree<KeyIndex>, prefix: &[u8]) -> Sums {
+        Sums::of_range(tree, prefix, prefix_end(prefix).as_deref())
+    }
+}

@@ -1,0 +1,57 @@
+//! The metrics of the largest prefixes and of their quotas, read when a client asks for them.
+
+use prometheus::proto::{MetricFamily, MetricType};
+
+use super::gauges::{family, metric};
+use kat_core::store::{QuotaState, Reader, Sums, key_text};
+
+/// Prefixes that have series.
+const LARGEST: usize = 20;
+const CLOSED: &str = "kat_prefix_closed";
+const CLOSED_HELP: &str = "Whether a prefix takes no new keys.";
+
+/// All these metrics, or only whether any prefix is closed.
+pub(crate) fn take(reader: &Reader, may_name: bool) -> Vec<MetricFamily> {
+    let quotas = reader.prefix_quotas();
+    let mut families = Vec::new();
+    if may_name {
+        families.extend(sizes(reader).into_iter().chain(limits(&quotas)));
+        families.retain(|family| !family.get_metric().is_empty());
+    }
+    if !may_name || quotas.is_empty() {
+        let any = metric(&[("prefix", String::new())], quotas.iter().any(QuotaState::is_closed));
+        families.push(family(CLOSED, CLOSED_HELP, MetricType::GAUGE, vec![any]));
+    }
+    families
+}
+
+fn sizes(reader: &Reader) -> [MetricFamily; 3] {
+    let mut rows = reader.list_prefixes(&[]).rows;
+    rows.retain(|row| !row.is_key);
+    rows.truncate(LARGEST);
+    let of = |name, help, value: fn(Sums) -> u64| {
+        let series =
+            rows.iter().map(|row| metric(&[("prefix", key_text(&row.prefix))], value(row.sums)));
+        family(name, help, MetricType::GAUGE, series.collect())
+    };
+    [
+        of("kat_prefix_keys", "Keys below one of the largest prefixes.", |sums| sums.keys),
+        of("kat_prefix_live_bytes", "Size of the live keys below a prefix.", |sums| sums.live),
+        of("kat_prefix_history_bytes", "Size of the history below a prefix.", |sums| sums.history),
+    ]
+}
+
+fn limits(quotas: &[QuotaState]) -> [MetricFamily; 3] {
+    let of = |name, help, value: fn(&QuotaState) -> u64| {
+        let series = quotas.iter().map(|it| {
+            let by = if it.is_auto { "auto" } else { "quota" };
+            metric(&[("by", by.to_owned()), ("prefix", key_text(&it.prefix))], value(it))
+        });
+        family(name, help, MetricType::GAUGE, series.collect())
+    };
+    [
+        of("kat_prefix_quota_bytes", "Quota of a prefix.", |it| it.quota),
+        of("kat_prefix_quota_used_bytes", "Size of the live keys below a quota.", |it| it.live),
+        of(CLOSED, CLOSED_HELP, |it| it.is_closed().into()),
+    ]
+}

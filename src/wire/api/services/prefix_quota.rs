@@ -1,0 +1,31 @@
+//! Refuses a write that exceeds the quota of a prefix, before it is proposed. It raises no alarm.
+
+use tonic::Status;
+
+use crate::api::client::Credentials;
+use crate::api::member::Member;
+use crate::api::services::long_read::long_read;
+use kat_core::store::{Reader, Request};
+
+impl Member {
+    /// Decides on a request that the cheap check of the store has found.
+    pub(crate) async fn check_prefix_quotas(
+        &self,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<(), Status> {
+        // Only a caller who may make the request learns the prefix and its size.
+        self.proposer(credentials, request).await?;
+        // The client may have deleted keys or created this one through another member.
+        self.replica.linearize().await?;
+        let over = match request {
+            Request::Txn(txn) => {
+                let txn = txn.clone();
+                let check = move |reader: &Reader| reader.txn_exceeds_prefix_quota(&txn);
+                long_read(self.reader(), None, check).await?.0
+            }
+            _ => self.reader().may_exceed_prefix_quota(request),
+        };
+        over.map_or(Ok(()), |over| Err(Status::resource_exhausted(over.to_string())))
+    }
+}
