@@ -126,6 +126,14 @@ groups:
           summary: "{{ $labels.instance }}: the disk has little or no room for a snapshot"
           description: "After an outage the member needs room for one beside its store. Free space."
 
+      - alert: KatPrefixClosed
+        expr: max by (job, prefix) (kat_prefix_closed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the prefix {{ $labels.prefix }} takes no new keys"
+          description: "Stop its writer (`kat-agent top`), and delete keys below it or raise its
+            quota. `kat-agent du` shows the sizes."
+
       - alert: KatAlarm
         expr: etcd_debugging_server_alarms > 0
         labels: {severity: critical}

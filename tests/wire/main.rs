@@ -8,6 +8,7 @@
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts | `power.rs` |
+//! | `kat-agent du`, quotas of prefixes | `du.rs` |
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
@@ -34,6 +35,7 @@ mod comparison;
 mod differences;
 mod disk;
 mod dropin;
+mod du;
 mod embedded;
 mod metrics;
 mod migration;

@@ -9,6 +9,7 @@ use super::cert::{self, CertArgs};
 use super::completion::{self, CompletionArgs};
 use super::config::{self, ConfigArgs};
 use super::dashboard::{self, DashboardArgs};
+use super::du::{self, DuArgs};
 use super::env::{self, EnvArgs};
 use super::etcd;
 use super::global::{Format, Global, print_error};
@@ -71,6 +72,8 @@ enum Command {
     Status(Box<StatusArgs>),
     /// Serve the status page of any cluster on this machine
     Dashboard(Box<DashboardArgs>),
+    /// Show which prefixes and keys fill the store
+    Du(Box<DuArgs>),
     /// Give this node the new address of another one, after all addresses have changed
     Reconnect(ReconnectArgs),
     /// Force a single-member cluster after a permanent loss of quorum
@@ -132,6 +135,7 @@ pub fn main() -> ExitCode {
             Err(failure) => Err(failure),
         },
         Command::Dashboard(args) => dashboard::run(&args, &global),
+        Command::Du(args) => du::run(&args, &global),
         Command::Reconnect(args) => reconnect::run(&args, &global),
         Command::Recover(args) => recover::run(&args, &global),
         Command::Config(args) => return config::run(&args, &global),

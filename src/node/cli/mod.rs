@@ -21,6 +21,7 @@ mod completion;
 mod config;
 mod confirm;
 mod dashboard;
+mod du;
 mod endpoints;
 mod env;
 mod etcd;

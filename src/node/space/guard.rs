@@ -46,10 +46,6 @@ const FULL_PERCENT: i64 = 90;
 
 /// How often the alarm and a disk with much space are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long the sizes of the keys are taken for true: a walk over millions of them takes seconds.
-const SUMS_LAST: Duration = Duration::from_secs(10);
-/// They are also kept for so many times as long as the walk took.
-const SUMS_LAST_WALKS: u32 = 50;
 /// How often a disk with less space than [`CLOSE`] is checked.
 const CHECK_CLOSELY: Duration = Duration::from_millis(100);
 /// More than a fast disk can write between two checks.
@@ -116,24 +112,17 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
 /// Finds out what takes the most space, while there is an alarm or the status warns of one.
 async fn watch_keys(local: &NodeContext) {
     let reader = local.replica.reader();
-    // The state of the store at the last walk, and from when a write causes the next one.
-    let (mut known, mut next) = ((false, None), Instant::now());
     loop {
-        let (has_alarm, sizes) = (!raised(local).is_empty(), reader.sizes());
-        let is_large = has_alarm || reaches(SIZE_PERCENT_MAX, sizes.total, sizes.quota);
-        let state = (has_alarm, is_large.then(|| (reader.revision(), reader.purged_revision())));
-        let is_due = !is_large || has_alarm != known.0 || Instant::now() >= next;
-        if state != known && is_due {
-            let (reader, began) = (reader.clone(), Instant::now());
-            let look = move || is_large.then(|| large_prefixes(&reader));
-            let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
-            let (live, history) = found.unzip();
-            local.memory.note(|findings| {
-                (findings.large_prefixes, findings.history) = (live.unwrap_or_default(), history);
-            });
-            let pause = SUMS_LAST.max(began.elapsed() * SUMS_LAST_WALKS);
-            (known, next) = (state, if is_large { began + pause } else { began });
-        }
+        let sizes = reader.sizes();
+        let is_large =
+            !raised(local).is_empty() || reaches(SIZE_PERCENT_MAX, sizes.total, sizes.quota);
+        let reader = reader.clone();
+        let look = move || is_large.then(|| large_prefixes(&reader));
+        let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
+        let (live, history) = found.unzip();
+        local.memory.note(|findings| {
+            (findings.large_prefixes, findings.history) = (live.unwrap_or_default(), history);
+        });
         sleep(CHECK_EVERY).await;
     }
 }

@@ -18,7 +18,7 @@ use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::lock::Lock;
 use super::member::Member;
-use super::{memory, queries, status, stock_release, usage, versions};
+use super::{closed_prefixes, du, memory, queries, status, stock_release, usage, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use kat_core::replica::Part;
@@ -107,6 +107,8 @@ impl Lifecycle {
         queries::register(transport);
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         tasks.spawn(usage::run(replica.clone()));
+        tasks.spawn(du::serve(transport.queries(), replica));
+        tasks.spawn(closed_prefixes::serve(observer, replica.reader(), api.load()));
         tasks.spawn(memory::run(replica.clone()));
         tasks.spawn(replica.pulse(Part::Listeners));
         tasks.spawn(versions::run(replica.clone(), transport.clone()));

@@ -25,15 +25,18 @@
 //! - `status/`: observes the members for the status; `queries.rs` serves all commands.
 //! - `monitor.rs`: logs alarms and a lost quorum.
 //! - `usage.rs`: logs what fills a store at its quota.
+//! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads the store of a member whose raft log is damaged.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
 //!
 //! Deliberately not here: the configuration, and the keys under `/kat/`.
 
+mod closed_prefixes;
 mod compaction;
 mod corruption;
 mod data_dir;
+pub mod du;
 mod file_system;
 mod guard;
 mod lifecycle;

@@ -47,6 +47,9 @@ tests:
       - {series: 'etcd_mvcc_db_total_size_in_bytes{instance="b"}', values: '90x100'}
       - {series: 'etcd_server_quota_backend_bytes{instance="b"}', values: '-1x100'}
       - {series: 'etcd_debugging_server_alarms{instance="a", alarm_type="NOSPACE"}', values: '1x100'}
+      - {series: 'kat_prefix_closed{job="kat", instance="a", prefix="/a/"}', values: '1x100'}
+      - {series: 'kat_prefix_closed{job="kat", instance="b", prefix="/a/"}', values: '1x100'}
+      - {series: 'kat_prefix_closed{job="kat", instance="a", prefix="/b/"}', values: '0x100'}
       - {series: 'etcd_server_id{job="kat", instance="a"}', values: '1x100'}
       - {series: 'kat_backup_last_success_timestamp_seconds{instance="a"}', values: '0x100'}
       - {series: 'kat_backup_last_success_timestamp_seconds{instance="b"}', values: '0x100'}
@@ -72,6 +75,7 @@ tests:
           - {labels: '{alertname="KatNoLeader"}', value: 1}
           - {labels: '{alertname="KatNoRoomToCatchUp"}', value: 1}
           - {labels: '{alertname="KatOpenFiles"}', value: 2}
+          - {labels: '{alertname="KatPrefixClosed"}', value: 1}
           - {labels: '{alertname="KatSlowSync"}', value: 1}
 
   # One member is down for more than a day, and then the others as well.

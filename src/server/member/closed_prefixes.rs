@@ -1,0 +1,75 @@
+//! Reports the prefixes that take no new keys, in the status and in the log, with the way to open
+//! them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::du::{Quota, quotas};
+use super::status::{Health, Notes, Observer};
+use crate::units::size;
+use kat_core::store::{Reader, parse_key_text};
+use kat_wire::api::Load;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Adds the quotas to the status, and returns the task that logs changes. That never returns.
+pub(super) fn serve(
+    observer: &Observer,
+    reader: &Reader,
+    load: Arc<Load>,
+) -> impl Future<Output = ()> + use<> {
+    let of_status = reader.clone();
+    observer.add(move |notes: &mut Notes| note(notes, &of_status));
+    log_changes(reader.clone(), load)
+}
+
+fn note(notes: &mut Notes, reader: &Reader) {
+    let quotas = quotas(reader, &[]);
+    if !quotas.is_empty() {
+        notes.fact("prefixQuotas", &quotas);
+    }
+    for quota in quotas.iter().filter(|quota| quota.closed) {
+        let (problem, fix) = quota.explain();
+        notes.problem(Health::Degraded, problem, fix);
+    }
+}
+
+impl Quota {
+    /// Says why the prefix is closed, and how it opens. All members use the same words.
+    pub fn explain(&self) -> (String, String) {
+        let prefix = &self.prefix;
+        let (cause, remedy) = match self.auto {
+            true => (
+                "it fills the store".to_owned(),
+                "delete a quarter of its keys, or compact the store below 80% of its quota",
+            ),
+            false => (
+                format!("it has reached its quota of {}", size(self.quota_bytes)),
+                "delete keys below it, or raise its quota (KAT_PREFIX_QUOTAS; on a node, prefixQuotas)",
+            ),
+        };
+        let fix = format!("To open it, stop its writer (see: kat-agent top) and {remedy}");
+        (format!("prefix {prefix} is closed to new keys: {cause}"), fix)
+    }
+}
+
+async fn log_changes(reader: Reader, load: Arc<Load>) {
+    let mut known: Vec<Quota> = Vec::new();
+    loop {
+        sleep(CHECK_EVERY).await;
+        let closed = Vec::from_iter(quotas(&reader, &[]).into_iter().filter(|it| it.closed));
+        let lacks = |list: &[Quota], quota: &Quota| list.iter().all(|it| it.prefix != quota.prefix);
+        for quota in closed.iter().filter(|quota| lacks(&known, quota)) {
+            let (prefix, live, (problem, hint)) =
+                (&quota.prefix, quota.live_bytes, quota.explain());
+            let client = load.writer(&parse_key_text(prefix)).map(|writer| writer.client);
+            tracing::warn!(event = "prefix_closed", prefix, live, client, hint, "{problem}");
+        }
+        for Quota { prefix, .. } in known.iter().filter(|quota| lacks(&closed, quota)) {
+            tracing::info!(event = "prefix_opened", prefix, "the prefix takes new keys again");
+        }
+        known = closed;
+    }
+}

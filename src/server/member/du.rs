@@ -1,0 +1,233 @@
+//! The query `du`: the prefixes and keys that fill the store, and their growth in the last hour.
+//!
+//! The sizes come from the index when they are asked for. For the growth, the member keeps a
+//! sample of them every few minutes, in memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use kat_core::replica::Replica;
+use kat_core::store::{PrefixRow, Reader, SizeSample, key_text, parse_key_text};
+use kat_wire::transport::Queries;
+
+/// The name of the query.
+pub const QUERY: &str = "du";
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(5 * 60);
+/// The oldest of so many samples is 60 to 65 minutes old.
+const SAMPLES_MAX: usize = 13;
+/// A member without a quorum answers from its own store after this time.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_CHECK_EVERY: Duration = Duration::from_millis(20);
+const ROWS_DEFAULT: usize = 20;
+const LONG_HISTORIES_MAX: usize = 5;
+/// Every row repeats the prefix.
+const PREFIX_BYTES_MAX: usize = 2048;
+
+/// The arguments of the query.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// The prefix to descend into, with `\xNN` for any byte; empty for the whole store.
+    pub prefix: String,
+    /// The most rows.
+    pub limit: Option<usize>,
+}
+
+/// The answer. Keys are text, with `\xNN` for bytes that cannot be printed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// The prefix that was asked for.
+    pub prefix: String,
+    /// The revision of the store.
+    pub revision: i64,
+    /// The time that the growth covers: about an hour, or less after a start.
+    pub growth_seconds: u64,
+    /// Whether all groups were compared. If not, small ones may be missing from `rows`.
+    pub complete: bool,
+    /// All keys below the prefix.
+    pub total: Row,
+    /// The largest groups.
+    pub rows: Vec<Row>,
+    /// The keys that are in no row.
+    pub others: Option<Row>,
+    /// Single keys with many old versions.
+    pub long_histories: Vec<History>,
+    /// The quotas that concern keys below the prefix.
+    pub quotas: Vec<Quota>,
+}
+
+/// A group of keys.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Row {
+    /// Their prefix, or the one key.
+    pub prefix: String,
+    /// Whether it is one key.
+    pub is_key: bool,
+    /// Keys that exist.
+    pub keys: u64,
+    /// The size of their newest versions.
+    pub live_bytes: u64,
+    /// The size of older versions and of deletions.
+    pub history_bytes: u64,
+    /// The change of both.
+    pub growth_bytes: i64,
+    /// Whether that change is an estimate.
+    pub growth_is_estimate: bool,
+}
+
+/// A key with a long history.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct History {
+    /// The key.
+    pub key: String,
+    /// The number of its old versions.
+    pub versions: u64,
+    /// Their size.
+    pub history_bytes: u64,
+}
+
+/// The quota of a prefix on the member that answers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Quota {
+    /// The prefix.
+    pub prefix: String,
+    /// The size of its live keys.
+    pub live_bytes: u64,
+    /// Its quota. For `auto`, the size at which it was closed.
+    pub quota_bytes: u64,
+    /// Whether it takes no new keys.
+    pub closed: bool,
+    /// Whether `auto` has closed it.
+    pub auto: bool,
+}
+
+type Samples = Mutex<VecDeque<(Instant, Arc<SizeSample>)>>;
+
+/// Registers the query, and returns the task that takes the samples. That never returns.
+pub(super) fn serve(queries: &Queries, replica: &Replica) -> impl Future<Output = ()> + use<> {
+    let samples = Arc::new(Samples::default());
+    let state = (replica.clone(), Arc::clone(&samples));
+    queries
+        .register(QUERY, move |arguments| answer(state.0.clone(), Arc::clone(&state.1), arguments));
+    keep_samples(replica.clone(), samples)
+}
+
+async fn answer(
+    replica: Replica,
+    samples: Arc<Samples>,
+    arguments: Arguments,
+) -> Result<Report, Status> {
+    let prefix = parse_key_text(&arguments.prefix);
+    if prefix.len() > PREFIX_BYTES_MAX {
+        let problem = format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes");
+        return Err(Status::invalid_argument(problem));
+    }
+    timeout(CATCH_UP_TIMEOUT, replica.linearize()).await.ok();
+    let limit = arguments.limit.unwrap_or(ROWS_DEFAULT);
+    let work = move || {
+        let (reader, oldest) = (replica.reader(), samples.lock().front().cloned());
+        let (taken, sample) = oldest.unwrap_or_else(|| take_sample(reader));
+        Report {
+            growth_seconds: taken.elapsed().as_secs(),
+            ..report(reader, &sample, &prefix, limit)
+        }
+    };
+    spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
+}
+
+fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> Report {
+    let (revision, listing) = (reader.revision(), reader.list_prefixes(prefix));
+    let row = |row: &PrefixRow| {
+        let growth = sample.growth(row);
+        Row {
+            prefix: key_text(&row.prefix),
+            is_key: row.is_key,
+            keys: row.sums.keys,
+            live_bytes: row.sums.live,
+            history_bytes: row.sums.history,
+            growth_bytes: growth.bytes,
+            growth_is_estimate: growth.is_estimate,
+        }
+    };
+    let (total, rows) =
+        (row(&listing.total), Vec::from_iter(listing.rows.iter().take(limit).map(row)));
+    let has_others = !listing.is_complete || rows.len() < listing.rows.len();
+    let histories = reader.long_histories(prefix).into_iter().take(LONG_HISTORIES_MAX);
+    let histories = histories.map(|it| History {
+        key: key_text(&it.key),
+        versions: it.versions,
+        history_bytes: it.bytes,
+    });
+    Report {
+        prefix: key_text(prefix),
+        revision,
+        growth_seconds: 0,
+        complete: listing.is_complete,
+        others: has_others.then(|| rows.iter().fold(total.clone(), without)),
+        total,
+        rows,
+        long_histories: histories.collect(),
+        quotas: quotas(reader, prefix),
+    }
+}
+
+/// Returns the quotas that concern keys below a prefix.
+pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
+    let all = reader.prefix_quotas().into_iter();
+    let near = all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix));
+    near.map(|it| Quota {
+        prefix: key_text(&it.prefix),
+        live_bytes: it.live,
+        quota_bytes: it.quota,
+        closed: it.is_closed(),
+        auto: it.is_auto,
+    })
+    .collect()
+}
+
+/// Subtracts a row. It was measured later, so writes may have made it the larger one.
+fn without(rest: Row, row: &Row) -> Row {
+    Row {
+        keys: rest.keys.saturating_sub(row.keys),
+        live_bytes: rest.live_bytes.saturating_sub(row.live_bytes),
+        history_bytes: rest.history_bytes.saturating_sub(row.history_bytes),
+        growth_bytes: rest.growth_bytes - row.growth_bytes,
+        growth_is_estimate: rest.growth_is_estimate || row.growth_is_estimate,
+        ..rest
+    }
+}
+
+fn take_sample(reader: &Reader) -> (Instant, Arc<SizeSample>) {
+    (Instant::now(), Arc::new(SizeSample::of(reader)))
+}
+
+async fn keep_samples(replica: Replica, samples: Arc<Samples>) {
+    // The entries that a member replays or fetches at its start are no growth.
+    while replica.status().leader.is_none() {
+        sleep(LEADER_CHECK_EVERY).await;
+    }
+    replica.linearize().await.ok();
+    loop {
+        let reader = replica.reader().clone();
+        if let Ok(sample) = spawn_blocking(move || take_sample(&reader)).await {
+            let mut samples = samples.lock();
+            samples.push_back(sample);
+            if samples.len() > SAMPLES_MAX {
+                samples.pop_front();
+            }
+        }
+        sleep(SAMPLE_EVERY).await;
+    }
+}

@@ -1,0 +1,156 @@
+//! `kat-agent du`, and the quotas of prefixes.
+
+use std::io::Read as _;
+use std::process::Output;
+
+use etcd_client::{Client, DeleteOptions, Error, GetOptions, Txn, TxnOp};
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, found_on};
+use crate::process::Folder;
+use crate::server::{Program, Server, connect};
+use crate::wait::{block_on, until};
+
+fn run(server: &Server, words: &[&str]) -> Output {
+    let folder = Folder::new();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    command.args(words).args(["--endpoints", &server.endpoint()]).output().unwrap()
+}
+
+fn text(server: &Server, words: &[&str]) -> String {
+    let output = run(server, words);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn du(server: &Server, prefix: &str) -> Value {
+    serde_json::from_str(&text(server, &["du", prefix, "-o", "json"])).unwrap()
+}
+
+/// Returns the text of an error that must be ResourceExhausted.
+fn exhausted<T>(result: Result<T, Error>) -> String {
+    match result.map(drop) {
+        Err(Error::GRpcStatus(status)) if status.code() == tonic::Code::ResourceExhausted => {
+            status.message().to_owned()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Creates keys until one is refused, and returns the refusal.
+async fn fill(client: &mut Client, prefix: &str, bytes: usize) -> String {
+    for key in 0..1000 {
+        let result = client.put(format!("{prefix}{key}"), vec![0; bytes], None).await;
+        if result.is_err() {
+            return exhausted(result);
+        }
+    }
+    panic!("{prefix} stays open");
+}
+
+#[test]
+fn du_agrees_with_a_scan_and_shows_keys_as_text() {
+    let mut server = Server::kat();
+    let pods = block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for number in 0..60 {
+            let pod = format!("/registry/pods/ns{}/web-{}", number % 3, number % 50);
+            client.put(pod, vec![1; 1000 + number], None).await.unwrap();
+            client.put(&b"/\x1b[2J\xff/lock"[..], "secret", None).await.unwrap();
+        }
+        client.get("/registry/pods/", Some(GetOptions::new().with_prefix())).await.unwrap()
+    });
+    let bytes = pods.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum::<usize>();
+    let (keys, before) = (pods.kvs().len(), du(&server, ""));
+    let first = &before["rows"][0];
+    assert_eq!((&first["prefix"], &first["keys"]), (&json!("/registry/pods/"), &json!(keys)));
+    let overhead = (first["liveBytes"].as_u64().unwrap() - bytes as u64) / keys as u64;
+    assert!((40..50).contains(&overhead), "{before}");
+    assert_eq!(before["longHistories"][0]["versions"], 59);
+    assert_eq!(du(&server, "/registry/pods/")["rows"].as_array().unwrap().len(), 3);
+    assert_eq!(du(&server, r"/\x1b[2J\xff/")["rows"][0]["isKey"], true);
+    let table = text(&server, &["du"]);
+    assert!(table.contains(r"/\x1b[2J\xff/lock") && !table.contains("secret"), "{table}");
+    let metrics = server.http_get("/metrics").unwrap();
+    assert!(metrics.contains(&format!("kat_prefix_keys{{prefix=\"/registry/pods/\"}} {keys}\n")));
+    server.start_again();
+    let after = du(&server, "");
+    for field in ["keys", "liveBytes", "historyBytes"] {
+        assert_eq!(after["total"][field], before["total"][field]);
+    }
+    assert_eq!(after["total"]["growthBytes"], 0);
+}
+
+#[test]
+fn a_user_without_the_role_root_learns_no_prefix() {
+    let server = Server::kat_with(&["--bcrypt-cost=4"]);
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        client.put("/private/a", "", None).await.unwrap();
+        for user in ["root", "reader"] {
+            client.user_add(user, "password", None).await.unwrap();
+            client.role_add(user).await.unwrap();
+            client.user_grant_role(user, user).await.unwrap();
+        }
+        client.auth_enable().await.unwrap();
+    });
+    for words in [&["du"][..], &["du", "--user", "reader:password"]] {
+        let output = run(&server, words);
+        assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
+    }
+    assert!(!server.http_get("/metrics").unwrap().contains("/private/"));
+    assert!(text(&server, &["du", "--user", "root:password"]).contains("/private/"));
+}
+
+#[test]
+fn a_quota_closes_its_prefix_on_all_members_without_an_alarm() {
+    let member = |_| Server::builder(Program::Kat).variables(&[("KAT_PREFIX_QUOTAS", "/a/=10KB")]);
+    let mut cluster = Cluster::found(Program::Kat, &found_on((0..3).map(member).collect(), &[]));
+    block_on(async {
+        let mut client = connect(&cluster[0].endpoint()).await;
+        assert!(fill(&mut client, "/a/", 1000).await.contains("/a/ holds"));
+    });
+    let status = text(&cluster[0], &["status"]);
+    assert!(status.contains("prefix /a/ is closed") && status.contains("To open it"), "{status}");
+    cluster[0].wait_for("prefix_closed");
+    let (mut answer, body) = (String::new(), r#"{"key":"L2EvbmV3"}"#);
+    cluster[0]
+        .http_begin("POST /v3/kv/put", "", body)
+        .unwrap()
+        .read_to_string(&mut answer)
+        .unwrap();
+    assert!(answer.contains("429") && answer.contains("/a/ holds"), "{answer}");
+    for member in cluster.iter() {
+        assert_eq!(du(member, "/a/")["quotas"][0]["closed"], true);
+    }
+    block_on(async {
+        let mut client = connect(&cluster[1].endpoint()).await;
+        let create = || [TxnOp::txn(Txn::new().and_then([TxnOp::put("/a/new", "", None)]))];
+        exhausted(client.txn(Txn::new().and_then(create())).await);
+        let delete = [TxnOp::delete("/a/none", None)];
+        client.txn(Txn::new().and_then(delete).or_else(create())).await.unwrap();
+        client.put("/a/0", vec![0; 2000], None).await.unwrap();
+        exhausted(client.put("/a/1", vec![0; 3000], None).await);
+        client.put("/b/0", vec![0; 50_000], None).await.unwrap();
+        client.delete("/a/", Some(DeleteOptions::new().with_prefix())).await.unwrap();
+        connect(&cluster[2].endpoint()).await.put("/a/new", "", None).await.unwrap();
+        let alarms =
+            client.alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None);
+        assert!(alarms.await.unwrap().alarms().is_empty());
+    });
+    cluster[0].wait_for("prefix_opened");
+}
+
+#[test]
+fn auto_closes_a_runaway_prefix_before_the_store_is_full() {
+    let builder = Server::builder(Program::Kat).flags(&["--quota-backend-bytes=2000000"]);
+    let server = builder.variables(&[("KAT_PREFIX_QUOTAS", "auto")]).start();
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        let refusal = fill(&mut client, "/registry/a.io/reports/default/", 20_000).await;
+        assert!(refusal.contains("/registry/a.io/reports/ fills the store"), "{refusal}");
+        client.put("/registry/leases/kube-node-lease/a", "", None).await.unwrap();
+    });
+    let closed = "kat_prefix_closed{by=\"auto\",prefix=\"/registry/a.io/reports/\"} 1";
+    until("the metric names it", || server.http_get("/metrics")?.contains(closed).then_some(()));
+}
