@@ -28,7 +28,7 @@ help:
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
-	@echo 'make kubernetes  migrate the etcd cluster of a real kube-apiserver, under load'
+	@echo 'make kubernetes  a real kube-apiserver through a migration, and a runaway resource'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
@@ -111,6 +111,8 @@ KUBERNETES := $(TARGET)/kubernetes
 kubernetes: libraries peers $(KUBERNETES)/bin/kube-apiserver
 	$(LINKED) cargo build --release
 	@sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' '$(KUBERNETES)'
+	@KAT_TEST=runaway sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' \
+		'$(KUBERNETES)'
 
 $(KUBERNETES)/bin/kube-apiserver:
 	@echo '==> installing kube-apiserver and kubeadm'

@@ -26,6 +26,7 @@ mod accounts;
 mod clients;
 mod cluster;
 mod cores;
+mod du;
 mod embedded;
 mod floor;
 mod kubernetes;

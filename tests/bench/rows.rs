@@ -121,6 +121,8 @@ pub(crate) enum Metric {
     StartGrowth,
     CpuGrowth,
     PerKey,
+    Du,
+    DuMemory,
 }
 
 impl Metric {
@@ -157,6 +159,8 @@ impl Metric {
             Metric::StartGrowth => "start : that of a tenth",
             Metric::CpuGrowth => "CPU per key : of a tenth",
             Metric::PerKey => "memory per key, bytes",
+            Metric::Du => "slowest du, ms",
+            Metric::DuMemory => "memory of du, MiB",
         }
     }
 }
@@ -212,6 +216,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(cluster::rows(bench));
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
+    rows.push(crate::du::row(bench));
     rows.extend(migration::rows(bench));
     rows
 }

@@ -1,11 +1,13 @@
 #!/bin/sh
-# Migrates the three etcd members of a real kube-apiserver to kat, under writes and a watch.
+# Tests kat under a real kube-apiserver. migrate.py migrates its three etcd members under writes and
+# a watch. runaway.py fills three members of kat with a custom resource, until `auto` closes it.
 #
 #   run.sh PROGRAM STOCK_TOOLS [KUBERNETES]
 #
 # PROGRAM is kat-agent. With STOCK_TOOLS/etcd in its place, the members are only restarted, which
 # gives the figures to compare with. KUBERNETES has bin/kube-apiserver and bin/kubeadm; by default
 # it is `kubernetes` beside STOCK_TOOLS. KAT_ETCD names another stock program, such as etcd-3.6.
+# KAT_TEST selects the test: migrate (the default) or runaway.
 #
 # All processes run in a network namespace that has only loopback, and end with the script.
 set -eu
@@ -25,4 +27,4 @@ command -v python3 >/dev/null || {
 	exit 1
 }
 exec $isolated sh -c 'ip link set lo up && exec python3 -B "$@"' sh \
-	"$from/migrate.py" "$1" "$2" "${3:-$2/../kubernetes}"
+	"$from/${KAT_TEST:-migrate}.py" "$1" "$2" "${3:-$2/../kubernetes}"
