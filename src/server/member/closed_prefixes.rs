@@ -47,7 +47,7 @@ impl Quota {
             ),
             false => (
                 format!("it has reached its quota of {}", size(self.quota_bytes)),
-                "delete keys below it, or raise its quota (KAT_PREFIX_QUOTAS; on a node, prefixQuotas)",
+                "delete keys below it, or raise its quota in KAT_PREFIX_QUOTAS or prefixQuotas",
             ),
         };
         let fix = format!("To open it, stop its writer (see: kat-agent top) and {remedy}");

@@ -81,7 +81,7 @@ impl Policy {
         });
     }
 
-    /// Closes the largest prefix that holds a third of the store, and caused a quarter of its growth.
+    /// Closes the largest prefix that holds a third of the store and a quarter of its growth.
     fn close_growing(&mut self, tree: &Tree<KeyIndex>, size: u64, grown: u64, quota: u64) {
         let growing = self.large.iter().filter_map(|(prefix, before)| {
             let now = Sums::of_prefix(tree, prefix);
