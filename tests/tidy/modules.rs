@@ -44,7 +44,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "grpc",
             "services",
             "member",
-            "metrics",
+            "load metrics",
             "memory",
             "status",
             "options",

@@ -1,8 +1,8 @@
 //! The client of a connection ([`ClientInfo`]), and the user of a call ([`Credentials`]).
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use http::Extensions;
 use http::header::HeaderMap;
@@ -52,7 +52,29 @@ pub(crate) enum Credentials {
         token: Option<String>,
         /// The user that its certificate names.
         common_name: Option<CommonName>,
+        /// Receives the user of the token, if there is a token.
+        user: Option<VerifiedUser>,
     },
+}
+
+/// The user of a call's token, once a service has verified that. The load of the call is counted
+/// under this name.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct VerifiedUser(Arc<OnceLock<Arc<str>>>);
+
+impl VerifiedUser {
+    /// The name of the user.
+    pub(crate) fn get(&self) -> Option<&Arc<str>> {
+        self.0.get()
+    }
+
+    /// Lets the credentials of a call report their user, if it has a token.
+    pub(crate) fn add_to<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
+        let has_token = TOKENS.iter().any(|name| call.headers().contains_key(*name));
+        let user = has_token.then(VerifiedUser::default)?;
+        call.extensions_mut().insert(user.clone());
+        Some(user)
+    }
 }
 
 /// Marks a call of this member's agent. The server adds it to calls of the agent's own
@@ -84,10 +106,23 @@ impl Default for ClientInfo {
     }
 }
 
+impl From<Source> for ClientInfo {
+    fn from(source: Source) -> ClientInfo {
+        ClientInfo { source, ..ClientInfo::default() }
+    }
+}
+
 impl ClientInfo {
+    /// The gateway, when it calls for this client. The name and the address only say whose load
+    /// it is; a certificate gives no permissions through the gateway.
+    pub(crate) fn through_gateway(&self) -> ClientInfo {
+        let (common_name, remote) = (self.common_name.clone(), self.remote);
+        ClientInfo { common_name, remote, ..Source::Gateway.into() }
+    }
+
     /// Adds the user of the connection's certificate, or the agent's mark, to a call.
     pub(crate) fn add_to(&self, call: &mut Extensions) {
-        if let Some(name) = &self.common_name {
+        if let Some(name) = self.common_name.as_ref().filter(|_| self.source == Source::Client) {
             call.insert(CommonName(Arc::clone(name)));
         }
         if self.source == Source::Agent {
@@ -98,7 +133,7 @@ impl ClientInfo {
 
 impl Default for Credentials {
     fn default() -> Credentials {
-        Credentials::Client { token: None, common_name: None }
+        Credentials::Client { token: None, common_name: None, user: None }
     }
 }
 
@@ -115,7 +150,8 @@ impl Credentials {
         });
         let common_name = extensions.get::<CommonName>();
         let common_name = common_name.filter(|_| !headers.contains_key(GATEWAY)).cloned();
-        Credentials::Client { token, common_name }
+        let user = value.map(|_| extensions.get::<VerifiedUser>().cloned().unwrap_or_default());
+        Credentials::Client { token, common_name, user }
     }
 
     /// Reads the credentials of a request to a tonic service.
@@ -128,6 +164,21 @@ impl Credentials {
         match self {
             Credentials::Client { token, .. } => token.as_deref(),
             Credentials::Agent => None,
+        }
+    }
+
+    /// Receives the user of the token.
+    pub(crate) fn user(&self) -> Option<&VerifiedUser> {
+        match self {
+            Credentials::Client { user, .. } => user.as_ref(),
+            Credentials::Agent => None,
+        }
+    }
+
+    /// Notes the user that the token belongs to.
+    pub(crate) fn on_verified(&self, name: &str) {
+        if let Some(user) = self.user() {
+            user.0.get_or_init(|| name.into());
         }
     }
 
@@ -188,6 +239,14 @@ mod tests {
             |list: &[(&'static str, &'static [u8])]| Credentials::read(&headers(list), &extensions);
         assert_eq!(read(&[]).common_name(), Some("alice"));
         assert_eq!(read(&[("grpcgateway-accept", b"*/*")]).common_name(), None);
+    }
+
+    #[test]
+    fn the_gateway_gets_no_permissions_from_the_certificate_of_its_client() {
+        let client = ClientInfo { common_name: Some("root".into()), ..ClientInfo::default() };
+        let mut extensions = Extensions::new();
+        client.through_gateway().add_to(&mut extensions);
+        assert_eq!(Credentials::read(&headers(&[]), &extensions), Credentials::default());
     }
 
     #[test]

@@ -122,6 +122,7 @@ impl Member {
                 return Err(status::INVALID_AUTH_TOKEN.into());
             }
         }
+        credentials.on_verified(&caller.user);
         Ok(caller)
     }
 

@@ -141,14 +141,19 @@ impl Service {
 }
 
 impl Direct {
+    /// The path of the method.
+    pub(crate) fn path(self) -> &'static str {
+        match self {
+            Direct::Put => "/etcdserverpb.KV/Put",
+            Direct::Range => "/etcdserverpb.KV/Range",
+            Direct::Txn => "/etcdserverpb.KV/Txn",
+            Direct::DeleteRange => "/etcdserverpb.KV/DeleteRange",
+        }
+    }
+
     fn at(path: &str) -> Option<Direct> {
-        Some(match path {
-            "/etcdserverpb.KV/Put" => Direct::Put,
-            "/etcdserverpb.KV/Range" => Direct::Range,
-            "/etcdserverpb.KV/Txn" => Direct::Txn,
-            "/etcdserverpb.KV/DeleteRange" => Direct::DeleteRange,
-            _ => return None,
-        })
+        let all = [Direct::Put, Direct::Range, Direct::Txn, Direct::DeleteRange];
+        all.into_iter().find(|direct| direct.path() == path)
     }
 }
 

@@ -13,6 +13,7 @@
 //! to a remote cluster.
 //!
 //! Supporting modules: `methods.rs` lists the gRPC methods, `metrics/` counts their calls,
+//! `load/` counts them by client and prefix,
 //! `tokens/` signs and verifies tokens, `client.rs` identifies the caller,
 //! `certificates.rs` remembers the certificates of clients, `options.rs` has the
 //! operator's settings, and `access.rs` the hosts and origins that browsers may use. `memory/`
@@ -34,6 +35,7 @@ mod gateway;
 mod grpc;
 mod http;
 mod listen;
+mod load;
 mod member;
 mod memory;
 mod methods;
@@ -52,6 +54,8 @@ pub use self::listen::http_server::{serve_calls, serve_pages};
 pub use self::listen::listener::{Listener, ListenerConfig, Protocols, probe};
 #[cfg(test)]
 pub(crate) use self::listen::peer_server::serve_peers;
+pub use self::load::counts::{Address, Client, Counts, Latencies};
+pub use self::load::window::{By, Load, LoadEntry, LoadReport, Writer};
 pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
 pub use self::proxy::{Advertised, Registry, serve_proxy_as};
 pub use self::proxy::{Upstream, serve_proxy};

@@ -22,6 +22,7 @@ use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::Listener;
 use crate::api::listen::peer_server::serve_peers;
 use crate::api::listen::workers::Workers;
+use crate::api::load::window::Load;
 use crate::api::methods::Direct;
 use crate::api::options::Options;
 use crate::transport::Transport;
@@ -94,6 +95,12 @@ impl Api {
         })
     }
 
+    /// The calls that this member has served in the last minute.
+    #[doc(hidden)]
+    pub fn load(&self) -> Arc<Load> {
+        Arc::clone(&self.shared.services.load)
+    }
+
     /// Sets a gauge of the program that runs the member. It exists from the first call on.
     #[doc(hidden)]
     pub fn export(&self, name: &'static str, help: &str, value: i64) {
@@ -121,7 +128,11 @@ impl Api {
     pub fn agent_channel(&self) -> Channel {
         // The token is never cancelled: the connection ends when the agent drops the
         // channel.
-        connection::channel(Arc::clone(&self.shared), Source::Agent, CancellationToken::new())
+        connection::channel(
+            Arc::clone(&self.shared),
+            Source::Agent.into(),
+            CancellationToken::new(),
+        )
     }
 
     /// The same for a host program, whose clients may outlive the member: after `stop` the channel
@@ -130,6 +141,6 @@ impl Api {
     pub fn host_channel(&self, stop: CancellationToken) -> Channel {
         let (shared, stopped) = (Arc::downgrade(&self.shared), stop.clone());
         let find = move || shared.upgrade().filter(|_| !stopped.is_cancelled());
-        connection::channel_to(find, Source::Agent, stop)
+        connection::channel_to(find, Source::Agent.into(), stop)
     }
 }

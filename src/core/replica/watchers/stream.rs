@@ -151,6 +151,12 @@ impl WatchStream {
         });
     }
 
+    /// The keys of the watcher with this id.
+    #[doc(hidden)]
+    pub fn range_of(&self, id: i64) -> Option<&KeyRange> {
+        Some(&self.watchers.get(self.ids.get(&id)?)?.interest.range)
+    }
+
     /// Whether the stream has ended because its client must log in again.
     pub fn is_logged_out(&self) -> bool {
         self.is_logged_out

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use hyper::body::Incoming;
+use prost::Message as _;
 use tonic::Status;
 
 use crate::api::client::Credentials;
@@ -11,6 +12,9 @@ use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
 use crate::api::grpc::services::Services;
+use crate::api::load::demand::Demand;
+use crate::api::load::tally::{Account, Tally};
+use crate::api::member::Member;
 use crate::api::memory::budget::{Budget, Encoding, Share};
 use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Direct;
@@ -25,7 +29,10 @@ struct DirectCall<'a> {
     budget: Option<&'a Budget>,
     /// The unsent bytes of the connection.
     unsent: &'a Unsent,
-    log: RequestLog<'a>,
+    member: &'a Member,
+    start: CallStart,
+    message: Bytes,
+    tally: Tally<&'a Account>,
 }
 
 impl Services {
@@ -36,40 +43,57 @@ impl Services {
         request: http::Request<Incoming>,
         start: CallStart,
         has_budget: bool,
-        unsent: &Unsent,
+        (unsent, account): (&Unsent, &Account),
     ) -> GrpcResponse {
         // Also while authentication is off: this member may be behind, and learn before it
         // reads that authentication is on.
         let caller = Credentials::read(request.headers(), request.extensions());
-        let options = &self.member.options;
+        let member = &*self.member;
+        let mut call = DirectCall {
+            keys: &self.keys,
+            caller: &caller,
+            budget: has_budget.then_some(&member.budget),
+            unsent,
+            member,
+            start,
+            message: Bytes::new(),
+            tally: Tally::new(account, caller.user().cloned(), "invalid", start.began),
+        };
         let outcome = async {
-            let bytes_max = self.member.message_bytes_max();
-            let message = request::receive(request.into_body(), bytes_max).await?;
-            self.member.metrics.received_bytes.inc_by(message.len() as u64);
-            let log = RequestLog::new(&self.member, start, &message);
-            let budget = has_budget.then_some(&self.member.budget);
-            let call = DirectCall { keys: &self.keys, caller: &caller, budget, unsent, log };
+            let message = request::receive(request.into_body(), member.message_bytes_max()).await?;
+            member.metrics.received_bytes.inc_by(message.len() as u64);
+            (call.tally.bytes_in, call.message) = (message.len(), message.clone());
             match method {
                 Direct::Put => call.put(message).await,
                 Direct::Range => call.range(message).await,
                 // Boxed, because they need more memory than the others, which all calls would take.
-                Direct::Txn => Box::pin(call.txn(message, options.txn_ops_max)).await,
+                Direct::Txn => Box::pin(call.txn(message, member.options.txn_ops_max)).await,
                 Direct::DeleteRange => Box::pin(call.delete_range(message)).await,
             }
         };
-        outcome.await.unwrap_or_else(Status::into_http)
+        let outcome = outcome.await;
+        outcome.unwrap_or_else(|status| {
+            let took = call.tally.fail(status.code());
+            if took > member.options.slow_after {
+                start.log(member, method.path(), took, || call.tally.names());
+            }
+            status.into_http()
+        })
     }
 }
 
 impl DirectCall<'_> {
-    async fn put(&self, message: Bytes) -> Result<GrpcResponse, Status> {
-        let response = self.keys.put(self.caller, request::decode(message)?).await?;
-        self.log.put(&response);
+    async fn put(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
+        let request = request::decode(message)?;
+        self.tally.demand = Demand::put(&request);
+        let response = self.keys.put(self.caller, request).await?;
+        self.finish(response.encoded_len()).put(&response);
         self.respond(&response, None).await
     }
 
-    async fn range(&self, message: Bytes) -> Result<GrpcResponse, Status> {
+    async fn range(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
         let request = request::decode(message)?;
+        self.tally.demand = Demand::range(&request);
         let is_small = self.keys.is_small(&request);
         let share = match self.budget.is_some() && !is_small {
             true => self.keys.reserve_for_range(self.caller, &request, Encoding::Pieces).await?,
@@ -77,31 +101,36 @@ impl DirectCall<'_> {
         };
         Ok(match self.keys.list(self.caller, request, is_small, share, self.unsent).await? {
             Listed::Whole(response, share) => {
-                self.log.range(&response);
+                self.tally.demand.on_range(response.count);
+                self.finish(response.encoded_len()).range(&response);
                 response::respond_range(response, self.budget, share).await
             }
             Listed::Rows(frame, rows) => {
-                self.log.rows(&frame, &rows);
+                self.tally.demand.on_range(frame.count);
+                self.finish(frame.encoded_len() + rows.bytes()).rows(&frame, &rows);
                 response::respond_rows(&frame, rows)
             }
         })
     }
 
-    async fn txn(&self, message: Bytes, ops_max: usize) -> Result<GrpcResponse, Status> {
+    async fn txn(&mut self, message: Bytes, ops_max: usize) -> Result<GrpcResponse, Status> {
         txn_size::txn(&message, ops_max)?;
         let request = request::decode(message)?;
+        self.tally.demand = Demand::txn(&request);
         let share = match self.budget {
             Some(_) => self.keys.reserve_for_txn(self.caller, &request, Encoding::Whole).await?,
             None => None,
         };
         let (response, share) =
             self.keys.txn(self.caller, request, share, Some(self.unsent)).await?;
-        self.log.txn(&response);
+        self.tally.demand.on_txn(&response);
+        self.finish(response.encoded_len()).txn(&response);
         self.respond(&response, share).await
     }
 
-    async fn delete_range(&self, message: Bytes) -> Result<GrpcResponse, Status> {
+    async fn delete_range(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
         let request = request::decode(message)?;
+        self.tally.demand = Demand::delete(&request);
         let share = match self.budget {
             Some(_) => {
                 self.keys.reserve_for_deletion(self.caller, &request, Encoding::Whole).await?
@@ -109,8 +138,16 @@ impl DirectCall<'_> {
             None => None,
         };
         let (response, share) = self.keys.delete_range(self.caller, request, share).await?;
-        self.log.delete_range(&response);
+        self.tally.demand.on_deleted(response.deleted);
+        self.finish(response.encoded_len()).delete_range(&response);
         self.respond(&response, share).await
+    }
+
+    /// Counts the call with a response of this size, and returns its log.
+    fn finish(&mut self, bytes: usize) -> RequestLog<'_> {
+        let took = self.tally.finish(bytes);
+        let DirectCall { member, start, message, tally, .. } = &*self;
+        RequestLog { member, start: *start, took, message, tally }
     }
 
     /// Encodes a response once the client has read enough of the earlier ones.

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-use crate::api::client::{ClientInfo, ConnectionNumber, Source};
+use crate::api::client::{ClientInfo, ConnectionNumber, Source, VerifiedUser};
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::meter::Meter;
 use crate::api::grpc::request::RequestBody;
@@ -22,9 +22,11 @@ use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
 use crate::api::grpc::services::Services;
 use crate::api::grpc::stream::{OpenCall, StreamBody, end_of_stream};
+use crate::api::load::tally::{Account, SharedTally, Tally};
 use crate::api::memory::budget;
+use crate::api::memory::chunks::PREFIX_BYTES;
 use crate::api::memory::unsent::Unsent;
-use crate::api::methods::{Direct, Kind, Service};
+use crate::api::methods::{Direct, Kind, Method, Service};
 use crate::api::metrics::calls::Found;
 use crate::api::status::{self, Refusal};
 use crate::net::blocking::run_blocking;
@@ -48,6 +50,7 @@ pub(crate) struct Dispatcher {
     /// Counters for the version of the client library, once the client has sent it.
     version: OnceLock<VersionCounters>,
     unsent: Arc<Unsent>,
+    account: Arc<Account>,
 }
 
 /// Counts the calls of a client library. Most connections have one client.
@@ -69,7 +72,9 @@ impl Dispatcher {
         stop: CancellationToken,
     ) -> Dispatcher {
         let number = ConnectionNumber::next();
-        Dispatcher { services, stop, client, number, version: OnceLock::new(), unsent }
+        let (load, reader) = (Arc::clone(&services.load), services.member.reader().clone());
+        let account = Arc::new(Account::new(load, reader, &client));
+        Dispatcher { services, stop, client, number, version: OnceLock::new(), unsent, account }
     }
 
     /// Serves a call.
@@ -104,34 +109,58 @@ impl Dispatcher {
             return match direct {
                 Some(direct) => {
                     let has_budget = self.client.source == Source::Client;
-                    let unsent = &self.unsent;
+                    let from = (&*self.unsent, &*self.account);
                     let work =
-                        self.services.call_directly(direct, request, start, has_budget, unsent);
+                        self.services.call_directly(direct, request, start, has_budget, from);
                     // In a box of its own: otherwise each call copies kilobytes several times.
                     let work = Box::pin(work);
                     self.unary(open, work, start, call_options.timeout).await
                 }
-                None => {
-                    let path = request.uri().path().to_owned();
-                    let request = self.tonic_request(request, Kind::Unary).map(|body| {
-                        let is_txn = method.direct == Some(Direct::Txn);
-                        let ops_max = self.services.member.options.txn_ops_max;
-                        if is_txn { body.of_txn(ops_max) } else { body }
-                    });
-                    let service = method.service;
-                    let work = async {
-                        let response = self.services.call(service, request).await;
-                        self.services.collect_message(response, &self.unsent).await
-                    };
-                    let response =
-                        Box::pin(self.unary(open, work, start, call_options.timeout)).await;
-                    start.log(&self.services.member, &path, start.began.elapsed());
-                    response
-                }
+                None => Box::pin(self.tonic_unary(open, request, start, call_options)).await,
             };
         }
+        let tally = self.add_tally(&mut request, method, Instant::now());
         let request = self.tonic_request(request, method.kind);
-        Box::pin(self.stream(open, request, call_options)).await
+        Box::pin(self.stream(open, request, call_options, tally)).await
+    }
+
+    /// Serves a unary call with tonic.
+    async fn tonic_unary(
+        &self,
+        open: OpenCall,
+        mut request: http::Request<Incoming>,
+        start: CallStart,
+        call_options: CallOptions,
+    ) -> GrpcResponse {
+        let (member, method) = (&self.services.member, open.call.method);
+        let tally = self.add_tally(&mut request, method, start.began);
+        let request = self.tonic_request(request, Kind::Unary).map(|body| {
+            let is_txn = method.direct == Some(Direct::Txn);
+            if is_txn { body.of_txn(member.options.txn_ops_max) } else { body }
+        });
+        let work = async {
+            let response = self.services.call(method.service, request).await;
+            self.services.collect_message(response, &self.unsent, &tally).await
+        };
+        let response = self.unary(open, work, start, call_options.timeout).await;
+        tally.with(|tally| {
+            let took = tally.fail(code(&response));
+            start.log(member, method.path.path(), took, || tally.names());
+        });
+        response
+    }
+
+    /// Begins to count the load of a call that tonic serves.
+    fn add_tally(
+        &self,
+        request: &mut http::Request<Incoming>,
+        method: &'static Method,
+        began: Instant,
+    ) -> SharedTally {
+        let (account, user) = (Arc::clone(&self.account), VerifiedUser::add_to(request));
+        let tally = SharedTally::new(Tally::new(account, user, method.names().1, began));
+        request.extensions_mut().insert(tally.clone());
+        tally
     }
 
     /// Prepares a request for a tonic service.
@@ -201,6 +230,7 @@ impl Dispatcher {
         open: OpenCall,
         request: http::Request<RequestBody>,
         call_options: CallOptions,
+        tally: SharedTally,
     ) -> GrpcResponse {
         if open.call.method.kind == Kind::ServerStream {
             open.call.received.inc();
@@ -217,14 +247,17 @@ impl Dispatcher {
         };
         if response.headers().contains_key(GRPC_STATUS) {
             let (response, code) = self.read(response, open.call.method.kind);
+            tally.with(|tally| tally.fail(code));
             open.end(code);
             return response;
         }
+        // The service of a stream in both directions counts its messages itself.
+        let tally = (open.call.method.kind == Kind::ServerStream).then_some(tally);
         let member = Arc::clone(&self.services.member);
         let bytes_max = member.message_bytes_max();
         let end = end_of_stream(member, self.stop.clone(), deadline, call_options.wants_leader);
         response.map(|body| {
-            let body = StreamBody::new(body, end, open, bytes_max);
+            let body = StreamBody::new(body, end, open, bytes_max).counted(tally);
             Body::Other(tonic::body::Body::new(body))
         })
     }
@@ -246,6 +279,11 @@ impl Dispatcher {
         let code = status.code();
         if status.message() == text { (response, code) } else { (status.into_http(), code) }
     }
+}
+
+/// The code of a response whose headers have one.
+fn code(response: &GrpcResponse) -> Code {
+    response.headers().get(GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
 }
 
 /// What a client asks for in the headers of its call.
@@ -276,7 +314,12 @@ impl Services {
 
     /// Collects the one message of a unary response from tonic, so that its memory is
     /// counted.
-    async fn collect_message(&self, mut response: GrpcResponse, unsent: &Unsent) -> GrpcResponse {
+    async fn collect_message(
+        &self,
+        mut response: GrpcResponse,
+        unsent: &Unsent,
+        tally: &SharedTally,
+    ) -> GrpcResponse {
         let share = budget::take_share(response.extensions_mut());
         if response.headers().contains_key(GRPC_STATUS) {
             return response;
@@ -299,6 +342,7 @@ impl Services {
             Ok(collected) => collected,
             Err(status) => return status.into_http(),
         };
+        tally.with(|tally| tally.finish(message.len().saturating_sub(PREFIX_BYTES)));
         let share = self.member.budget.reserve_unless_held(share, message.len()).await;
         let response = http::Response::from_parts(parts, Body::Message(message));
         response::send_with_share(response, share)

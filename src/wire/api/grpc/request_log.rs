@@ -1,8 +1,8 @@
 //! Writes etcd's log lines about calls: `request stats` for slow unary calls, or for all of
 //! them at level debug; and `apply request took too long` for slow reads.
 //!
-//! A call that is not logged only costs reading the clock. Values are never logged, only
-//! their sizes.
+//! Values are never logged, only their sizes. A warning has more fields than etcd's: the prefix and
+//! the client of the call, and those of the busiest load, which it may have waited for.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use prost::Message as _;
 use tracing::Level;
 
+use crate::api::load::tally::{Account, Names, Tally};
 use crate::api::member::Member;
 use crate::api::methods::Direct;
 use kat_core::store::RangeRows;
@@ -51,19 +52,32 @@ impl CallStart {
     }
 
     /// Logs a call that took so long, if it is slow or debug lines are on.
-    pub(crate) fn log(self, member: &Member, method: &str, took: Duration) {
+    pub(crate) fn log(
+        self,
+        member: &Member,
+        method: &str,
+        took: Duration,
+        names: impl FnOnce() -> Names,
+    ) {
         if is_logged(member, took) {
-            self.write(member, method, took, UNKNOWN_SIZES, "");
+            self.write(member, method, took, (UNKNOWN_SIZES, ""), names);
         }
     }
 
-    fn write(self, member: &Member, method: &str, took: Duration, sizes: Sizes, content: &str) {
+    fn write(
+        self,
+        member: &Member,
+        method: &str,
+        took: Duration,
+        (sizes, content): (Sizes, &str),
+        names: impl FnOnce() -> Names,
+    ) {
         let start = Timestamp::now() - took;
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         let remote = self.remote.map_or("memory".to_owned(), |remote| remote.to_string());
         let Sizes { request_count, request_bytes, response_count, response_bytes } = sizes;
         macro_rules! line {
-            ($level:ident) => {
+            ($level:ident, $($more:tt)*) => {
                 tracing::$level!(
                     "start time" = start,
                     "time spent" = format!("{took:?}"),
@@ -74,15 +88,23 @@ impl CallStart {
                     "response count" = response_count,
                     "response size" = response_bytes,
                     "request content" = content,
+                    $($more)*
                     "request stats"
                 )
             };
         }
         // As in etcd: if debug lines are on, slow calls are logged at that level too.
         if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
-            line!(debug);
+            line!(debug,);
         } else {
-            line!(warn);
+            let Names { prefix, client, busiest } = names();
+            line!(
+                warn,
+                "key-prefix" = prefix,
+                client,
+                "busiest-prefix" = busiest.prefix,
+                "busiest-client" = busiest.client,
+            );
         }
     }
 }
@@ -93,17 +115,15 @@ fn is_logged(member: &Member, took: Duration) -> bool {
 
 /// Logs a call that is served without tonic.
 pub(crate) struct RequestLog<'a> {
-    member: &'a Member,
-    start: CallStart,
-    message: Bytes,
+    pub(crate) member: &'a Member,
+    pub(crate) start: CallStart,
+    pub(crate) took: Duration,
+    /// The request.
+    pub(crate) message: &'a Bytes,
+    pub(crate) tally: &'a Tally<&'a Account>,
 }
 
-impl<'a> RequestLog<'a> {
-    /// Keeps the message of the call.
-    pub(crate) fn new(member: &'a Member, start: CallStart, message: &Bytes) -> RequestLog<'a> {
-        RequestLog { member, start, message: message.clone() }
-    }
-
+impl RequestLog<'_> {
     /// Logs a put.
     pub(crate) fn put(&self, response: &pb::PutResponse) {
         self.log(Direct::Put, || {
@@ -156,7 +176,7 @@ impl<'a> RequestLog<'a> {
                 .chain(&request.failure)
                 .all(|op| matches!(op.request, Some(Op::RequestRange(_))))
         };
-        if self.took() > self.member.options.slow_apply && is_read() {
+        if self.took > self.member.options.slow_apply && is_read() {
             let count = response.responses.len();
             self.log_slow(
                 "read-only txn ",
@@ -176,10 +196,6 @@ impl<'a> RequestLog<'a> {
         });
     }
 
-    fn took(&self) -> Duration {
-        self.start.began.elapsed()
-    }
-
     fn sizes(&self, request_count: i64, response_count: i64, response_bytes: usize) -> Sizes {
         Sizes {
             request_count,
@@ -190,30 +206,31 @@ impl<'a> RequestLog<'a> {
     }
 
     fn log(&self, call: Direct, sizes_and_content: impl FnOnce() -> (Sizes, String)) {
-        let took = self.took();
+        let took = self.took;
         if is_logged(self.member, took) {
             let (sizes, content) = sizes_and_content();
-            let method = match call {
-                Direct::Put => "/etcdserverpb.KV/Put",
-                Direct::Range => "/etcdserverpb.KV/Range",
-                Direct::Txn => "/etcdserverpb.KV/Txn",
-                Direct::DeleteRange => "/etcdserverpb.KV/DeleteRange",
-            };
-            self.start.write(self.member, method, took, sizes, &content);
+            self.start.write(self.member, call.path(), took, (sizes, content.as_str()), || {
+                self.tally.names()
+            });
         }
     }
 
     fn log_slow(&self, prefix: &str, request: impl Fn() -> String, response: impl Fn() -> String) {
-        let (took, expected) = (self.took(), self.member.options.slow_apply);
+        let (took, expected) = (self.took, self.member.options.slow_apply);
         if took <= expected {
             return;
         }
+        let Names { prefix: key_prefix, client, busiest } = self.tally.names();
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{expected:?}"),
             prefix,
             request = request(),
             response = response(),
+            "key-prefix" = key_prefix,
+            client,
+            "busiest-prefix" = busiest.prefix,
+            "busiest-client" = busiest.client,
             "apply request took too long"
         );
         self.member.replica.counters().slow_applies.inc();

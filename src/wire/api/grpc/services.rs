@@ -1,11 +1,13 @@
 //! [`Services`]: the gRPC services of a member, as tonic serves them.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::Semaphore;
 use tonic::codec::CompressionEncoding::Gzip;
 
 use crate::api::certificates::ClientCertificates;
+use crate::api::load::window::Load;
 use crate::api::member::Member;
 use crate::api::memory::budget::Budget;
 use crate::api::memory::unsent::Total;
@@ -57,6 +59,8 @@ pub(crate) struct Services {
     pub(crate) unsent: Arc<Total>,
     /// The certificates of all connections.
     pub(crate) certificates: ClientCertificates,
+    /// The calls of the last minute, by client and prefix.
+    pub(crate) load: Arc<Load>,
 }
 
 /// Makes the tonic server of a service, with the limits that all services have.
@@ -85,6 +89,7 @@ impl Services {
         Services {
             unsent: Arc::default(),
             certificates: ClientCertificates::default(),
+            load: Arc::new(Load::new(Instant::now())),
             gateway_calls: Arc::new(Semaphore::new(streams_max.min(Semaphore::MAX_PERMITS))),
             kv: server!(KvServer, Arc::clone(&keys), bytes_max),
             keys,

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::api::grpc::response::Body;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
@@ -109,6 +110,8 @@ pub(crate) struct StreamBody {
     open: Option<OpenCall>,
     /// The largest message that the server receives.
     bytes_max: usize,
+    /// Counts the load of its messages.
+    tally: Option<SharedTally>,
 }
 
 impl StreamBody {
@@ -119,7 +122,15 @@ impl StreamBody {
         open: OpenCall,
         bytes_max: usize,
     ) -> StreamBody {
-        StreamBody { body, end: Some(Box::pin(end)), open: Some(open), bytes_max }
+        StreamBody { body, end: Some(Box::pin(end)), open: Some(open), bytes_max, tally: None }
+    }
+
+    /// Counts the call now, and its messages as they are sent.
+    pub(crate) fn counted(self, tally: Option<SharedTally>) -> StreamBody {
+        if let Some(tally) = &tally {
+            tally.with(|tally| tally.finish(0));
+        }
+        StreamBody { tally, ..self }
     }
 
     fn close(&mut self, code: Code) {
@@ -144,6 +155,9 @@ impl HttpBody for StreamBody {
         if let Poll::Ready(mut frame) = Pin::new(&mut self.body).poll_frame(cx) {
             match &mut frame {
                 Some(Ok(frame)) => {
+                    if let (Some(tally), Some(data)) = (&self.tally, frame.data_ref()) {
+                        tally.count_sent(data.len());
+                    }
                     if let Some(trailers) = frame.trailers_mut() {
                         let ended = Status::from_header_map(trailers);
                         let ended = ended.filter(|status| status.code() != Code::Ok);

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::api::client::{ClientInfo, Source};
+use crate::api::client::ClientInfo;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
@@ -160,7 +160,8 @@ impl Connection {
         );
         let connect = {
             let (shared, stop) = (Arc::clone(&shared), stop.clone());
-            move || channel(Arc::clone(&shared), Source::Gateway, stop.clone())
+            let client = client.through_gateway();
+            move || channel(Arc::clone(&shared), client.clone(), stop.clone())
         };
         let gateway = Gateway::new(Arc::clone(services), Box::new(connect), stop);
         Connection { shared, client, protocols, dispatcher, gateway, unsent }
@@ -289,14 +290,14 @@ pub(crate) async fn run<C, E: fmt::Display>(
 /// An in-memory channel to the gRPC services, for a client inside this process. It must be
 /// created and used inside a tokio runtime. Its connections end when it is dropped, or with
 /// `stop`.
-pub(crate) fn channel(shared: Arc<Shared>, source: Source, stop: CancellationToken) -> Channel {
-    channel_to(move || Some(Arc::clone(&shared)), source, stop)
+pub(crate) fn channel(shared: Arc<Shared>, client: ClientInfo, stop: CancellationToken) -> Channel {
+    channel_to(move || Some(Arc::clone(&shared)), client, stop)
 }
 
 /// The same for a member that `find` returns at each connection, unless it has stopped.
 pub(crate) fn channel_to(
     find: impl Fn() -> Option<Arc<Shared>> + Send + 'static,
-    source: Source,
+    client: ClientInfo,
     stop: CancellationToken,
 ) -> Channel {
     let connector = tower::service_fn(move |_uri: http::Uri| {
@@ -306,8 +307,7 @@ pub(crate) fn channel_to(
             return std::future::ready(Err(stopped));
         };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
-        let client = ClientInfo { source, ..ClientInfo::default() };
-        tokio::spawn(serve(shared, ours, None, client, Protocols::All, stop.clone()));
+        tokio::spawn(serve(shared, ours, None, client.clone(), Protocols::All, stop.clone()));
         std::future::ready(Ok(TokioIo::new(theirs)))
     });
     Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)

@@ -9,6 +9,8 @@ use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
+use crate::api::load::demand::Demand;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::metrics::calls::Call;
 use crate::api::services::kv::KvService;
@@ -105,6 +107,7 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
+        SharedTally::describe(&request, |campaign| Demand::queue("Campaign", &campaign.name));
         let won =
             ElectionService::campaign(self, Credentials::of(&request), request.into_inner()).await;
         won.map(Response::new).map_err(client_error)

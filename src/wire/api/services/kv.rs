@@ -13,6 +13,8 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
+use crate::api::load::demand::Demand;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{Encoding, Share, with_share};
 use crate::api::memory::unsent::{self, Claim, CountsAhead, Unsent};
@@ -409,6 +411,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
+        SharedTally::describe(&request, Demand::range);
         let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
         let request = request.into_inner();
         let is_small = self.is_small(&request);
@@ -426,6 +429,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
+        SharedTally::describe(&request, Demand::put);
         let credentials = Credentials::of(&request);
         Ok(Response::new(KvService::put(self, &credentials, request.into_inner()).await?))
     }
@@ -434,9 +438,11 @@ impl Kv for KvService {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        let tally = SharedTally::describe(&request, Demand::delete);
         let (credentials, request) = (Credentials::of(&request), request.into_inner());
         let share = self.reserve_for_deletion(&credentials, &request, Encoding::Compressed).await?;
         let (response, share) = KvService::delete_range(self, &credentials, request, share).await?;
+        tally.with(|tally| tally.demand.on_deleted(response.deleted));
         Ok(with_share(response, share))
     }
 
@@ -444,11 +450,13 @@ impl Kv for KvService {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
+        let tally = SharedTally::describe(&request, Demand::txn);
         let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
         let request = request.into_inner();
         let share = self.reserve_for_txn(&credentials, &request, Encoding::Compressed).await?;
         let (response, share) =
             KvService::txn(self, &credentials, request, share, unsent.as_deref()).await?;
+        tally.with(|tally| tally.demand.on_txn(&response));
         Ok(with_share(response, share))
     }
 
@@ -458,6 +466,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Pieces>, Status> {
+        SharedTally::describe(&request, Demand::range);
         let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
         let request = request.into_inner();
         validate::range_stream(&request)?;

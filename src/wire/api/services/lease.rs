@@ -3,12 +3,15 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{Encoding, Share, with_share};
 use crate::api::memory::unsent::{self, Unsent};
@@ -100,12 +103,12 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Renewals>, Status> {
-        let credentials = Arc::new(Credentials::of(&request));
+        let client = Arc::new((Credentials::of(&request), SharedTally::of_stream(&request)));
         let (member, call) = (Arc::clone(&self.member), Arc::clone(&self.call));
         let renew = move |request| {
             let (member, call) = (Arc::clone(&member), Arc::clone(&call));
-            let credentials = Arc::clone(&credentials);
-            async move { renew(&member, &call, &credentials, request).await }
+            let client = Arc::clone(&client);
+            async move { renew(&member, &call, &client, request).await }
         };
         let requests = stream::try_unfold(request.into_inner(), |mut requests| async move {
             Ok::<_, Status>(requests.message().await?.map(|request| (request, requests)))
@@ -182,18 +185,22 @@ fn together<T, F: Future<Output = Result<T, Status>>>(
 async fn renew(
     member: &Member,
     call: &Call,
-    credentials: &Credentials,
+    (credentials, tally): &(Credentials, SharedTally),
     request: Result<pb::LeaseKeepAliveRequest, Status>,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let bytes_max = member.message_bytes_max();
     let refused = |error| status::from_decoder(error, Kind::BidiStream, bytes_max);
     let pb::LeaseKeepAliveRequest { id } = request.map_err(refused)?;
     call.received.inc();
+    let began = Instant::now();
     // Read before the renewal, because the lease certainly existed at this revision.
     let header = member.header_now();
     may_use(member, credentials, LeaseId(id), Access::Write).await?;
     let ttl = leader::keep_alive(member, LeaseId(id)).await?;
-    Ok(pb::LeaseKeepAliveResponse { header, id, ttl })
+    let response = pb::LeaseKeepAliveResponse { header, id, ttl };
+    let request = pb::LeaseKeepAliveRequest { id };
+    tally.count_exchange(began, request.encoded_len(), response.encoded_len());
+    Ok(response)
 }
 
 /// Refuses callers that may not use all keys of the lease.

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
+use crate::api::load::demand::Demand;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::services::kv::KvService;
 use crate::api::services::queue::{Queue, Waiting, client_error};
@@ -57,6 +59,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
+        SharedTally::describe(&request, |lock| Demand::queue("Lock", &lock.name));
         let credentials = Credentials::of(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
         let taken = self.acquire(credentials, &name, lease).await;

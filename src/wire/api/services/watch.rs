@@ -13,9 +13,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{Stream, stream};
+use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
+use crate::api::load::demand::Target;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
@@ -52,6 +55,7 @@ impl Watch for WatchService {
         let options = self.member.watch_options();
         let session = Session {
             credentials: Credentials::of(&request),
+            tally: SharedTally::of_stream(&request),
             requests: Some(request.into_inner()),
             prefers_responses: false,
             responses: self.member.replica.watch(options),
@@ -65,6 +69,7 @@ impl Watch for WatchService {
 /// Connects the two streams of one client with its watchers.
 struct Session {
     credentials: Credentials,
+    tally: SharedTally,
     /// `None` once the client has ended its stream of requests.
     requests: Option<Streaming<pb::WatchRequest>>,
     /// The last step read a request, so the next one prefers responses.
@@ -102,6 +107,11 @@ impl Session {
         self.prefers_responses = false;
         self.member.fill_header(&mut response.header);
         self.call.sent.inc();
+        // Progress of the whole stream and the ends of watchers have no range, and are not counted.
+        if let Some(range) = self.responses.range_of(response.watch_id) {
+            let target = Target::range(&range.from, range.to.as_deref().unwrap_or(&[0]));
+            self.tally.count_events(&target, response.events.len(), response.encoded_len());
+        }
         Ok(Some((response, self)))
     }
 
@@ -114,7 +124,12 @@ impl Session {
         match request.map_err(|error| status::from_decoder(error, Kind::BidiStream, bytes_max))? {
             Some(request) => {
                 self.call.received.inc();
-                match self.check_permission(&request).await {
+                let permission = self.check_permission(&request).await;
+                if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+                    let target = Target::range(&create.key, &create.range_end);
+                    self.tally.count_watcher(&target, request.encoded_len());
+                }
+                match permission {
                     Ok(()) => self.responses.request(request),
                     Err(status) => self.responses.refuse(status::grpc_go_text(&status)),
                 }

@@ -1,0 +1,271 @@
+//! [`Tables`]: the counts of a period by client and prefix, by key and by watch, in bounded memory.
+//!
+//! A table counts exactly up to `KEPT` entries. After that a call adds an entry only by chance, in
+//! proportion to its work, and the entries that exist go on counting ("sample and hold"). So a
+//! heavy client or key gets an entry at once, and a million light ones cost little.
+//!
+//! A call that gets no entry for its pair of client and prefix counts for each of the two alone.
+//! So a client with a million prefixes is found, and so is a prefix with a million clients.
+
+use std::cmp::Reverse;
+
+use ahash::AHashMap;
+
+use super::counts::{Client, Counts};
+
+/// The entries that a table adds without sampling, and keeps when it is pruned.
+pub(super) const KEPT: usize = 256;
+/// The entries at which the tables of a thread are merged into those of the member.
+const FULL: usize = 2 * KEPT;
+/// A call with this much work always gets an entry; that of a get is a hundredth.
+const CERTAIN_WORK: u64 = 1 << 21;
+
+/// A call, or a response of a stream, as the tables take it.
+pub(super) struct Record<'a> {
+    pub(super) client: &'a Client,
+    pub(super) port: u16,
+    pub(super) op: &'static str,
+    /// The prefix under which it is counted, and its own key; none for leases and the like.
+    pub(super) group: Option<&'a [u8]>,
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) is_prefix: bool,
+    /// Its figures without latencies, which would allocate.
+    pub(super) counts: &'a Counts,
+    pub(super) micros: Option<u64>,
+}
+
+/// Keyed hashes of the parts of a record. An entry is identified by its hash alone.
+#[derive(Clone, Copy)]
+pub(super) struct Hashes {
+    /// Of the client; of the operation and the prefix; of the operation and the key.
+    pub(super) client: u64,
+    pub(super) group: u64,
+    pub(super) key: u64,
+}
+
+/// Calls that are counted together.
+#[derive(Clone)]
+pub(super) struct Entry {
+    id: u64,
+    hashes: Hashes,
+    pub(super) op: &'static str,
+    /// The prefix or key.
+    pub(super) key: Option<Box<[u8]>>,
+    pub(super) is_prefix: bool,
+    /// The client and its connection. If there are several: the one that causes most of the work,
+    /// or any if none does (the majority vote of Boyer and Moore).
+    pub(super) client: Client,
+    pub(super) port: u16,
+    /// By how much work they lead.
+    client_lead: u64,
+    port_lead: u64,
+    pub(super) counts: Counts,
+}
+
+impl Entry {
+    fn vote(&mut self, client: &Client, hash: u64, port: u16, work: u64) {
+        if hash == self.hashes.client {
+            self.client_lead = self.client_lead.saturating_add(work);
+            if port == self.port {
+                self.port_lead = self.port_lead.saturating_add(work);
+            } else if outvotes(&mut self.port_lead, work) {
+                self.port = port;
+            }
+        } else if outvotes(&mut self.client_lead, work) {
+            self.client.clone_from(client);
+            (self.hashes.client, self.port, self.port_lead) = (hash, port, self.client_lead);
+        }
+    }
+
+    fn count(&mut self, record: &Record<'_>, hashes: Hashes) {
+        self.vote(record.client, hashes.client, record.port, record.counts.work);
+        self.counts.add(record.counts);
+        if let Some(micros) = record.micros {
+            self.counts.latencies.observe(micros);
+        }
+    }
+
+    /// Makes its work count only in part.
+    fn scale(mut self, percent: u64) -> Entry {
+        for work in [&mut self.counts.work, &mut self.client_lead, &mut self.port_lead] {
+            *work = work.saturating_mul(percent) / 100;
+        }
+        self
+    }
+}
+
+/// Counts a vote against the leader; returns whether the lead has changed hands.
+fn outvotes(lead: &mut u64, work: u64) -> bool {
+    let wins = work > *lead;
+    *lead = lead.abs_diff(work);
+    wins
+}
+
+/// Entries by their ids.
+#[derive(Default)]
+pub(super) struct Table {
+    pub(super) entries: Vec<Entry>,
+    places: AHashMap<u64, usize>,
+    /// Whether calls were left out, so that the counts are lower bounds.
+    pub(super) is_lossy: bool,
+}
+
+impl Table {
+    /// Counts a record under an id and a key; returns false if it gets no entry.
+    fn count(&mut self, id: u64, key: Option<&[u8]>, call: &mut Counting<'_>) -> bool {
+        let Counting { record, hashes, .. } = *call;
+        if let Some(at) = self.places.get(&id) {
+            self.entries[*at].count(record, hashes);
+            return true;
+        }
+        if self.entries.len() >= KEPT && call.dice.roll() % CERTAIN_WORK >= record.counts.work {
+            self.is_lossy = true;
+            return false;
+        }
+        let mut entry = Entry {
+            id,
+            hashes,
+            op: record.op,
+            key: key.map(Box::from),
+            is_prefix: record.is_prefix,
+            client: record.client.clone(),
+            port: record.port,
+            client_lead: 0,
+            port_lead: 0,
+            counts: Counts::default(),
+        };
+        entry.count(record, hashes);
+        self.add(entry);
+        true
+    }
+
+    fn add(&mut self, entry: Entry) {
+        let at = *self.places.entry(entry.id).or_insert(self.entries.len());
+        match self.entries.get_mut(at) {
+            Some(ours) => {
+                ours.vote(&entry.client, entry.hashes.client, entry.port, entry.client_lead);
+                ours.counts.add(&entry.counts);
+            }
+            None => self.entries.push(entry),
+        }
+    }
+
+    fn merge(&mut self, other: Table) {
+        self.is_lossy |= other.is_lossy;
+        other.entries.into_iter().for_each(|entry| self.add(entry));
+    }
+
+    /// Keeps the heaviest entries, and returns the others.
+    fn prune(&mut self) -> Vec<Entry> {
+        if self.entries.len() <= KEPT {
+            return Vec::new();
+        }
+        self.entries.select_nth_unstable_by_key(KEPT, |entry| Reverse(entry.counts.work));
+        let light = self.entries.split_off(KEPT);
+        self.entries.shrink_to_fit();
+        self.places = self.entries.iter().enumerate().map(|(at, entry)| (entry.id, at)).collect();
+        self.is_lossy = true;
+        light
+    }
+}
+
+/// A record on its way through the tables.
+struct Counting<'a> {
+    record: &'a Record<'a>,
+    hashes: Hashes,
+    dice: &'a mut Dice,
+}
+
+/// Random numbers for sampling, from a linear congruential generator with Knuth's constants.
+#[derive(Default)]
+pub(super) struct Dice(u64);
+
+impl Dice {
+    fn roll(&mut self) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005);
+        self.0 = self.0.wrapping_add(1_442_695_040_888_963_407);
+        self.0 >> 32
+    }
+}
+
+/// The counts of a period.
+#[derive(Default)]
+pub(super) struct Tables {
+    /// By client, operation and prefix.
+    pub(super) pairs: Table,
+    /// The calls that are not in `pairs`, by client and operation.
+    pub(super) clients: Table,
+    /// The same calls by operation and prefix.
+    pub(super) prefixes: Table,
+    /// By operation and key, without watches.
+    pub(super) keys: Table,
+    /// By client and watched range.
+    pub(super) watches: Table,
+    /// The work of all calls, also of those that were left out.
+    pub(super) work: u64,
+}
+
+impl Tables {
+    /// Counts a record.
+    pub(super) fn count(&mut self, record: &Record<'_>, hashes: Hashes, dice: &mut Dice) {
+        let call = &mut Counting { record, hashes, dice };
+        self.work = self.work.saturating_add(record.counts.work);
+        if !self.pairs.count(hashes.client ^ hashes.group, record.group, call) {
+            self.clients.count(client_id(hashes, record.op), None, call);
+            self.prefixes.count(hashes.group, record.group, call);
+        }
+        if record.op == super::demand::WATCH {
+            self.watches.count(hashes.client ^ hashes.key, record.key, call);
+        } else if record.key.is_some() {
+            self.keys.count(hashes.key, record.key, call);
+        }
+    }
+
+    /// Whether a table has as many entries as a thread may keep.
+    pub(super) fn is_full(&self) -> bool {
+        self.all().iter().any(|table| table.entries.len() >= FULL)
+    }
+
+    /// Adds the counts of another thread or period; `prune` must follow.
+    pub(super) fn merge(&mut self, other: Tables) {
+        self.pairs.merge(other.pairs);
+        self.clients.merge(other.clients);
+        self.prefixes.merge(other.prefixes);
+        self.keys.merge(other.keys);
+        self.watches.merge(other.watches);
+        self.work = self.work.saturating_add(other.work);
+    }
+
+    /// Keeps `KEPT` entries in each table.
+    pub(super) fn prune(&mut self) {
+        for pair in self.pairs.prune() {
+            let id = client_id(pair.hashes, pair.op);
+            self.clients.add(Entry { id, key: None, ..pair.clone() });
+            self.prefixes.add(Entry { id: pair.hashes.group, ..pair });
+        }
+        for table in [&mut self.clients, &mut self.prefixes, &mut self.keys, &mut self.watches] {
+            table.prune();
+        }
+    }
+
+    /// A copy whose work counts only in part.
+    pub(super) fn scaled(&self, percent: u64) -> Tables {
+        let [pairs, clients, prefixes, keys, watches] = self.all().map(|table| Table {
+            entries: table.entries.iter().map(|entry| entry.clone().scale(percent)).collect(),
+            places: table.places.clone(),
+            is_lossy: table.is_lossy,
+        });
+        let work = self.work.saturating_mul(percent) / 100;
+        Tables { pairs, clients, prefixes, keys, watches, work }
+    }
+
+    /// All five tables.
+    pub(super) fn all(&self) -> [&Table; 5] {
+        [&self.pairs, &self.clients, &self.prefixes, &self.keys, &self.watches]
+    }
+}
+
+/// The id of a client and an operation. Names of operations are few, so a checksum is enough.
+fn client_id(hashes: Hashes, op: &str) -> u64 {
+    op.bytes().fold(hashes.client, |id, byte| id.rotate_left(7) ^ u64::from(byte))
+}

@@ -1,0 +1,285 @@
+//! [`Load`]: the calls that a member has served in the last minute.
+//!
+//! Each thread counts in tables of its own. It merges them into the step of five seconds that they
+//! belong to at its first call after that step, or when one is full. A reader does so for all
+//! threads first. So there is no timer, and an idle member does nothing.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use ahash::RandomState;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+
+use super::counts::{Client, Counts};
+use super::demand::{KEY_BYTES_MAX, STORES};
+use super::tables::{Dice, Entry, Hashes, Record, Table, Tables};
+use kat_core::store::key_text;
+
+const STEP_SECONDS: u64 = 5;
+/// The percentage with which the work of each step counts, the newest first. It halves every ten
+/// seconds, so that a new load soon ranks above one that has ended.
+const WEIGHTS: [u64; 12] = [100, 71, 50, 35, 25, 18, 13, 9, 6, 4, 3, 2];
+const STEPS: u64 = WEIGHTS.len() as u64;
+/// The steps that count as now: between 10 and 15 seconds.
+const RECENT_STEPS: u64 = 3;
+
+/// More threads than this share their tables.
+const SHARDS: usize = 16;
+
+/// How long the log repeats which load is the busiest.
+const BUSIEST_LASTS: Duration = Duration::from_secs(1);
+
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS;
+}
+
+/// The load of one member.
+pub struct Load {
+    began: Instant,
+    hasher: RandomState,
+    shards: Vec<Shard>,
+    /// The last steps by their numbers. A thread that holds this lock takes none of a shard.
+    steps: Mutex<BTreeMap<u64, Tables>>,
+    busiest: Mutex<Option<(Instant, Option<Busiest>)>>,
+}
+
+/// Aligned, so that threads share no cache line.
+#[repr(align(128))]
+struct Shard(Mutex<Current>);
+
+/// What a thread has counted since it last merged its tables.
+struct Current {
+    step: u64,
+    ends: Instant,
+    tables: Tables,
+    dice: Dice,
+}
+
+/// What the rows of `top` are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum By {
+    /// A prefix and an operation.
+    #[default]
+    Prefix,
+    /// A client.
+    Client,
+    /// A key or range, and an operation.
+    Key,
+    /// A client and a range that it watches.
+    Watch,
+}
+
+/// The counts of one member. Several entries may belong to one row of `top`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LoadReport {
+    /// The length of the period: a minute at most.
+    pub seconds: f64,
+    /// The work of all calls. Here and in the entries, older work counts less.
+    pub work: u64,
+    /// Whether calls were left out, so that the counts are lower bounds.
+    pub is_estimate: bool,
+    /// At most 512 entries, in no order.
+    pub entries: Vec<LoadEntry>,
+}
+
+/// Calls that were counted together.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LoadEntry {
+    /// The operation, such as `list` or `LeaseGrant`.
+    pub op: String,
+    /// The prefix or key as text; none if the calls have no keys, or too many prefixes.
+    pub key: Option<String>,
+    /// Whether it stands for all keys that begin so.
+    pub is_prefix: bool,
+    /// The client with most of the work.
+    pub client: Client,
+    /// The port of one of its busy connections, or zero.
+    pub port: u16,
+    /// The figures.
+    pub counts: Counts,
+}
+
+/// The client that writes most.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Writer {
+    /// The prefix that it writes to, as text.
+    pub prefix: String,
+    /// Its name and address, as text.
+    pub client: String,
+    /// The bytes of its puts and txns there.
+    pub bytes_per_second: u64,
+}
+
+/// The load with the most work in the last seconds, as text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Busiest {
+    pub(crate) prefix: String,
+    pub(crate) client: String,
+}
+
+impl Load {
+    /// The load of a member that begins to serve now.
+    pub(crate) fn new(now: Instant) -> Load {
+        let current = || Current {
+            step: 0,
+            ends: now + Duration::from_secs(STEP_SECONDS),
+            tables: Tables::default(),
+            dice: Dice::default(),
+        };
+        Load {
+            began: now,
+            hasher: RandomState::new(),
+            shards: (0..SHARDS).map(|_| Shard(Mutex::new(current()))).collect(),
+            steps: Mutex::default(),
+            busiest: Mutex::default(),
+        }
+    }
+
+    /// Returns the counts of the last minute. It may take some milliseconds.
+    pub fn report(&self, by: By) -> LoadReport {
+        self.report_at(by, Instant::now())
+    }
+
+    /// Returns the client that has sent the most bytes in puts and txns for keys with a prefix,
+    /// in the last minute. The empty prefix stands for all keys.
+    pub fn writer(&self, prefix: &[u8]) -> Option<Writer> {
+        let now = Instant::now();
+        let bytes = |entry: &Entry| {
+            let group = entry.key.as_deref()?;
+            let overlaps = group.starts_with(prefix) || prefix.starts_with(group);
+            (overlaps && STORES.contains(&entry.op)).then_some(entry.counts.bytes_in)
+        };
+        let (Busiest { prefix, client }, bytes) = self.largest(now, STEPS, bytes)?;
+        Some(Writer { prefix, client, bytes_per_second: bytes / self.period(now).as_secs() })
+    }
+
+    /// Returns the load with the most work in the last seconds. The log asks for each slow call.
+    pub(crate) fn busiest(&self) -> Option<Busiest> {
+        let (now, mut known) = (Instant::now(), self.busiest.lock());
+        if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_LASTS <= now) {
+            let found = self.largest(now, RECENT_STEPS, |entry| Some(entry.counts.work));
+            *known = Some((now, found.map(|(busiest, _)| busiest)));
+        }
+        known.as_ref()?.1.clone()
+    }
+
+    /// Counts a call that has ended now.
+    pub(super) fn count(&self, record: &Record<'_>, now: Instant) {
+        let hashes = Hashes {
+            client: self.hasher.hash_one(record.client),
+            group: self.hasher.hash_one((record.op, record.group)),
+            key: self.hasher.hash_one((record.op, record.key, record.is_prefix)),
+        };
+        let current = &mut *self.shards[SHARD.with(|shard| *shard)].0.lock();
+        if current.ends <= now || current.tables.is_full() {
+            self.merge(current, now);
+        }
+        current.tables.count(record, hashes, &mut current.dice);
+    }
+
+    fn report_at(&self, by: By, now: Instant) -> LoadReport {
+        let (newest, mut all) = (self.step(now), Tables::default());
+        drop(self.settle(now));
+        for (step, percent) in (0..=newest).rev().zip(WEIGHTS) {
+            // The lock is held for one step at a time: the threads of the API wait for it.
+            let scaled = self.steps.lock().get(&step).map(|tables| tables.scaled(percent));
+            all.merge(scaled.unwrap_or_default());
+        }
+        all.prune();
+        let none = Table::default();
+        let (pairs, table) = match by {
+            By::Prefix => (&all.pairs, &all.prefixes),
+            By::Client => (&all.pairs, &all.clients),
+            By::Key => (&none, &all.keys),
+            By::Watch => (&none, &all.watches),
+        };
+        let entry = |entry: &Entry| LoadEntry {
+            op: entry.op.to_owned(),
+            key: entry.key.as_deref().map(text),
+            is_prefix: entry.is_prefix && matches!(by, By::Key | By::Watch),
+            client: entry.client.clone(),
+            port: entry.port,
+            counts: entry.counts.clone(),
+        };
+        LoadReport {
+            seconds: self.period(now).as_secs_f64(),
+            work: all.work,
+            is_estimate: table.is_lossy,
+            entries: pairs.entries.iter().chain(&table.entries).map(entry).collect(),
+        }
+    }
+
+    /// Returns the prefix and the client with the largest sum of a figure in the last steps.
+    fn largest(
+        &self,
+        now: Instant,
+        count: u64,
+        figure: impl Fn(&Entry) -> Option<u64>,
+    ) -> Option<(Busiest, u64)> {
+        let steps = self.settle(now);
+        let mut sums = BTreeMap::<_, u64>::new();
+        for (_, tables) in steps.range(self.first_step(now, count)..) {
+            for entry in tables.pairs.entries.iter().chain(&tables.prefixes.entries) {
+                let Some(figure) = figure(entry) else { continue };
+                let sum = sums.entry((entry.key.as_deref(), &entry.client)).or_default();
+                *sum = sum.saturating_add(figure);
+            }
+        }
+        let ((group, client), sum) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
+        let prefix = group.map(text).unwrap_or_default();
+        Some((Busiest { prefix, client: client.to_string() }, sum))
+    }
+
+    /// Merges the tables of all threads, and returns the steps.
+    fn settle(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Tables>> {
+        for shard in &self.shards {
+            self.merge(&mut shard.0.lock(), now);
+        }
+        self.steps.lock()
+    }
+
+    /// Moves the tables of a thread to their step, and drops the steps that are too old.
+    #[cold]
+    fn merge(&self, current: &mut Current, now: Instant) {
+        let tables = std::mem::take(&mut current.tables);
+        let mut steps = self.steps.lock();
+        if tables.work > 0 {
+            let step = steps.entry(current.step).or_default();
+            step.merge(tables);
+            step.prune();
+        }
+        let first = self.first_step(now, STEPS);
+        steps.retain(|step, _| first <= *step);
+        current.step = current.step.max(self.step(now));
+        current.ends = self.began + Duration::from_secs((current.step + 1) * STEP_SECONDS);
+    }
+
+    fn step(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.began).as_secs() / STEP_SECONDS
+    }
+
+    /// The first of the last `count` steps.
+    fn first_step(&self, now: Instant, count: u64) -> u64 {
+        (self.step(now) + 1).saturating_sub(count)
+    }
+
+    /// The time that the steps cover; a second at least.
+    fn period(&self, now: Instant) -> Duration {
+        let first = self.began + Duration::from_secs(self.first_step(now, STEPS) * STEP_SECONDS);
+        now.saturating_duration_since(first).max(Duration::from_secs(1))
+    }
+}
+
+/// A key as text, which shows whether it may have been cut.
+pub(super) fn text(key: &[u8]) -> String {
+    key_text(key) + if key.len() < KEY_BYTES_MAX { "" } else { "..." }
+}
+
+#[cfg(test)]
+mod tests;
