@@ -13,7 +13,10 @@ use super::options::Options;
 use super::received::Restored;
 use super::shared::Shared;
 use crate::consensus::Committed;
-use crate::store::{Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange};
+use crate::store::{
+    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, heaviest_command,
+    key_text,
+};
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
 use kat_proto::ids::Revision;
@@ -217,12 +220,16 @@ impl Applier {
     fn tell_slow(&self, entry: &Committed, applied: &Applied, took: Duration) {
         let (count, bytes) = (applied.answers.len(), entry.data.len());
         let first = applied.answers.first().map_or("", |answer| answer.operation);
+        let (key, user) = heaviest_command(&entry.data).unwrap_or_default();
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{:?}", self.slow_after),
             prefix = "",
             request = format!("entry:{} commands:{count} first:{first} size:{bytes}", entry.index),
             response = "",
+            "key-prefix" = key_text(group_of(&key)),
+            // The log has the user of a command, but not its address.
+            client = key_text(user.as_bytes()),
             "apply request took too long"
         );
         self.shared.counters.slow_applies.inc();

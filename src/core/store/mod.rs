@@ -45,6 +45,7 @@ mod schema;
 // Applying an entry.
 mod apply;
 mod gate;
+mod heaviest;
 mod txn;
 mod work;
 mod write;
@@ -102,6 +103,7 @@ pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };
 pub use gate::cost;
+pub(crate) use heaviest::heaviest_command;
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
 pub(crate) use open::Inspected;
