@@ -39,6 +39,7 @@ mod servers;
 mod stalls;
 mod table;
 mod tls;
+mod top;
 mod workloads;
 
 use std::collections::BTreeMap;

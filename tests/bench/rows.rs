@@ -121,6 +121,7 @@ pub(crate) enum Metric {
     StartGrowth,
     CpuGrowth,
     PerKey,
+    Named,
     Du,
     DuMemory,
 }
@@ -159,6 +160,7 @@ impl Metric {
             Metric::StartGrowth => "start : that of a tenth",
             Metric::CpuGrowth => "CPU per key : of a tenth",
             Metric::PerKey => "memory per key, bytes",
+            Metric::Named => "until top names it, ms",
             Metric::Du => "slowest du, ms",
             Metric::DuMemory => "memory of du, MiB",
         }
@@ -217,6 +219,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.push(crate::du::row(bench));
+    rows.push(crate::top::row());
     rows.extend(migration::rows(bench));
     rows
 }

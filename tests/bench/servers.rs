@@ -387,7 +387,8 @@ pub(crate) fn pid(child: &Child) -> Result<Pid> {
     Pid::from_raw(i32::try_from(child.id())?).context("no process has the id 0")
 }
 
-fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
+/// The program of a side, and its first arguments.
+pub(crate) fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
     Ok(match side {
         Side::Kat => {
             let built = || env!("CARGO_BIN_EXE_kat-agent").into();

@@ -9,6 +9,7 @@
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts | `power.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
+//! | `kat-agent top` | `top.rs` |
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
@@ -51,4 +52,5 @@ mod skip;
 mod slow;
 mod state;
 mod tls;
+mod top;
 mod wait;

@@ -23,6 +23,7 @@ use super::run::{self, RunArgs};
 use super::snapshot::{self, SnapshotArgs};
 use super::status::{self, StatusArgs};
 use super::token::{self, TokenArgs};
+use super::top::{self, TopArgs};
 use super::version::{self, VersionArgs};
 use kat_server::errors::Failure;
 use kat_server::process::{exit_on_panic, exit_on_signals, raise_open_files};
@@ -74,6 +75,8 @@ enum Command {
     Dashboard(Box<DashboardArgs>),
     /// Show which prefixes and keys fill the store
     Du(Box<DuArgs>),
+    /// Show which prefixes, clients, keys and watches load the cluster
+    Top(Box<TopArgs>),
     /// Give this node the new address of another one, after all addresses have changed
     Reconnect(ReconnectArgs),
     /// Force a single-member cluster after a permanent loss of quorum
@@ -136,6 +139,7 @@ pub fn main() -> ExitCode {
         },
         Command::Dashboard(args) => dashboard::run(&args, &global),
         Command::Du(args) => du::run(&args, &global),
+        Command::Top(args) => top::run(&args, &global),
         Command::Reconnect(args) => reconnect::run(&args, &global),
         Command::Recover(args) => recover::run(&args, &global),
         Command::Config(args) => return config::run(&args, &global),

@@ -44,6 +44,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod token;
+mod top;
 mod version;
 
 pub use command::main;

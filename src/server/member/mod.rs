@@ -26,6 +26,7 @@
 //! - `monitor.rs`: logs alarms and a lost quorum.
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
+//! - `top.rs`: merges the load of all members.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads the store of a member whose raft log is damaged.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
@@ -56,6 +57,7 @@ pub mod status;
 mod stock;
 mod stock_release;
 mod stopped;
+pub mod top;
 mod usage;
 mod versions;
 

@@ -3,6 +3,7 @@
 //! There are three causes: the history, the live keys, and space that a compaction has freed and
 //! that counts until a defragmentation. Deleting keys helps only against the second one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
@@ -12,6 +13,7 @@ use crate::log::printable;
 use kat_core::replica::Replica;
 use kat_core::store::{Sizes, Usage};
 use kat_proto::etcdserverpb::AlarmType;
+use kat_wire::api::Load;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -22,7 +24,7 @@ pub fn is_worth_freeing(bytes: u64, store_bytes: i64) -> bool {
 }
 
 /// Logs the cause once for each alarm `NOSPACE`. It never returns.
-pub(super) async fn run(replica: Replica) {
+pub(super) async fn run(replica: Replica, load: Arc<Load>) {
     let (reader, mut was_full) = (replica.reader(), false);
     loop {
         sleep(CHECK_EVERY).await;
@@ -34,9 +36,19 @@ pub(super) async fn run(replica: Replica) {
             let reader = reader.clone();
             let Ok(usage) = spawn_blocking(move || reader.usage()).await else { continue };
             let (cause, prefix, hint) = explain(sizes, &usage);
+            // Only the member that serves the client knows it; all members write this line.
+            let client = load.writer(prefix).map(|writer| writer.client);
             let prefix = printable(&String::from_utf8_lossy(prefix)).into_owned();
             let (event, live, history) = ("store_full", usage.live_bytes, usage.history_bytes);
-            tracing::warn!(event, live, history, prefix, hint, "the store is filled by {cause}");
+            tracing::warn!(
+                event,
+                live,
+                history,
+                prefix,
+                client,
+                hint,
+                "the store is filled by {cause}"
+            );
         }
         was_full = is_full;
     }

@@ -1,0 +1,259 @@
+//! The query `top`: merges the load of all members in the last minute into one table.
+//!
+//! A member counts the calls that it has served itself (`kat_wire::api::Load`), and answers the
+//! query `load` with them. A write counts at the member that received it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tonic::Status;
+
+use kat_core::store::key_text;
+pub use kat_wire::api::By;
+use kat_wire::api::{Client, Counts, Load, LoadEntry, LoadReport};
+use kat_wire::transport::{Answered, Transport};
+
+/// How long a member may take to answer; then the table is made without it.
+pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The rows of a table unless the query asks for another number.
+const ROWS: usize = 20;
+
+/// The arguments of the query.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// What the rows are.
+    pub by: By,
+    /// The most rows.
+    pub limit: Option<usize>,
+}
+
+/// The load of a cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Top {
+    /// What the rows are.
+    pub by: By,
+    /// The length of the period: a minute, or less if all members have started since.
+    pub seconds: f64,
+    /// Whether a member had too many clients or keys to count all calls.
+    pub estimate: bool,
+    /// The members that have answered.
+    pub members: Vec<String>,
+    /// The members whose load is not included.
+    pub missing: Vec<Missing>,
+    /// The rows with the most work first.
+    pub rows: Vec<Row>,
+}
+
+/// A member that has not answered, or cannot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Missing {
+    /// Its name, or else its id.
+    pub member: String,
+    /// Why.
+    pub reason: String,
+}
+
+/// A row of the table. Of the key, the operation and the client, those that do not define the row
+/// are the ones with most of its work.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Row {
+    /// The prefix or key; empty for all keys, and none for calls without keys.
+    pub key: Option<String>,
+    /// Whether a row of keys or watches is about all keys that begin so.
+    pub range: bool,
+    /// The operation.
+    pub op: String,
+    /// The client: its user and its address.
+    pub client: String,
+    /// Its user, or the name in its certificate.
+    pub user: Option<String>,
+    /// Its address.
+    pub address: String,
+    /// The port of one of its busy connections.
+    pub port: Option<u16>,
+    /// How many clients are known to take part.
+    pub clients: usize,
+    /// The calls of the period.
+    pub calls: u64,
+    /// Their rate. Like all rates, it is the mean of the period.
+    pub calls_per_second: f64,
+    /// The bytes of requests.
+    pub in_bytes_per_second: f64,
+    /// The bytes of responses.
+    pub out_bytes_per_second: f64,
+    /// The keys that were read, compared, written or deleted.
+    pub keys_per_second: f64,
+    /// The events that were sent to watchers.
+    pub events_per_second: f64,
+    /// The time within which 99 of 100 responses began.
+    pub p99_ms: Option<f64>,
+    /// The estimated share of all work; recent work counts more.
+    pub work_percent: f64,
+    /// Whether the counts and rates may be too low.
+    pub estimate: bool,
+    /// The members that served it.
+    pub members: Vec<String>,
+}
+
+/// Registers the queries `load` and `top`.
+pub(super) fn register(transport: &Transport, load: Arc<Load>) {
+    transport.queries().register("load", move |Arguments { by, .. }| {
+        let load = Arc::clone(&load);
+        async move { blocking(move || load.report(by)).await }
+    });
+    let members = transport.clone();
+    transport.queries().register("top", move |arguments: Arguments| {
+        let members = members.clone();
+        async move {
+            let answers = members.query_all("load", &arguments, MEMBER_TIMEOUT).await;
+            blocking(move || merge(arguments, &answers)).await
+        }
+    });
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
+}
+
+/// An entry of a member, with that member's name and report.
+type Part<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
+
+fn merge(Arguments { by, limit }: Arguments, answers: &[Answered<LoadReport>]) -> Top {
+    let mut top = Top { by, ..Top::default() };
+    let (mut parts, mut work) = (BTreeMap::<_, Vec<Part<'_>>>::new(), 0.0);
+    for Answered { member, name, answer } in answers {
+        let name = if name.is_empty() { member } else { name };
+        let report = match answer {
+            Ok(report) => report,
+            Err(why) => {
+                top.missing.push(Missing { member: name.clone(), reason: why.to_string() });
+                continue;
+            }
+        };
+        top.members.push(name.clone());
+        top.seconds = top.seconds.max(report.seconds);
+        top.estimate |= report.is_estimate;
+        work += report.work as f64;
+        for entry in &report.entries {
+            let keys = (by != By::Client).then_some(subject(entry));
+            let client = matches!(by, By::Client | By::Watch).then_some(&entry.client);
+            parts.entry((keys, client)).or_default().push((entry, name.as_str(), report));
+        }
+    }
+    top.rows = parts.values().filter_map(|parts| row(parts, work, top.estimate)).collect();
+    top.rows.sort_by(|first, second| second.work_percent.total_cmp(&first.work_percent));
+    top.rows.truncate(limit.unwrap_or(ROWS));
+    top
+}
+
+/// The keys and the operation of an entry.
+fn subject(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
+    (entry.key.as_deref(), entry.is_prefix, &entry.op)
+}
+
+/// Sums the parts of a row; `work` is that of the whole cluster.
+fn row(parts: &[Part<'_>], work: f64, estimate: bool) -> Option<Row> {
+    let mut counts = Counts::default();
+    let mut shares = BTreeMap::<_, u64>::new();
+    for (entry, ..) in parts {
+        counts.add(&entry.counts);
+        let share = shares.entry((&entry.client, subject(entry))).or_default();
+        *share = share.saturating_add(entry.counts.work);
+    }
+    let rank = |(entry, ..): &&Part<'_>| {
+        Reverse((shares.get(&(&entry.client, subject(entry))).copied(), entry.counts.work))
+    };
+    let (heaviest, ..) = parts.iter().min_by_key(rank)?;
+    // A member that has just started has a shorter period than the others.
+    let rate = |count: fn(&Counts) -> u64| {
+        let each = parts.iter().map(|(entry, _, it)| count(&entry.counts) as f64 / it.seconds);
+        rounded(each.filter(|rate| rate.is_finite()).sum())
+    };
+    let clients: BTreeSet<&Client> = parts.iter().map(|(entry, ..)| &entry.client).collect();
+    let members: BTreeSet<&str> = parts.iter().map(|(_, member, _)| *member).collect();
+    Some(Row {
+        key: heaviest.key.clone(),
+        range: heaviest.is_prefix,
+        op: heaviest.op.clone(),
+        client: heaviest.client.to_string(),
+        user: heaviest.client.name.as_ref().map(|name| key_text(name.as_bytes())),
+        address: heaviest.client.address.to_string(),
+        port: Some(heaviest.port).filter(|port| *port != 0),
+        clients: clients.len(),
+        calls: counts.calls,
+        calls_per_second: rate(|counts| counts.calls),
+        in_bytes_per_second: rate(|counts| counts.bytes_in),
+        out_bytes_per_second: rate(|counts| counts.bytes_out),
+        keys_per_second: rate(|counts| counts.keys),
+        events_per_second: rate(|counts| counts.events),
+        p99_ms: counts.latencies.p99_ms(),
+        work_percent: 100.0 * counts.work as f64 / work.max(1.0),
+        estimate,
+        members: members.into_iter().map(str::to_owned).collect(),
+    })
+}
+
+fn rounded(number: f64) -> f64 {
+    (number * 1000.0).round() / 1000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_wire::transport::Unanswered;
+
+    fn answer(name: &str, seconds: f64, entries: &[(&str, &str, u64)]) -> Answered<LoadReport> {
+        let entry = |(user, prefix, work): &(&str, &str, u64)| LoadEntry {
+            op: "put".to_owned(),
+            key: Some((*prefix).to_owned()),
+            client: Client { name: Some((*user).into()), ..Client::default() },
+            counts: Counts { calls: 60, work: *work, ..Counts::default() },
+            ..LoadEntry::default()
+        };
+        let report = LoadReport {
+            seconds,
+            work: entries.iter().map(|(.., work)| work).sum(),
+            is_estimate: name == "lossy",
+            entries: entries.iter().map(entry).collect(),
+        };
+        Answered { member: "1f".to_owned(), name: name.to_owned(), answer: Ok(report) }
+    }
+
+    #[test]
+    fn the_members_are_merged_and_the_missing_ones_are_named() {
+        let answers = [
+            answer("a", 60.0, &[("web", "/x/", 25), ("job", "/x/", 30), ("job", "/y/", 10)]),
+            answer("b", 10.0, &[("web", "/x/", 35)]),
+            Answered { answer: Err(Unanswered::Unsupported), ..answer("", 0.0, &[]) },
+        ];
+        let rows = |by| {
+            let top = merge(Arguments { by, limit: None }, &answers);
+            assert_eq!((top.members.len(), &*top.missing[0].member), (2, "1f"));
+            let line = |row: Row| {
+                let (key, user) = (row.key.unwrap(), row.user.unwrap());
+                format!("{key} {user} {}/s {}%", row.calls_per_second, row.work_percent)
+            };
+            top.rows.into_iter().map(line).collect::<Vec<_>>()
+        };
+        assert_eq!(rows(By::Prefix), ["/x/ web 8/s 90%", "/y/ job 1/s 10%"]);
+        assert_eq!(rows(By::Client), ["/x/ web 7/s 60%", "/x/ job 2/s 40%"]);
+    }
+
+    #[test]
+    fn an_estimate_of_one_member_marks_the_rows() {
+        let exact = answer("a", 60.0, &[("web", "/x/", 2), ("web", "/y/", 1)]);
+        let arguments = Arguments { by: By::Prefix, limit: Some(1) };
+        let top = merge(arguments, &[exact, answer("lossy", 60.0, &[])]);
+        assert!(top.estimate && top.rows[0].estimate && top.rows.len() == 1);
+    }
+}

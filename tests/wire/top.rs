@@ -1,0 +1,238 @@
+//! `kat-agent top` on drop-in members: it names the greedy client and its prefix.
+//!
+//! Each client connects from a loopback address of its own.
+
+use std::io::Read as _;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Output;
+
+use etcd_client::{Client, ConnectOptions, Permission, WatchOptions};
+use futures::future::try_join_all;
+use hyper_util::rt::TokioIo;
+use kat::proto::etcdserverpb as pb;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::kv_client::KvClient;
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
+use serde_json::Value;
+use tokio::net::TcpSocket;
+use tonic::codec::CompressionEncoding;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::cluster::Cluster;
+use crate::process::Folder;
+use crate::server::{CLIENT, Program, Server, connect};
+use crate::wait::{block_on, until};
+
+const POLITE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const GREEDY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
+
+/// The keys below `/data/`.
+const KEYS: usize = 1000;
+
+/// Runs `kat-agent top` for a member.
+fn run(server: &Server, arguments: &[&str]) -> Output {
+    let folder = Folder::new();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    command.args(["top", "--endpoints", server.endpoint().as_str()]).args(arguments);
+    command.output().unwrap()
+}
+
+fn text(server: &Server, arguments: &[&str]) -> String {
+    let output = run(server, arguments);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn json(server: &Server, by: &str) -> Value {
+    serde_json::from_str(&text(server, &["--by", by, "-o", "json"])).unwrap()
+}
+
+/// The row of a key and an operation.
+fn row<'a>(top: &'a Value, key: &str, op: &str) -> &'a Value {
+    let rows = top["rows"].as_array().unwrap();
+    let found = rows.iter().find(|row| row["key"] == key && row["op"] == op);
+    found.unwrap_or_else(|| panic!("no row has {op} {key}: {top}"))
+}
+
+async fn client_at(server: &Server, from: Ipv4Addr) -> KvClient<Channel> {
+    let to = SocketAddr::from((Ipv4Addr::LOCALHOST, server.port(CLIENT)));
+    let connector = tower::service_fn(move |_: http::Uri| async move {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(SocketAddr::from((from, 0)))?;
+        let stream = socket.connect(to).await?;
+        stream.set_nodelay(true)?;
+        Ok::<_, std::io::Error>(TokioIo::new(stream))
+    });
+    let endpoint = Endpoint::from_shared(format!("http://{to}")).unwrap();
+    KvClient::new(endpoint.connect_with_connector(connector).await.unwrap())
+}
+
+fn put(key: &str, bytes: usize) -> pb::PutRequest {
+    let (key, value) = (key.to_owned().into(), vec![b'v'; bytes].into());
+    pb::PutRequest { key, value, ..Default::default() }
+}
+
+fn list() -> pb::RangeRequest {
+    pb::RangeRequest { key: "/data/".into(), range_end: "/data0".into(), ..Default::default() }
+}
+
+fn txn(compare: Vec<pb::Compare>, puts: impl Iterator<Item = pb::PutRequest>) -> pb::TxnRequest {
+    let success = puts.map(|put| pb::RequestOp { request: Some(Op::RequestPut(put)) }).collect();
+    pb::TxnRequest { compare, success, failure: Vec::new() }
+}
+
+async fn send(mut client: KvClient<Channel>, request: Op) -> Result<(), tonic::Status> {
+    match request {
+        Op::RequestPut(put) => client.put(put).await.map(drop),
+        Op::RequestRange(range) => client.range(range).await.map(drop),
+        Op::RequestTxn(txn) => client.txn(txn).await.map(drop),
+        Op::RequestDeleteRange(delete) => client.delete_range(delete).await.map(drop),
+    }
+}
+
+/// Sends a request many times at once.
+async fn flood(client: &KvClient<Channel>, request: &Op, count: usize) {
+    try_join_all((0..count).map(|_| send(client.clone(), request.clone()))).await.unwrap();
+}
+
+#[test]
+fn the_greedy_client_and_its_prefix_come_first_under_each_load() {
+    let all_values = pb::Compare {
+        key: "/data/".into(),
+        range_end: "/data0".into(),
+        target: CompareTarget::Value as i32,
+        result: CompareResult::NotEqual as i32,
+        target_union: Some(TargetUnion::Value("other".into())),
+    };
+    let (sort_order, sort_target) = (SortOrder::Descend as i32, SortTarget::Value as i32);
+    let sorted = pb::RangeRequest { sort_order, sort_target, limit: 1, ..list() };
+    let filtered = pb::RangeRequest { min_create_revision: i64::MAX, ..list() };
+    let compares = txn(vec![all_values], [put("/result/x", 1)].into_iter());
+    // But for the small puts, the greedy client makes fewer calls than the polite one.
+    let loads = [
+        (Op::RequestPut(put("/small/x", 256)), 512, "put /small/"),
+        (Op::RequestPut(put("/large/x", 512 << 10)), 4, "put /large/"),
+        (Op::RequestRange(list()), 8, "list /data/"),
+        (Op::RequestRange(filtered), 8, "list /data/"),
+        (Op::RequestRange(sorted), 8, "list /data/"),
+        (Op::RequestTxn(compares), 8, "txn /data/"),
+    ];
+    let mut server = Server::kat();
+    block_on(async {
+        let mut client = client_at(&server, POLITE).await;
+        for first in (0..KEYS).step_by(100) {
+            let puts = (first..first + 100).map(|at| put(&format!("/data/{at}"), 64));
+            client.txn(txn(Vec::new(), puts)).await.unwrap();
+        }
+    });
+    for (request, count, expected) in loads {
+        // A start forgets the load before it.
+        server.stop();
+        server.start_again();
+        block_on(async {
+            let get = pb::RangeRequest { key: "/polite/x".into(), ..Default::default() };
+            let polite = client_at(&server, POLITE).await;
+            flood(&polite, &Op::RequestPut(put("/polite/x", 256)), 10).await;
+            flood(&polite, &Op::RequestRange(get), 10).await;
+            flood(&client_at(&server, GREEDY).await, &request, count).await;
+        });
+        for by in ["prefix", "client"] {
+            let top = json(&server, by);
+            let first = &top["rows"][0];
+            let [op, key, client] = ["op", "key", "client"].map(|it| first[it].as_str().unwrap());
+            assert_eq!(format!("{op} {key} {client}"), format!("{expected} {GREEDY}"), "{top}");
+            assert!(first["calls"] == count && first["estimate"] == false, "{top}");
+            assert!(first["p99Ms"].as_f64().unwrap() > 0.0, "{top}");
+        }
+    }
+}
+
+#[test]
+fn all_members_are_merged_and_one_that_is_down_is_named() {
+    let mut cluster = Cluster::start(Program::Kat, 3, &[]);
+    block_on(async {
+        for member in cluster.iter() {
+            // tonic serves compressed calls, which are counted in another place.
+            let client = client_at(member, GREEDY).await;
+            let compressed = client.clone().send_compressed(CompressionEncoding::Gzip);
+            for client in [client, compressed] {
+                flood(&client, &Op::RequestPut(put("/app/hot", 10)), 5).await;
+            }
+        }
+    });
+    let top = json(&cluster[0], "key");
+    let hot = row(&top, "/app/hot", "put");
+    assert!(hot["calls"] == 30 && hot["members"].as_array().unwrap().len() == 3, "{top}");
+    cluster[2].kill();
+    let top = json(&cluster[0], "prefix");
+    assert!(row(&top, "/app/", "put")["calls"] == 20, "{top}");
+    assert_eq!(top["missing"][0]["member"], "m2");
+    assert!(text(&cluster[0], &["--once"]).contains("without the load of m2"));
+}
+
+#[test]
+fn watches_and_the_gateway_are_counted_and_keys_stay_text() {
+    let server = Server::kat();
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        let prefix = Some(WatchOptions::new().with_prefix().with_start_revision(1));
+        let mut watch = client.watch("/feed/", prefix).await.unwrap();
+        for _ in 0..3 {
+            client.put("/feed/\x1b[2J", "a secret value", None).await.unwrap();
+        }
+        let mut events = 0;
+        while events < 3 {
+            events += watch.message().await.unwrap().unwrap().events().len();
+        }
+    });
+    // The key is `/json/x`.
+    let request = r#"{"key":"L2pzb24veA==","value":"eA=="}"#;
+    let mut answer = String::new();
+    server.http_begin("POST /v3/kv/put", "", request).unwrap().read_to_string(&mut answer).unwrap();
+    assert!(answer.contains("revision"), "{answer}");
+    assert_eq!(row(&json(&server, "prefix"), "/json/", "put")["client"], "127.0.0.1");
+    let top = json(&server, "watch");
+    let feed = row(&top, "/feed/", "watch");
+    let rate = |name: &str| feed[name].as_f64().unwrap();
+    let events = rate("eventsPerSecond") * top["seconds"].as_f64().unwrap();
+    assert!((2.9..3.1).contains(&events) && rate("outBytesPerSecond") > 0.0, "{top}");
+    let all = ["prefix", "client", "key", "watch"].map(|by| text(&server, &["--by", by])).concat();
+    assert!(all.contains("/feed/\\x1b[2J") && all.contains("/feed/*"), "{all}");
+    assert!(!all.contains('\x1b') && !all.contains("secret"), "{all}");
+}
+
+#[test]
+fn a_user_is_named_and_only_an_administrator_sees_the_load() {
+    let server = Server::kat_with(&["--bcrypt-cost=4", "--warning-unary-request-duration=1ns"]);
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for name in ["root", "app"] {
+            client.role_add(name).await.unwrap();
+            client.user_add(name, "password", None).await.unwrap();
+            client.user_grant_role(name, name).await.unwrap();
+        }
+        let all = Permission::read_write("/").with_prefix();
+        client.role_grant_permission("app", all).await.unwrap();
+        client.auth_enable().await.unwrap();
+        let user = Some(ConnectOptions::new().with_user("app", "password"));
+        let mut app = Client::connect([server.endpoint()], user).await.unwrap();
+        app.put("/orders/1", "x", None).await.unwrap();
+    });
+    let seen = text(&server, &["--user", "root:password"]);
+    let line = seen.lines().find(|line| line.starts_with("/orders/"));
+    assert!(line.is_some_and(|line| line.ends_with("app 127.0.0.1")), "{seen}");
+    for arguments in [&["--user", "app:password"][..], &[]] {
+        let output = run(&server, arguments);
+        assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
+    }
+    let warning = until("the put is logged as slow", || {
+        let log = server.log();
+        let is_put = |line: &&str| line.contains("request stats") && line.contains("/orders/1");
+        serde_json::from_str::<Value>(log.lines().find(is_put)?).ok()
+    });
+    assert!(
+        warning["key-prefix"] == "/orders/" && warning["client"] == "app 127.0.0.1",
+        "{warning}"
+    );
+}
