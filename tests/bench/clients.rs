@@ -3,6 +3,7 @@
 //! A large answer is counted and not decoded, or the client would cost more
 //! than the server that is measured.
 
+use std::marker::PhantomData;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -114,7 +115,7 @@ pub(crate) async fn read_stream(endpoints: &[String], request: pb::RangeRequest)
     let path = PathAndQuery::from_static("/etcdserverpb.KV/RangeStream");
     grpc.ready().await?;
     let request = tonic::Request::new(request);
-    let mut pieces = grpc.server_streaming(request, path, Unread).await?.into_inner();
+    let mut pieces = grpc.server_streaming(request, path, Unread::default()).await?.into_inner();
     let mut sum = 0;
     while let Some(length) = timeout(PATIENCE, pieces.message()).await?? {
         sum += length;
@@ -184,40 +185,45 @@ impl Reader {
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
         self.grpc.ready().await?;
         let request = tonic::Request::new(request.clone());
-        let answer = timeout(PATIENCE, self.grpc.unary(request, path, Unread)).await??;
+        let answer = timeout(PATIENCE, self.grpc.unary(request, path, Unread::default())).await??;
         Ok(answer.into_inner())
     }
 }
 
 /// Encodes a request, and of the answer keeps the length.
-#[derive(Clone, Copy)]
-struct Unread;
+pub(crate) struct Unread<M>(PhantomData<M>);
 
-impl Codec for Unread {
-    type Encode = pb::RangeRequest;
-    type Decode = usize;
-    type Encoder = Unread;
-    type Decoder = Unread;
-
-    fn encoder(&mut self) -> Unread {
-        Unread
-    }
-
-    fn decoder(&mut self) -> Unread {
-        Unread
+impl<M> Default for Unread<M> {
+    fn default() -> Unread<M> {
+        Unread(PhantomData)
     }
 }
 
-impl Encoder for Unread {
-    type Item = pb::RangeRequest;
+impl<M: Message + 'static> Codec for Unread<M> {
+    type Encode = M;
+    type Decode = usize;
+    type Encoder = Unread<M>;
+    type Decoder = Unread<M>;
+
+    fn encoder(&mut self) -> Unread<M> {
+        Unread::default()
+    }
+
+    fn decoder(&mut self) -> Unread<M> {
+        Unread::default()
+    }
+}
+
+impl<M: Message> Encoder for Unread<M> {
+    type Item = M;
     type Error = Status;
 
-    fn encode(&mut self, item: pb::RangeRequest, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    fn encode(&mut self, item: M, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
         item.encode(into).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
-impl Decoder for Unread {
+impl<M> Decoder for Unread<M> {
     type Item = usize;
     type Error = Status;
 

@@ -13,8 +13,6 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::cores;
 use crate::load::Load;
 
-const CONNECTIONS: usize = 16;
-const CALLS_PER_CONNECTION: usize = 16;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const DATA: u8 = 0;
@@ -37,6 +35,13 @@ const INDEXED_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
 /// Makes the encoded request for a number that is unique among the calls of a load.
 pub(crate) type Request<'a> = &'a (dyn Fn(usize) -> Vec<u8> + Sync);
 
+/// The connections of a load, and the calls that each keeps in flight.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    pub(crate) connections: usize,
+    pub(crate) calls: usize,
+}
+
 /// Calls a method for a while, from the clients' core. Connections go to the endpoints in turn.
 pub(crate) fn run(
     endpoints: &[String],
@@ -44,17 +49,28 @@ pub(crate) fn run(
     request: Request<'_>,
     span: Duration,
 ) -> Result<Load> {
+    run_shaped(endpoints, path, request, span, Shape { connections: 16, calls: 16 })
+}
+
+/// Does the same as [`run`] with other numbers of connections and calls.
+pub(crate) fn run_shaped(
+    endpoints: &[String],
+    path: &str,
+    request: Request<'_>,
+    span: Duration,
+    Shape { connections, calls }: Shape,
+) -> Result<Load> {
     let begin = Instant::now();
     let calls = std::thread::scope(|scope| {
         let start = |(number, endpoint): (usize, _)| {
             scope.spawn(move || {
                 cores::pin_client_thread()?;
-                let request = |count| request(count * CONNECTIONS + number);
-                Connection::open(endpoint, path)?.call_until(&request, begin + span)
+                let request = |count| request(count * connections + number);
+                Connection::open(endpoint, path)?.call_until(&request, calls, begin + span)
             })
         };
         let endpoints = endpoints.iter().map(String::as_str).cycle();
-        let threads: Vec<_> = endpoints.take(CONNECTIONS).enumerate().map(start).collect();
+        let threads: Vec<_> = endpoints.take(connections).enumerate().map(start).collect();
         let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread.join().ok().context("a client panicked")?
         };
@@ -118,12 +134,17 @@ impl Connection {
     }
 
     /// Keeps calls in flight until a deadline, and returns how many have succeeded.
-    fn call_until(mut self, request: &dyn Fn(usize) -> Vec<u8>, end: Instant) -> Result<usize> {
+    fn call_until(
+        mut self,
+        request: &dyn Fn(usize) -> Vec<u8>,
+        calls: usize,
+        end: Instant,
+    ) -> Result<usize> {
         let (mut made, mut waiting) = (0, VecDeque::new());
         let (mut received, mut length) = (vec![0; 256 << 10], 0);
         loop {
             let is_over = Instant::now() >= end;
-            while !is_over && made < self.ended + CALLS_PER_CONNECTION {
+            while !is_over && made < self.ended + calls {
                 waiting.push_back(request(made));
                 made += 1;
             }

@@ -16,7 +16,8 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads and the migration have their own tables; one without a measured row stays as it is.
+//!   workloads, fairness and the migration have their own tables; one without a measured row
+//!   stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
 
@@ -28,6 +29,7 @@ mod cluster;
 mod cores;
 mod du;
 mod embedded;
+mod fairness;
 mod floor;
 mod kubernetes;
 mod light;

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
-use crate::table::{Outcome, middle, short, spread};
-use crate::workloads;
+use crate::table::{Outcome, middle, short, spread, verdict};
+use crate::{fairness, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -54,6 +54,11 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
         main.into_iter().partition(|(row, _)| row.title.starts_with(workloads::TITLE));
     if !workloads.is_empty() {
         replace_table(&path, "workloads", machine, &workloads)?;
+    }
+    let (fairness, main): (Vec<_>, Vec<_>) =
+        main.into_iter().partition(|(row, _)| row.title.starts_with(fairness::TITLE));
+    if !fairness.is_empty() {
+        replace_table(&path, "fairness", machine, &fairness)?;
     }
     if !main.is_empty() {
         replace_table(&path, "bench", machine, &main)?;

@@ -12,6 +12,7 @@ use crate::accounts::Accounts;
 use crate::clients::{self, Readers, fill, hammer, range_of};
 use crate::cluster;
 use crate::embedded;
+use crate::fairness;
 use crate::load::{self, Clients, Load, MANY, ONE, Tool};
 use crate::migration;
 use crate::servers::{Group, Members, Setup, Side, Usage, rest, wait};
@@ -95,6 +96,12 @@ pub(crate) enum Metric {
     Cpu,
     P50,
     P99,
+    PolitePut,
+    PoliteGet,
+    PoliteRenewal,
+    PoliteEvent,
+    PoliteFailed,
+    GreedyFailed,
     Idle,
     After,
     Written,
@@ -134,6 +141,12 @@ impl Metric {
             Metric::Cpu => "server CPU, µs each",
             Metric::P50 => "p50, ms",
             Metric::P99 => "p99, ms",
+            Metric::PolitePut => "polite put, p99, ms",
+            Metric::PoliteGet => "polite get, p99, ms",
+            Metric::PoliteRenewal => "polite renewal, p99, ms",
+            Metric::PoliteEvent => "polite event, p99, ms",
+            Metric::PoliteFailed => "failed polite calls",
+            Metric::GreedyFailed => "failed greedy calls",
             Metric::Idle => "memory idle, MiB",
             Metric::After => "memory after, MiB",
             Metric::Written => "written to disk, bytes each",
@@ -220,6 +233,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(workloads::rows(bench));
     rows.push(crate::du::row(bench));
     rows.push(crate::top::row());
+    rows.extend(fairness::rows());
     rows.extend(migration::rows(bench));
     rows
 }
