@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::body;
 use super::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
 use super::key_range::KeyRange;
-use super::read::cursor::Cursor;
+use super::read::cursor::{Cursor, UNKNOWN_BYTES};
 use super::read::range::{self, answer, header};
 use super::rejection::Rejection;
 use super::view::{Published, Source};
@@ -28,6 +28,12 @@ use kat_proto::mvccpb::KeyValue;
 
 /// Keys and values that a txn may find: no message of gRPC's holds more.
 const FOUND_BYTES_MAX: usize = i32::MAX as usize;
+
+/// Keys that a compare looks at first. The slices then grow, so a compare that fails early reads
+/// little.
+const FIRST_SLICE_KEYS: usize = 4;
+/// Bytes of values that a compare fetches at once: a read of the engine for each costs twice as much.
+const COMPARED_BYTES_MAX: usize = 256 << 10;
 
 /// A txn whose way is decided.
 pub(super) struct Decided<'a> {
@@ -223,15 +229,25 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
     let range = KeyRange::new(&compare.key, &compare.range_end);
     let bodies = test.target == Some(CompareTarget::Value);
     let mut cursor = Cursor::new(&range, Wants { keys: false, bodies });
-    let mut is_missing = true;
+    let (mut is_missing, mut keys) = (true, FIRST_SLICE_KEYS);
     loop {
-        let picks = cursor.slice(source, SLICE_KEYS_MAX);
+        let mut picks = cursor.slice(source, keys);
         if picks.is_empty() {
             return !is_missing || test.holds(source, None);
         }
-        is_missing = false;
-        if !picks.into_iter().all(|pick| test.holds(source, Some(pick))) {
-            return false;
+        (is_missing, keys) = (false, SLICE_KEYS_MAX.min(4 * keys));
+        let longest = picks.iter().map(|pick| pick.row_len().unwrap_or(UNKNOWN_BYTES)).max();
+        let at_once = COMPARED_BYTES_MAX.div_ceil(longest.unwrap_or(1).max(1));
+        for part in picks.chunks_mut(at_once) {
+            if bodies {
+                source.fetch(part);
+            }
+            // Each value is freed once it is compared.
+            let take =
+                |pick: &mut Pick| Pick { key: Bytes::new(), body: pick.body.take(), ..*pick };
+            if !part.iter_mut().map(take).all(|pick| test.holds(source, Some(pick))) {
+                return false;
+            }
         }
     }
 }
