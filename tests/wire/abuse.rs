@@ -6,6 +6,7 @@
 
 mod budget;
 mod descriptors;
+mod fairness;
 mod frames;
 mod readers;
 mod unauthorized;

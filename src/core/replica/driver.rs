@@ -55,6 +55,8 @@ const EXPIRE_MAX: usize = 500;
 /// Keys after which the entry that ends leases takes no further lease. All writes and
 /// linearizable reads wait while it is applied.
 const EXPIRE_KEYS_MAX: usize = 10_000;
+/// Ticks after which a proposal may be lost, with a raft leader or on its way to one.
+const LOST_TICKS: u32 = 3;
 /// How long a member that stops waits for what was proposed.
 const STOP_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -363,6 +365,10 @@ impl Driver {
             self.shared.counters.proposals_failed.inc();
             pending.fail(&[count], Unavailable::NotProposed);
         }
+        let (role, timings) = (self.core.role(), &self.shared.timings);
+        let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied();
+        let due = (now + timings.request_timeout).saturating_sub(timings.heartbeat * LOST_TICKS);
+        pending.release_lost(due, is_idle);
         let expired = pending.expire(now);
         self.shared.counters.proposals_failed.inc_by(expired as u64);
         self.reads.expire(now);

@@ -26,6 +26,7 @@
 //! - The driver never waits for a sync. The writer syncs the log, and the flusher the state.
 //! - A call returns after its command is applied on this member: the applier completes the calls
 //!   whose ids have its own member and boot.
+//! - Connections share the log and the applier by cost (`fair/`, `proposals/admission.rs`).
 //! - The log is truncated only up to the flushed index, with a delay of one flush.
 //! - Time comes only from [`Clock`], randomness only from raft's election timeout.
 //! - Messages to other members leave through [`Peers`] and arrive through [`Replica::receive`].
@@ -44,6 +45,7 @@ mod counters;
 mod crash;
 mod driver;
 mod failure;
+mod fair;
 pub mod families;
 mod flusher;
 mod force;
@@ -84,6 +86,7 @@ pub use self::clock::{Clock, SystemClock, Timings};
 pub use self::counters::Counters;
 pub use self::driver::{Driver, Outbox};
 pub use self::failure::{Failure, Outcome, Unavailable};
+pub use self::fair::{Flow, Lane, Ticket};
 #[cfg(any(test, feature = "testing"))]
 pub use self::in_memory::{found_in_memory, join_in_memory, start_in_memory};
 pub use self::inbox::{Inbox, Input, Proposal};

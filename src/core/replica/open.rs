@@ -20,7 +20,7 @@ use super::leases::lessor::Lessor;
 use super::migration::Migration;
 use super::options::Options;
 use super::progress::Progress;
-use super::proposals::memory::ProposalMemory;
+use super::proposals::admission::Admission;
 use super::proposals::pending::Pending;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
@@ -323,7 +323,7 @@ pub(super) fn open_with_limits(
         last_generation: AtomicU64::new(generation),
         inbox: inbox.clone(),
         committed: Queue::new(),
-        proposal_memory: ProposalMemory::new(),
+        admission: Admission::new(),
         pending: Pending::new(),
         progress: Progress::new(place.0, place.1),
         read_groups: ReadGroups::default(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
@@ -17,7 +17,7 @@ use super::shared::Shared;
 use super::status::Status;
 use super::watchers::{WatchOptions, WatchStream};
 use crate::consensus::{Change, History, Identity};
-use crate::store::{Caller, Reader, Rejection, Request, cost};
+use crate::store::{Caller, Reader, Rejection, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -88,74 +88,6 @@ impl Replica {
     /// Proposals that wait for their answer.
     pub fn pending(&self) -> usize {
         self.shared.pending.len()
-    }
-
-    /// Puts a proposal into the inbox; the receiver is dropped unanswered only
-    /// if the member dies.
-    ///
-    /// # Errors
-    /// A command that is too large, too much that waits already, a member that
-    /// stops.
-    pub fn submit(
-        &self,
-        caller: &Caller,
-        request: Request,
-    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        self.submit_with(caller, request, None)
-    }
-
-    fn submit_with(
-        &self,
-        caller: &Caller,
-        request: Request,
-        memory: Option<OwnedSemaphorePermit>,
-    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        let shared = &self.shared;
-        let (answer, outcome) = oneshot::channel();
-        let deadline = shared.now() + shared.timings.request_timeout;
-        let count = shared.pending.register(answer, deadline)?;
-        if let Some(memory) = memory {
-            shared.pending.hold_memory(count, memory);
-        }
-        let accepted = match shared.encode(count, caller, request) {
-            Ok(it) if it.command.len() > shared.request_bytes_max => Err(Failure::TooLarge),
-            Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
-            Err(rejection) => Err(rejection.into()),
-        };
-        if accepted.is_err() {
-            shared.pending.forget(count);
-        }
-        accepted.map(|()| outcome)
-    }
-
-    /// Proposes, and waits for the outcome or the request timeout. What is large may
-    /// wait for as long before that, if there is much of it.
-    ///
-    /// # Errors
-    /// A refusal of the store, or that nothing is known to have come of it.
-    pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
-        let shared = &self.shared;
-        if shared.reader.is_compatible() {
-            // Boxed, so that the calls of other clusters do not carry its state.
-            Box::pin(self.check_for_etcd(caller, &request)).await?;
-        }
-        let memory =
-            shared.proposal_memory.take(cost(&request), shared.timings.request_timeout).await?;
-        if let Ok(runtime) = Handle::try_current()
-            && let Some(delay) = shared.inbox.delay_wake()
-        {
-            // The proposals that have arrived on this thread share one wake-up, and one entry. It
-            // takes a task: this future may belong to a client that has stopped reading.
-            runtime.spawn(async move {
-                yield_now().await;
-                drop(delay);
-            });
-        }
-        match self.submit_with(caller, request, memory)?.await {
-            Ok(outcome) => outcome,
-            // Its waiter went down with the member.
-            Err(_) => Err(Unavailable::Stopped.into()),
-        }
     }
 
     /// Has the members changed, and waits for as long as the caller does.

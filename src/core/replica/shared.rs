@@ -15,7 +15,7 @@ use super::inbox::Inbox;
 use super::leases::lessor::Lessor;
 use super::migration::Migration;
 use super::progress::Progress;
-use super::proposals::memory::ProposalMemory;
+use super::proposals::admission::Admission;
 use super::proposals::pending::Pending;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
@@ -49,7 +49,7 @@ pub(super) struct Shared {
     pub(super) last_generation: AtomicU64,
     pub(super) inbox: Inbox,
     pub(super) committed: Queue<Committed>,
-    pub(super) proposal_memory: ProposalMemory,
+    pub(super) admission: Admission,
     pub(super) pending: Pending,
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
-use crate::replica::failure::{Outcome, Unavailable};
+use crate::replica::failure::{Failure, Outcome, Unavailable};
+use crate::replica::fair::Ticket;
 
 /// Waiters at a time; a proposal beyond is refused as too many requests.
 const WAITERS_MAX: usize = 1 << 16;
@@ -33,6 +34,8 @@ struct Ring {
     first: u64,
     places: VecDeque<Option<Waiter>>,
     waiting: usize,
+    /// The highest count that was applied.
+    applied: u64,
     /// Waiters without a deadline of their own.
     untimed: BTreeMap<u64, Waiter>,
     is_closed: bool,
@@ -41,8 +44,8 @@ struct Ring {
 struct Waiter {
     answer: oneshot::Sender<Outcome>,
     deadline: Duration,
-    /// The memory that a large proposal has reserved.
-    memory: Option<OwnedSemaphorePermit>,
+    /// Held until the proposal is answered or lost; its caller may have gone long before.
+    ticket: Option<Ticket>,
     /// The runtime that the waiting task lives in.
     runtime: Option<Handle>,
 }
@@ -54,6 +57,7 @@ impl Pending {
             first: 1,
             places: VecDeque::new(),
             waiting: 0,
+            applied: 0,
             untimed: BTreeMap::new(),
             is_closed: false,
         };
@@ -66,6 +70,16 @@ impl Pending {
         answer: oneshot::Sender<Outcome>,
         deadline: Duration,
     ) -> Result<u64, Unavailable> {
+        self.register_with(answer, deadline, None)
+    }
+
+    /// Does the same for a proposal that was admitted with a ticket.
+    pub(in crate::replica) fn register_with(
+        &self,
+        answer: oneshot::Sender<Outcome>,
+        deadline: Duration,
+        ticket: Option<Ticket>,
+    ) -> Result<u64, Unavailable> {
         let runtime = Handle::try_current().ok();
         let mut ring = self.ring.lock();
         if ring.is_closed {
@@ -75,19 +89,22 @@ impl Pending {
             return Err(Unavailable::Overloaded);
         }
         let count = ring.first + ring.places.len() as u64;
-        ring.places.push_back(Some(Waiter { answer, deadline, memory: None, runtime }));
+        ring.places.push_back(Some(Waiter { answer, deadline, ticket, runtime }));
         ring.waiting += 1;
         Ok(count)
     }
 
-    /// Lets a proposal hold its memory until it is answered or its time is up; its caller
-    /// may have gone long before.
-    pub(in crate::replica) fn hold_memory(&self, count: u64, memory: OwnedSemaphorePermit) {
+    /// Drops the tickets of proposals that seem lost, so that they do not keep others waiting until
+    /// their time is up. Those are the ones due by `due` that a later one has overtaken, or all of
+    /// them if the log `is_idle`. Their callers go on waiting.
+    pub(in crate::replica) fn release_lost(&self, due: Duration, is_idle: bool) {
         let mut ring = self.ring.lock();
-        let at = count.checked_sub(ring.first).and_then(|at| usize::try_from(at).ok());
-        if let Some(Some(waiter)) = at.and_then(|at| ring.places.get_mut(at)) {
-            waiter.memory = Some(memory);
-        }
+        let (first, end) = (ring.first, if is_idle { u64::MAX } else { ring.applied });
+        let waiters = (first..end).zip(&mut ring.places).filter_map(|(_, place)| place.as_mut());
+        let old = waiters.take_while(|waiter| waiter.deadline <= due);
+        let tickets: Vec<_> = old.filter_map(|waiter| waiter.ticket.take()).collect();
+        drop(ring);
+        drop(tickets);
     }
 
     /// Takes a waiter without a deadline.
@@ -109,7 +126,7 @@ impl Pending {
         ring.places.push_back(None);
         ring.trim();
         ring.untimed
-            .insert(count, Waiter { answer, deadline: Duration::MAX, memory: None, runtime });
+            .insert(count, Waiter { answer, deadline: Duration::MAX, ticket: None, runtime });
         Ok(count)
     }
 
@@ -143,7 +160,14 @@ impl Pending {
     pub(in crate::replica) fn complete(&self, outcomes: impl Iterator<Item = (u64, Outcome)>) {
         let answered: Vec<_> = {
             let mut ring = self.ring.lock();
-            outcomes.filter_map(|(count, outcome)| Some((ring.take(count)?, outcome))).collect()
+            let take = |(count, outcome): (u64, Outcome)| {
+                let waiter = ring.take(count)?;
+                if !matches!(outcome, Err(Failure::Unavailable(_))) {
+                    ring.applied = ring.applied.max(count);
+                }
+                Some((waiter, outcome))
+            };
+            outcomes.filter_map(take).collect()
         };
         // Waking a task takes longer than the lock should be held.
         deliver(answered);
@@ -269,7 +293,7 @@ fn answer(waiter: Waiter, outcome: Outcome) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::failure::Failure;
+    use crate::replica::fair::{Flow, Lane};
     use crate::store::Reply;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -312,6 +336,31 @@ mod tests {
         assert_eq!(pending.expire(2 * SECOND), 1);
         assert!(timed_out(&mut late));
         assert_eq!(pending.len(), 0);
+    }
+
+    #[test]
+    fn an_old_proposal_gives_up_its_ticket_if_it_was_overtaken_or_the_log_is_idle() {
+        let (pending, lane) = (Pending::new(), Lane::new(1, 0));
+        let has_room = || !lane.join(Flow::default(), 1).is_waiting();
+        let propose = |deadline| {
+            let ticket = Some(lane.join(Flow::default(), 1));
+            pending.register_with(oneshot::channel().0, deadline, ticket).unwrap()
+        };
+        propose(SECOND);
+        pending.release_lost(SECOND, false);
+        pending.release_lost(SECOND / 2, true);
+        assert!(!has_room());
+        pending.release_lost(SECOND, true);
+        assert!(has_room());
+        propose(2 * SECOND);
+        let (later, _outcome) = wait(&pending, 2 * SECOND);
+        pending.complete([(later, Ok(Reply::Done))].into_iter());
+        pending.release_lost(2 * SECOND, false);
+        assert!(has_room());
+        assert_eq!(pending.len(), 2, "they may still be applied");
+        propose(3 * SECOND);
+        pending.abandon();
+        assert!(has_room());
     }
 
     #[test]

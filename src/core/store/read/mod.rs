@@ -5,6 +5,7 @@
 //! and `hash.rs` computes HashKV.
 
 pub(super) mod cursor;
+mod effort;
 pub(super) mod hash;
 pub(super) mod history;
 pub(super) mod range;

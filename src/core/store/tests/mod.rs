@@ -13,6 +13,7 @@
 
 mod accounts;
 mod corners;
+mod effort;
 mod history;
 mod import;
 mod lists;

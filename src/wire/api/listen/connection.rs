@@ -36,6 +36,7 @@ use crate::api::listen::limit::ConnectionSlot;
 use crate::api::listen::listener::Protocols;
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
+use kat_core::replica::Flow;
 
 /// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -228,9 +229,10 @@ pub(crate) async fn serve<I>(
         Metered { io, received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
     let responses = Responses::default();
     let io = responses.connection(io);
+    let flow = Flow::unique();
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
-        async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
+        async move { Ok::<_, Infallible>(due.with(flow.scope(connection.respond(request)).await)) }
     });
     let io =
         TokioIo::new(Filtered::<_, FrameMerger>::new(Filtered::<_, AuthorityRewriter>::new(io)));

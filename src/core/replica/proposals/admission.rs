@@ -1,0 +1,149 @@
+//! [`Admission`]: shares the log and the applier between connections.
+//!
+//! The order of the log is final, so a write waits for all work that was proposed before it. A
+//! member therefore has only a short window of its proposals under way, by their estimated cost
+//! (`store/read/effort.rs`). The others wait here, where connections take turns. Small and large
+//! proposals have a lane each, so small ones also pass the large ones of their own connection.
+//!
+//! A follower admits what it forwards, so the raft leader gets one window from each member.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::replica::failure::Unavailable;
+use crate::replica::fair::{Flow, Lane, Ticket};
+use crate::replica::progress::Progress;
+use crate::store::Request;
+
+/// The cost from which a proposal is large.
+const LARGE: u32 = 64 << 10;
+/// Small proposals under way: about 1,300 short puts, so that a slow disk still gets large batches.
+const SMALL_WINDOW: u32 = 3 << 20;
+const SMALL_RESERVE: u32 = 4 << 20;
+/// Large proposals under way. The reserve has room for the largest put of etcd's default.
+const LARGE_WINDOW: u32 = 4 << 20;
+const LARGE_RESERVE: u32 = 2 << 20;
+
+/// The memory of a waiting call besides its request.
+const CALL_BYTES: usize = 2 << 10;
+/// The memory of the calls that wait in a lane; one beyond is refused as too many requests.
+const WAITING_BYTES_MAX: usize = 512 << 20;
+
+/// The lanes of the proposals of this member.
+pub(in crate::replica) struct Admission {
+    small: Part,
+    large: Part,
+}
+
+struct Part {
+    lane: Lane,
+    waiting_bytes: AtomicUsize,
+}
+
+/// Counts bytes as waiting until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize, usize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl Admission {
+    /// No proposal is under way.
+    pub(in crate::replica) fn new() -> Admission {
+        let part = |lane| Part { lane, waiting_bytes: AtomicUsize::new(0) };
+        Admission {
+            small: part(Lane::new(SMALL_WINDOW, SMALL_RESERVE)),
+            large: part(Lane::new(LARGE_WINDOW, LARGE_RESERVE)),
+        }
+    }
+
+    /// Waits until the current flow may propose a request of this cost. The wait ends with an error
+    /// only if the member applies nothing for `limit`: a queue that moves is no failure.
+    pub(in crate::replica) async fn admit(
+        &self,
+        request: &Request,
+        cost: u32,
+        progress: &Progress,
+        limit: Duration,
+    ) -> Result<Ticket, Unavailable> {
+        let Part { lane, waiting_bytes } = if cost < LARGE { &self.small } else { &self.large };
+        let mut ticket = lane.join(Flow::current(), cost);
+        if !ticket.is_waiting() {
+            return Ok(ticket);
+        }
+        let bytes = CALL_BYTES + request.encoded_len();
+        let before = waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let _waiting = Waiting(waiting_bytes, bytes);
+        if before + bytes > WAITING_BYTES_MAX {
+            return Err(Unavailable::Overloaded);
+        }
+        let mut applied = progress.applied();
+        while timeout(limit, ticket.admitted()).await.is_err() {
+            if std::mem::replace(&mut applied, progress.applied()) == applied {
+                return Err(Unavailable::TimedOut);
+            }
+        }
+        Ok(ticket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::replica::tests::put;
+    use kat_proto::ids::{LogIndex, Term};
+
+    const MIB: u32 = 1 << 20;
+    const LONG: Duration = Duration::from_secs(600);
+
+    #[tokio::test]
+    async fn small_proposals_pass_the_large_ones_of_their_own_flow() {
+        let (admission, progress) = (Admission::new(), Progress::new(LogIndex(1), Term(1)));
+        let request = put("a", 1);
+        let admit = |cost| admission.admit(&request, cost, &progress, LONG).now_or_never();
+        let large: Vec<_> = std::iter::from_fn(|| admit(MIB)).collect();
+        assert_eq!(large.len(), 5, "the window, and one in the reserve");
+        let small: Vec<_> = std::iter::from_fn(|| admit(2400)).collect();
+        assert!(small.len() > 1000 && small.iter().all(Result::is_ok));
+    }
+
+    #[tokio::test]
+    async fn the_waiting_proposals_are_bounded() {
+        let (admission, progress) = (Admission::new(), Progress::new(LogIndex(1), Term(1)));
+        let request = put("a", 1 << 20);
+        let admit = || Box::pin(admission.admit(&request, u32::MAX, &progress, LONG));
+        let _all = admit().await.unwrap();
+        let mut waiting = Vec::new();
+        let refused = loop {
+            let mut next = admit();
+            match next.as_mut().now_or_never() {
+                None => waiting.push(next),
+                Some(refused) => break refused,
+            }
+        };
+        assert!(matches!(refused, Err(Unavailable::Overloaded)));
+        assert_eq!(waiting.len(), 510);
+        waiting.clear();
+        assert_eq!(admission.large.waiting_bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn a_wait_times_out_only_when_nothing_is_applied() {
+        let (admission, progress) = (Admission::new(), Progress::new(LogIndex(1), Term(1)));
+        let (request, limit) = (put("a", 1), Duration::from_millis(200));
+        let admit = || Box::pin(admission.admit(&request, u32::MAX, &progress, limit));
+        let _all = admit().await.unwrap();
+        let mut waiting = admit();
+        assert!(waiting.as_mut().now_or_never().is_none());
+        progress.on_applied(LogIndex(2), Term(1));
+        tokio::time::sleep(2 * limit).await;
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(matches!(waiting.await, Err(Unavailable::TimedOut)));
+    }
+}

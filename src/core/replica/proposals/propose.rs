@@ -1,0 +1,80 @@
+//! Proposes a command, and waits for its outcome.
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+
+use crate::replica::failure::{Failure, Outcome, Unavailable};
+use crate::replica::fair::Ticket;
+use crate::replica::replica::Replica;
+use crate::store::{Caller, Request};
+
+impl Replica {
+    /// Puts a proposal into the inbox; the receiver is dropped unanswered only
+    /// if the member dies.
+    ///
+    /// # Errors
+    /// A command that is too large, too much that waits already, a member that
+    /// stops.
+    pub fn submit(
+        &self,
+        caller: &Caller,
+        request: Request,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        self.submit_with(caller, request, None)
+    }
+
+    fn submit_with(
+        &self,
+        caller: &Caller,
+        request: Request,
+        ticket: Option<Ticket>,
+    ) -> Result<oneshot::Receiver<Outcome>, Failure> {
+        let shared = self.shared();
+        let (answer, outcome) = oneshot::channel();
+        let deadline = shared.now() + shared.timings.request_timeout;
+        let count = shared.pending.register_with(answer, deadline, ticket)?;
+        let accepted = match shared.encode(count, caller, request) {
+            Ok(it) if it.command.len() > shared.request_bytes_max => Err(Failure::TooLarge),
+            Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
+            Err(rejection) => Err(rejection.into()),
+        };
+        if accepted.is_err() {
+            shared.pending.forget(count);
+        }
+        accepted.map(|()| outcome)
+    }
+
+    /// Proposes, and waits for the outcome or the request timeout. Before that, the proposal
+    /// waits for the turn of its connection if the member has many under way.
+    ///
+    /// # Errors
+    /// A refusal of the store, or that nothing is known to have come of it.
+    pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
+        let shared = self.shared();
+        if shared.reader.is_compatible() {
+            // Boxed, so that the calls of other clusters do not carry its state.
+            Box::pin(self.check_for_etcd(caller, &request)).await?;
+        }
+        let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
+        let ticket = match shared.reader.effort(&request) {
+            Some(cost) => Some(shared.admission.admit(&request, cost, progress, limit).await?),
+            None => None,
+        };
+        if let Ok(runtime) = Handle::try_current()
+            && let Some(delay) = shared.inbox.delay_wake()
+        {
+            // The proposals that have arrived on this thread share one wake-up, and one entry. It
+            // takes a task: this future may belong to a client that has stopped reading.
+            runtime.spawn(async move {
+                yield_now().await;
+                drop(delay);
+            });
+        }
+        match self.submit_with(caller, request, ticket)?.await {
+            Ok(outcome) => outcome,
+            // Its waiter went down with the member.
+            Err(_) => Err(Unavailable::Stopped.into()),
+        }
+    }
+}
