@@ -14,7 +14,9 @@ use tokio::task::{JoinError, JoinHandle};
 use tonic::Status;
 
 use crate::api::memory::chunks::PIECE_BYTES;
-use kat_core::store::{RangeRows, Rejection};
+use crate::api::services::long_read::read_piece;
+use kat_core::replica::Flow;
+use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
 
 /// A range response that is read piece by piece.
@@ -24,6 +26,7 @@ pub(crate) struct Listing {
     tail: RangeResponse,
     /// How many bytes are read at once.
     piece_bytes: usize,
+    flow: Flow,
 }
 
 enum State {
@@ -36,12 +39,13 @@ enum State {
 }
 
 /// A piece, and the rest of the rows.
-type Step = Result<(Vec<u8>, Option<Box<RangeRows>>), Rejection>;
+type Step = Result<(Vec<u8>, Option<Box<RangeRows>>), Status>;
 
 impl Listing {
     /// A list that begins with the encoded `head`.
     pub(crate) fn new(rows: Box<RangeRows>, head: Vec<u8>, tail: RangeResponse) -> Listing {
-        Listing { state: State::Idle(rows, head), tail, piece_bytes: PIECE_BYTES }
+        let (state, flow) = (State::Idle(rows, head), Flow::current());
+        Listing { state, tail, piece_bytes: PIECE_BYTES, flow }
     }
 
     /// Sets how many bytes are read at once from now on.
@@ -58,7 +62,7 @@ impl Listing {
             match std::mem::replace(&mut self.state, State::Ended) {
                 State::Ended => return Poll::Ready(None),
                 State::Idle(rows, head) => {
-                    self.state = State::Reading(read(rows, head, self.piece_bytes));
+                    self.state = State::Reading(read(self.flow, rows, head, self.piece_bytes));
                 }
                 State::Reading(mut reading) => match Pin::new(&mut reading).poll(cx) {
                     Poll::Pending => {
@@ -83,8 +87,13 @@ impl Listing {
     }
 }
 
-fn read(mut rows: Box<RangeRows>, mut piece: Vec<u8>, bytes: usize) -> JoinHandle<Step> {
-    tokio::task::spawn_blocking(move || {
+fn read(
+    flow: Flow,
+    mut rows: Box<RangeRows>,
+    mut piece: Vec<u8>,
+    bytes: usize,
+) -> JoinHandle<Step> {
+    read_piece(flow, move || {
         piece.reserve(bytes.min(rows.bytes()) + (4 << 10));
         let is_more = rows.read(&mut piece, bytes)?;
         Ok((piece, is_more.then_some(rows)))

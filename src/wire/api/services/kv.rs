@@ -19,12 +19,11 @@ use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{Encoding, Share, with_share};
 use crate::api::memory::unsent::{self, Claim, CountsAhead, Unsent};
 use crate::api::metrics::calls::Call;
-use crate::api::services::long_read::long_read;
+use crate::api::services::long_read::{long_read, read_piece};
 use crate::api::services::outline::{self, Outline};
 use crate::api::services::validate;
 use crate::api::status;
-use crate::net::blocking::run_blocking;
-use kat_core::replica::Unavailable;
+use kat_core::replica::{Flow, Unavailable};
 use kat_core::store::{self, Caller, RangeRows, RangeStream, Reader, Weight};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_server::Kv;
@@ -388,6 +387,7 @@ async fn next_piece(
     mut pieces: RangeStream,
     unsent: Option<Arc<Unsent>>,
     bytes_target: usize,
+    flow: Flow,
 ) -> Result<Option<(pb::RangeResponse, RangeStream, Option<Claim>)>, Status> {
     // A piece ends with the value that makes it larger than twice the target.
     let bytes_max = bytes_target.saturating_mul(3);
@@ -395,13 +395,13 @@ async fn next_piece(
         Some(unsent) => Some(unsent.reserve(bytes_max).await),
         None => None,
     };
-    let made = run_blocking(move || {
+    let made = read_piece(flow, move || {
         let Some(piece) = pieces.next_piece()? else { return Ok(None) };
         // The rest of the room is given back.
         let claim = room.map(|mut room| room.take(piece.encoded_len()));
         Ok(Some((piece, pieces, claim)))
     });
-    made.await?
+    made.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
 /// The calls that tonic serves.
@@ -478,12 +478,12 @@ impl Kv for KvService {
         let (pieces, _) = long_read(self.member.reader(), None, begin).await?;
         let pieces = pieces?;
         let member = Arc::clone(&self.member);
-        let call = Arc::clone(&self.stream);
+        let (call, flow) = (Arc::clone(&self.stream), Flow::current());
         let pieces = stream::try_unfold(pieces, move |pieces| {
             let (member, caller) = (Arc::clone(&member), Arc::clone(&caller));
             let unsent = unsent.clone();
             async move {
-                let next = next_piece(pieces, unsent, bytes_target).await?;
+                let next = next_piece(pieces, unsent, bytes_target, flow).await?;
                 // The claim ends with this block: then the piece is encoded, and its body counts.
                 let Some((mut piece, rest, _claim)) = next else { return Ok(None) };
                 member.check_admission_is_current(&caller)?;
