@@ -40,6 +40,13 @@ const POLITE_KEY: &str = "polite";
 const WARM_UP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+const POLITE_PUT: Metric = Metric::Labelled("polite put, p99, ms");
+const POLITE_GET: Metric = Metric::Labelled("polite get, p99, ms");
+const POLITE_RENEWAL: Metric = Metric::Labelled("polite renewal, p99, ms");
+const POLITE_EVENT: Metric = Metric::Labelled("polite event, p99, ms");
+const POLITE_FAILED: Metric = Metric::Labelled("failed polite calls");
+const GREEDY_FAILED: Metric = Metric::Labelled("failed greedy calls");
+
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -61,13 +68,13 @@ pub(crate) fn rows() -> Vec<Row> {
 
 fn row(title: &str, measure: Measure) -> Row {
     let lines = vec![
-        (Metric::PolitePut, Target::TimesEtcdMax(0.1)),
-        (Metric::PoliteGet, Target::None),
-        (Metric::PoliteRenewal, Target::None),
-        (Metric::PoliteEvent, Target::None),
-        (Metric::PoliteFailed, Target::Max(0.0)),
+        (POLITE_PUT, Target::TimesEtcdMax(0.1)),
+        (POLITE_GET, Target::None),
+        (POLITE_RENEWAL, Target::None),
+        (POLITE_EVENT, Target::None),
+        (POLITE_FAILED, Target::Max(0.0)),
         (Metric::Rate, Target::None),
-        (Metric::GreedyFailed, Target::Max(0.0)),
+        (GREEDY_FAILED, Target::Max(0.0)),
     ];
     let row = stores(format!("{TITLE}: {title}"), lines, measure);
     Row { setup: Setup::OneCore, life: Life::Round, prepare: fill, ..row }
@@ -189,7 +196,7 @@ fn beside(bench: &Bench, group: &Group, greedy: Load<'_>) -> Result<Sample> {
     });
     let (polite, greedy) = polite.zip(greedy).context("a client panicked")?;
     let (mut sample, Greedy { per_second, failed }) = (polite?, greedy?);
-    sample.extend([(Metric::Rate, per_second), (Metric::GreedyFailed, f64::from(failed))]);
+    sample.extend([(Metric::Rate, per_second), (GREEDY_FAILED, f64::from(failed))]);
     Ok(sample)
 }
 
@@ -239,11 +246,11 @@ async fn polite(endpoints: &[String], span: Duration) -> Result<Sample> {
     let of = |kind: usize| p99(calls.iter().map(|round| round[kind].0).collect());
     let failed = calls.iter().flatten().filter(|(_, is_served)| !is_served).count();
     Ok(vec![
-        (Metric::PolitePut, of(0)),
-        (Metric::PoliteGet, of(1)),
-        (Metric::PoliteRenewal, of(2)),
-        (Metric::PoliteEvent, p99(delays)),
-        (Metric::PoliteFailed, failed as f64),
+        (POLITE_PUT, of(0)),
+        (POLITE_GET, of(1)),
+        (POLITE_RENEWAL, of(2)),
+        (POLITE_EVENT, p99(delays)),
+        (POLITE_FAILED, failed as f64),
     ])
 }
 
