@@ -32,7 +32,7 @@ const FOUND_BYTES_MAX: usize = i32::MAX as usize;
 /// Keys that a compare looks at first. The slices then grow, so a compare that fails early reads
 /// little.
 const FIRST_SLICE_KEYS: usize = 4;
-/// Bytes of values that a compare fetches at once: a read of the engine for each costs twice as much.
+/// Bytes of values that a compare fetches at once. A call to the engine for each is slower.
 const COMPARED_BYTES_MAX: usize = 256 << 10;
 
 /// A txn whose way is decided.

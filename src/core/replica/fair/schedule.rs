@@ -64,7 +64,7 @@ pub(super) struct Schedule<T> {
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,
     waiting: BTreeMap<(Flow, u64), Waiter<T>>,
-    /// The first waiter of each flow: the virtual time at which its turn ends, its number, its flow.
+    /// The first waiter of each flow: the virtual time when its turn ends, its number, its flow.
     order: BTreeSet<(u64, u64, Flow)>,
     /// Virtual time: the cost that a flow has run which has waited since the queue began.
     now: u64,
@@ -92,7 +92,7 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Adds work. If it has to wait, this calls `waiter`, and [`Schedule::leave`] returns the result
+    /// Adds work. If it has to wait, this calls `waiter`, whose result [`Schedule::leave`] returns
     /// when the wait is over.
     pub(super) fn enter(&mut self, flow: Flow, cost: u32, waiter: impl FnOnce() -> T) -> Place {
         let cost = u64::from(cost.max(1));

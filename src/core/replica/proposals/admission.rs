@@ -28,7 +28,8 @@ const LARGE_RESERVE: u32 = 2 << 20;
 
 /// The memory of a waiting call besides its request.
 const CALL_BYTES: usize = 2 << 10;
-/// The memory of the calls that wait in a lane; one beyond is refused as too many requests.
+/// The memory of the calls that wait in a lane; one beyond is refused as too many requests. Under
+/// a memory limit, the API stops reading requests long before.
 const WAITING_BYTES_MAX: usize = 512 << 20;
 
 /// The lanes of the proposals of this member.
