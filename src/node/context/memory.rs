@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::facts::{AuthorityFacts, Backup, DiskSpace, LargePrefix};
+use super::facts::{AuthorityFacts, Backup, DiskSpace};
 use kat_wire::api::ClientCertificate;
 
 /// What the periodic tasks of a node have found last.
@@ -19,9 +19,6 @@ pub(crate) struct Findings {
     pub(crate) replaced_by: Option<String>,
     /// The disk that holds the store.
     pub(crate) disk: Option<DiskSpace>,
-    /// The live keys that take the most space, and the history, while the store is nearly full.
-    pub(crate) large_prefixes: Vec<LargePrefix>,
-    pub(crate) history: Option<LargePrefix>,
     /// The newest backup of this node.
     pub(crate) backup: Option<Backup>,
     /// When a backup last had all that the store has.

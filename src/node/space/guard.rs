@@ -9,7 +9,6 @@
 //! - A nearly full disk raises the same alarm only if the other voters that have space are no
 //!   quorum; the node asks them. Otherwise they go on, one of them takes over the raft
 //!   leadership, and this node exits when the disk is full.
-//! - While the store is nearly full, the node knows what takes its space, for the status.
 //! - The raft leader also clears the alarms of members that are not connected: a node that is
 //!   down must not stop the writes of the others.
 
@@ -22,13 +21,12 @@ use tokio::time::{sleep, timeout};
 use super::disk::Disk;
 use super::quota::{self, SIZE_PERCENT_MAX};
 use super::room;
-use crate::context::facts::{DiskSpace, LargePrefix, NodeFacts};
+use crate::context::facts::{DiskSpace, NodeFacts};
 use crate::context::node::NodeContext;
-use kat_core::store::{Caller, PrefixSize, Reader, Request, Sizes};
+use kat_core::store::{Caller, Request, Sizes};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kat_proto::ids::MemberId;
-use kat_server::log::printable;
 
 /// How writes resume in a store that has reached its quota.
 pub(in super::super) const FULL_STORE_HINT: &str = concat!(
@@ -63,14 +61,13 @@ pub(in super::super) async fn run(local: NodeContext) {
         Err(why) => {
             let hint = "watch the space of the data directory yourself";
             tracing::warn!(event = "no_disk_space", %why, hint, "cannot read the free disk space");
-            tokio::join!(keep_alarm(&local), watch_keys(&local));
+            keep_alarm(&local).await;
             return;
         }
     };
     tokio::join!(
         watch_disk(disk, &local),
         keep_alarm(&local),
-        watch_keys(&local),
         quota::keep(&local),
         room::watch(&local),
     );
@@ -107,37 +104,6 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
     if was_short && !space.is_short {
         tracing::info!(event = "disk_space", path, available, "the disk has space again");
     }
-}
-
-/// Finds out what takes the most space, while there is an alarm or the status warns of one.
-async fn watch_keys(local: &NodeContext) {
-    let reader = local.replica.reader();
-    loop {
-        let sizes = reader.sizes();
-        let is_large =
-            !raised(local).is_empty() || reaches(SIZE_PERCENT_MAX, sizes.total, sizes.quota);
-        let reader = reader.clone();
-        let look = move || is_large.then(|| large_prefixes(&reader));
-        let Ok(found) = tokio::task::spawn_blocking(look).await else { return };
-        let (live, history) = found.unzip();
-        local.memory.note(|findings| {
-            (findings.large_prefixes, findings.history) = (live.unwrap_or_default(), history);
-        });
-        sleep(CHECK_EVERY).await;
-    }
-}
-
-/// Returns the prefixes whose live keys take the most space, if it is at least a hundredth of the
-/// quota: deleting others would not help. And the history.
-fn large_prefixes(reader: &Reader) -> (Vec<LargePrefix>, LargePrefix) {
-    let (usage, least) = (reader.usage(), reader.sizes().quota.max(0).unsigned_abs() / 100);
-    let largest = usage.largest.into_iter().filter(|found| found.bytes >= least);
-    let shown = |PrefixSize { prefix, bytes }| {
-        let prefix = printable(&String::from_utf8_lossy(&prefix)).into_owned();
-        LargePrefix { prefix, bytes }
-    };
-    let history = PrefixSize { prefix: usage.history_prefix, bytes: usage.history_bytes };
-    (largest.map(shown).collect(), shown(history))
 }
 
 async fn keep_alarm(local: &NodeContext) {

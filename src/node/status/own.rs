@@ -58,8 +58,6 @@ async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
         has_unfinished_join: local.has_unfinished_join && !is_voter,
         disk: findings.disk,
         snapshot_room_bytes: findings.snapshot_room_bytes,
-        large_prefixes: findings.large_prefixes,
-        history: findings.history,
         certificate_ends: findings.certificate_ends,
         authority: findings.authority,
         certificate_days: spec.cert_lifetime_days,

@@ -8,8 +8,8 @@
 //! A member collects its own facts (`own.rs`), checks that it replicates and reaches the voters
 //! (`checks.rs`), and serves both on its peer port. For a status it asks all others
 //! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` keeps what
-//! only time shows, and `samples.rs` the last hour for the charts. The types that releases have
-//! exported are in [`facts`], the others in `survey.rs`.
+//! only time shows, `space.rs` what fills the store, and `samples.rs` the last hour for the charts.
+//! The types that releases have exported are in [`facts`], the others in `survey.rs`.
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
 //! - A member that does not respond, or does not replicate, delays it by a second or two.
@@ -25,6 +25,7 @@ mod others;
 mod own;
 mod samples;
 mod serve;
+mod space;
 mod survey;
 mod timeline;
 

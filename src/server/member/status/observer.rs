@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::facts::NodeFacts;
 use super::samples::{Sample, Samples};
+use super::space::Space;
 use super::survey::Notes;
 use super::timeline::Timeline;
 use kat_core::replica::Replica;
@@ -26,6 +27,7 @@ pub struct Observer {
     pub(super) heartbeat: Duration,
     pub(super) timeline: Timeline,
     pub(super) samples: Samples,
+    pub(super) space: Space,
     additions: Mutex<Additions>,
 }
 
@@ -54,6 +56,7 @@ impl Observer {
             heartbeat,
             timeline: Timeline::default(),
             samples: Samples::default(),
+            space: Space::default(),
             additions: Mutex::default(),
         })
     }

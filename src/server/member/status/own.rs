@@ -69,6 +69,7 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
         facts = complete(facts).await;
     }
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
+    observer.space.describe(&mut facts, &mut notes);
     notes.certificates = observer.api.client_certificates();
     sources.iter().for_each(|source| source(&mut notes));
     notes.certificates.retain(|it| it.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);

@@ -61,8 +61,13 @@ impl Drop for Registered {
 pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
     let registered = Registered(Arc::clone(observer));
     async move {
-        let Observer { replica, api, timeline, samples, .. } = &*registered.0;
-        tokio::join!(timeline.run(replica), samples::run(replica, api, samples));
+        let Observer { replica, api, timeline, samples, space, .. } = &*registered.0;
+        let load = api.load();
+        tokio::join!(
+            timeline.run(replica),
+            samples::run(replica, api, samples),
+            space.run(replica.reader(), &load)
+        );
         drop(registered);
     }
 }
