@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::spec::Spec;
 use kat_core::store::{PrefixQuotas, parse_size};
 
 const REPAIR: &str = "KAT_REPAIR";
@@ -77,20 +76,6 @@ fn variable<T: Default + FromStr<Err = String>>(
     match variables.get(name).map_or("", |text| text.trim()) {
         "" => Ok(T::default()),
         text => text.parse().map_err(|why| format!("invalid value {text:?} for {name}: {why}")),
-    }
-}
-
-impl Spec {
-    /// Returns the settings of the node's member.
-    #[doc(hidden)]
-    pub fn member_settings(&self) -> MemberSettings {
-        const CHECKED: &str = "the table of fields has checked the value";
-        let text = |field: &str| self.values[field].as_str().expect(CHECKED);
-        MemberSettings {
-            repair: text("repair").parse().expect(CHECKED),
-            prefix_quotas: text("prefixQuotas").parse().expect(CHECKED),
-            memory_limit: text("memoryLimit").parse().expect(CHECKED),
-        }
     }
 }
 

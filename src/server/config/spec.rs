@@ -13,6 +13,7 @@ use serde_json::{Map, Value as Json};
 
 use super::diagnose::{Invalid, Kind, Problem};
 use super::fields::{FIELDS, Field, SPARSE, Scope};
+use super::member::MemberSettings;
 use super::value::Value;
 
 /// A value for every field of the table, null where none is set.
@@ -162,6 +163,18 @@ impl Spec {
             SPARSE.contains(&field.path) && self.values[field.path] == field.default()
         };
         nested(&self.values, |field| is_shared(field) && !is_left_out(field)).to_string()
+    }
+
+    /// Returns the settings of the node's member.
+    #[doc(hidden)]
+    pub fn member_settings(&self) -> MemberSettings {
+        const CHECKED: &str = "the table of fields has checked the value";
+        let text = |field: &str| self.values[field].as_str().expect(CHECKED);
+        MemberSettings {
+            repair: text("repair").parse().expect(CHECKED),
+            prefix_quotas: text("prefixQuotas").parse().expect(CHECKED),
+            memory_limit: text("memoryLimit").parse().expect(CHECKED),
+        }
     }
 
     /// Reads the cluster's fields back; the node's have their defaults.

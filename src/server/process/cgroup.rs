@@ -1,8 +1,8 @@
 //! Finds the memory limit of this process in its control groups, of version 1 or 2.
 //!
-//! `/proc/self/cgroup` names the group in each hierarchy, and `/proc/self/mountinfo` says which part
-//! of a hierarchy is mounted where: a container sees its own group as the root. The limits of all
-//! groups above also apply, so the lowest counts. Nothing is written.
+//! `/proc/self/cgroup` names the group in each hierarchy, and `/proc/self/mountinfo` says which
+//! part of a hierarchy is mounted where: a container sees its own group as the root. The limits of
+//! all groups above also apply, so the lowest counts. Nothing is written.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
