@@ -46,15 +46,6 @@ impl Cursor {
         Vec::new()
     }
 
-    /// The next keys up to `max`, however many slices that takes.
-    pub(crate) fn collect(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
-        let mut all = self.slice(source, max);
-        while self.from.is_some() && all.len() < max {
-            all.append(&mut self.slice(source, max - all.len()));
-        }
-        all
-    }
-
     /// How many of the next keys are larger together than so many bytes; `None` if all that are
     /// left are smaller.
     pub(crate) fn keys_beyond(mut self, source: Source<'_>, bytes_max: usize) -> Option<usize> {

@@ -1,16 +1,18 @@
 //! Range: the live keys of a range at one revision.
 //!
 //! Keys come in their natural order, so the usual request stops as soon as it
-//! has enough. An explicit order or a bound on revisions needs all keys first;
-//! what the index knows (key and `mod_revision`) is then sorted and cut before
-//! bodies are fetched. Two oddities are etcd's: a sort target without an order
+//! has enough. An explicit order or a bound on revisions needs a look at all keys,
+//! of which only those stay in memory that the limit may still admit. Only a sort by value
+//! fetches the rows of the others. Two oddities are etcd's: a sort target without an order
 //! sorts what the limit has left over, and keys without values show no lease.
+
+use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::cursor::Cursor;
+use super::cursor::{Cursor, UNKNOWN_BYTES};
 use crate::store::body;
-use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::index::keyspace::{Head, Pick, SLICE_KEYS_MAX, Wants, row_len};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::signed;
@@ -19,13 +21,16 @@ use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kat_proto::mvccpb::KeyValue;
 
+/// The rows that are fetched at once to sort or filter keys.
+const PART_BYTES: usize = 1 << 20;
+
 /// A header with a revision and nothing else.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
 /// What a request wants done with the keys of its range.
-struct Plan<'a> {
+pub(super) struct Plan<'a> {
     request: &'a RangeRequest,
     order: SortOrder,
     target: SortTarget,
@@ -33,7 +38,7 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    fn new(request: &'a RangeRequest) -> Result<Plan<'a>, Rejection> {
+    pub(super) fn new(request: &'a RangeRequest) -> Result<Plan<'a>, Rejection> {
         let order = SortOrder::try_from(request.sort_order).or(Err(Rejection::Malformed))?;
         let target = SortTarget::try_from(request.sort_target).or(Err(Rejection::Malformed))?;
         // A store has fewer keys than a usize can count.
@@ -59,51 +64,115 @@ impl<'a> Plan<'a> {
         (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
     }
 
-    /// Whether bodies are needed to tell which keys to answer, or in what order.
-    fn needs_bodies(&self) -> bool {
+    /// Whether more than key and `mod_revision` decides which keys to answer, or in what order.
+    fn needs_heads(&self) -> bool {
         let by_index = matches!(self.target, SortTarget::Key | SortTarget::Mod);
         !by_index || self.bounds_create()
     }
 
-    /// Whether the index alone can make up the answer.
-    fn shows_values(&self) -> bool {
+    /// Whether the answer needs the rows of its keys.
+    pub(super) fn shows_values(&self) -> bool {
         !self.request.keys_only || self.target == SortTarget::Value
     }
 
-    fn holds_mod(&self, revision: i64) -> bool {
+    pub(super) fn holds_mod(&self, revision: i64) -> bool {
         within(revision, self.request.min_mod_revision, self.request.max_mod_revision)
     }
 
-    fn holds_create(&self, revision: i64) -> bool {
+    pub(super) fn holds_create(&self, revision: i64) -> bool {
         within(revision, self.request.min_create_revision, self.request.max_create_revision)
     }
 
-    /// Keys are in their natural order, and stay so where they are equal.
-    fn sort<T>(&self, items: &mut [T], compare: impl Fn(&T, &T) -> std::cmp::Ordering) {
-        match self.order {
-            SortOrder::None | SortOrder::Ascend => items.sort_by(compare),
-            SortOrder::Descend => items.sort_by(|first, second| compare(second, first)),
+    /// How many keys are in memory at most, besides the part that is being looked at.
+    pub(super) fn keys_held(&self) -> usize {
+        match self.limit {
+            0 => usize::MAX,
+            limit => limit.saturating_add(1).saturating_mul(1 + usize::from(self.is_whole())),
         }
     }
 
-    fn sort_picks(&self, picks: &mut [Pick]) {
-        match self.target {
-            SortTarget::Key if self.order == SortOrder::Descend => picks.reverse(),
-            SortTarget::Mod => {
-                self.sort(picks, |first, second| first.version.main.cmp(&second.version.main));
+    /// Walks the range. Returns the keys that may be in the answer, and how many it has looked at.
+    fn select(&self, source: Source<'_>, cursor: &mut Cursor) -> (Vec<Pick>, usize) {
+        let (max, mut chosen, mut seen) = (keys_looked_at(self.request), Vec::new(), 0);
+        while seen < max {
+            let mut slice = cursor.slice(source, max - seen);
+            if slice.is_empty() {
+                break;
             }
-            _ => {}
+            seen += slice.len();
+            slice.retain(|pick| self.holds_mod(pick.version.main));
+            while self.needs_heads() && !slice.is_empty() && source.goes_on() {
+                let mut part: Vec<Pick> = slice.drain(..part_len(&slice)).collect();
+                self.complete(source, &mut part);
+                part.retain(|pick| {
+                    pick.head.is_some_and(|it| self.holds_create(it.create_revision))
+                });
+                self.add(&mut chosen, part);
+            }
+            if !self.needs_heads() {
+                self.add(&mut chosen, slice);
+            }
+        }
+        (chosen, seen)
+    }
+
+    /// Gives each key its head, and its row if the values are sorted.
+    fn complete(&self, source: Source<'_>, part: &mut [Pick]) {
+        if self.target != SortTarget::Value && part.iter().all(|pick| pick.head.is_some()) {
+            return;
+        }
+        source.fetch(part);
+        for pick in part {
+            if let (None, Some(row)) = (pick.head, &pick.body) {
+                let KeyValue { create_revision, version, lease, .. } = body::decode(row.clone());
+                pick.head = Some(Head { create_revision, version, lease, row_len: row_len(row) });
+            }
+            pick.body.take_if(|_| !self.shows_values());
         }
     }
 
-    fn sort_kvs(&self, kvs: &mut [KeyValue]) {
+    /// Adds later keys, and drops those that the limit can no longer admit. One more than the limit
+    /// stays, which shows that there are more.
+    fn add(&self, chosen: &mut Vec<Pick>, mut later: Vec<Pick>) {
+        if chosen.is_empty() {
+            *chosen = later;
+        } else {
+            chosen.append(&mut later);
+        }
+        if chosen.len() <= self.keys_held() {
+            return;
+        }
+        if self.is_reversed() {
+            chosen.drain(..chosen.len() - self.limit - 1);
+        } else {
+            self.sort(chosen);
+            chosen.truncate(self.limit + 1);
+        }
+    }
+
+    fn is_reversed(&self) -> bool {
+        self.target == SortTarget::Key && self.order == SortOrder::Descend
+    }
+
+    /// Keys that are equal in the order stay in their natural order.
+    fn sort(&self, picks: &mut [Pick]) {
+        let head = |pick: &Pick| pick.head.unwrap_or_default();
         match self.target {
-            SortTarget::Key if self.order == SortOrder::Descend => kvs.reverse(),
+            SortTarget::Key if self.is_reversed() => picks.reverse(),
             SortTarget::Key => {}
-            SortTarget::Version => self.sort(kvs, |a, b| a.version.cmp(&b.version)),
-            SortTarget::Create => self.sort(kvs, |a, b| a.create_revision.cmp(&b.create_revision)),
-            SortTarget::Mod => self.sort(kvs, |a, b| a.mod_revision.cmp(&b.mod_revision)),
-            SortTarget::Value => self.sort(kvs, |a, b| a.value.cmp(&b.value)),
+            SortTarget::Version => self.sort_by(picks, |pick| head(pick).version),
+            SortTarget::Create => self.sort_by(picks, |pick| head(pick).create_revision),
+            SortTarget::Mod => self.sort_by(picks, |pick| pick.version.main),
+            SortTarget::Value => {
+                self.sort_by(picks, |pick| pick.body.clone().map(|row| body::decode(row).value));
+            }
+        }
+    }
+
+    fn sort_by<K: Ord>(&self, picks: &mut [Pick], key: impl Fn(&Pick) -> K) {
+        match self.order {
+            SortOrder::None | SortOrder::Ascend => picks.sort_by_cached_key(key),
+            SortOrder::Descend => picks.sort_by_cached_key(|pick| Reverse(key(pick))),
         }
     }
 
@@ -115,6 +184,17 @@ impl<'a> Plan<'a> {
         }
         more
     }
+}
+
+/// How many of these keys are fetched together; at least one.
+fn part_len(picks: &[Pick]) -> usize {
+    let mut bytes = 0;
+    let fits = |pick: &&Pick| {
+        let is_in = bytes < PART_BYTES;
+        bytes += pick.row_len().unwrap_or(UNKNOWN_BYTES);
+        is_in
+    };
+    picks.iter().take_while(fits).count()
 }
 
 fn within(revision: i64, min: i64, max: i64) -> bool {
@@ -145,38 +225,21 @@ pub(crate) fn answer(
     let plan = Plan::new(request)?;
     let range = KeyRange::new(&request.key, &request.range_end);
     let count = source.count(&range);
-    let by_body = plan.shows_values() || plan.needs_bodies();
+    let by_body = plan.shows_values();
     let mut cursor = Cursor::new(&range, Wants { keys: !by_body, bodies: by_body });
     let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
     if request.count_only {
         response.count = count.unwrap_or_else(|| cursor.count(source));
         return Ok(response);
     }
-    let is_whole = plan.is_whole();
-    let max = if is_whole || plan.limit == 0 { usize::MAX } else { plan.limit.saturating_add(1) };
-    let mut picks = cursor.collect(source, max);
-    let seen = signed(picks.len() as u64);
-    response.count = count.unwrap_or_else(|| seen + cursor.count(source));
-    if plan.bounds_mod() {
-        picks.retain(|pick| plan.holds_mod(pick.version.main));
-    }
-    if plan.needs_bodies() {
-        let mut kvs = full(source, picks);
-        if plan.bounds_create() {
-            kvs.retain(|kv| plan.holds_create(kv.create_revision));
-        }
-        plan.sort_kvs(&mut kvs);
-        response.more = plan.cut(&mut kvs);
-        for kv in kvs.iter_mut().filter(|_| request.keys_only) {
-            kv.value.clear();
-            kv.lease = if plan.shows_values() { kv.lease } else { 0 };
-        }
-        response.kvs = kvs;
-        return Ok(response);
-    }
-    plan.sort_picks(&mut picks);
+    let (mut picks, seen) = plan.select(source, &mut cursor);
+    response.count = count.unwrap_or_else(|| signed(seen as u64) + cursor.count(source));
+    plan.sort(&mut picks);
     response.more = plan.cut(&mut picks);
-    response.kvs = if plan.shows_values() { full(source, picks) } else { heads(source, picks) };
+    response.kvs = if by_body { full(source, picks) } else { heads(source, picks) };
+    for kv in response.kvs.iter_mut().filter(|_| request.keys_only) {
+        kv.value.clear();
+    }
     Ok(response)
 }
 
