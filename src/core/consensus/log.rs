@@ -25,6 +25,7 @@ use super::rows::{
     Damaged, ENTRIES, Identity, META, decode_entry, pair, read_boot, read_hard_state, read_pair,
     size,
 };
+use crate::budget;
 use crate::engine::{Batch, Damage, Engine, Gap};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -410,7 +411,7 @@ impl Log {
     }
 
     fn shrink_tail(&mut self) {
-        while self.tail_bytes > TAIL_BYTES_MAX {
+        while self.tail_bytes > budget::scaled(TAIL_BYTES_MAX).max(TAIL_BYTES_MAX / 2) {
             match self.tail.front() {
                 Some(entry) if entry.index <= self.persisted.min(self.handed) => {
                     self.tail_bytes -= size(entry);

@@ -3,6 +3,7 @@
 use raft::{Config, ReadOnlyOption};
 
 use super::retention::Retention;
+use crate::budget;
 use kat_proto::ids::{LogIndex, MemberId};
 
 /// The entries of one append message.
@@ -10,9 +11,9 @@ pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages on their way to one peer; with the bytes of each, 256 MiB.
 const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// Entries that are not yet committed; a proposal beyond is refused.
-const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
+const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 /// Committed entries that one ready carries.
-const COMMITTED_BYTES_MAX: u64 = 16 << 20;
+const COMMITTED_BYTES_MAX: usize = 16 << 20;
 
 /// What an operator's profile and the simulator decide.
 #[derive(Clone, Debug)]
@@ -48,8 +49,8 @@ impl Options {
             // raft 0.7 puts entries behind an empty append without looking
             // where they begin; the follower then acknowledges one too many.
             batch_append: false,
-            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-            max_committed_size_per_ready: COMMITTED_BYTES_MAX,
+            max_uncommitted_size: budget::scaled_queue(UNCOMMITTED_BYTES_MAX) as u64,
+            max_committed_size_per_ready: budget::scaled(COMMITTED_BYTES_MAX) as u64,
             ..Config::default()
         }
     }

@@ -19,6 +19,7 @@ use super::failure::{Failure, free_bytes};
 use super::merge::{self, Table};
 use super::wal::{self, Mark, Torn};
 use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit, rocks_files, saved};
+use crate::budget;
 
 /// One memtable of a family in an engine with a write-ahead log. Rows wait here
 /// before they are written out, and of those that were deleted meanwhile nothing
@@ -447,12 +448,13 @@ fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
 
 fn family_options(wal: bool) -> rocksdb::Options {
     let mut blocks = BlockBasedOptions::default();
-    blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
+    blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
     let mut options = rocksdb::Options::default();
     options.set_block_based_table_factory(&blocks);
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
-    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { STATE_MEMTABLE_BYTES });
+    let state = budget::scaled(STATE_MEMTABLE_BYTES).max(LOG_MEMTABLE_BYTES);
+    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state });
     options.set_max_write_buffer_number(3);
     options.set_arena_block_size(256 << 10);
     options

@@ -12,6 +12,7 @@ use super::inbox::Input;
 use super::options::Options;
 use super::received::Restored;
 use super::shared::Shared;
+use crate::budget;
 use crate::consensus::Committed;
 use crate::store::{
     Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, heaviest_command,
@@ -153,7 +154,7 @@ impl Applier {
         self.unflushed_entries >= self.flush_after.max(1)
             || self.unflushed >= UNFLUSHED_BYTES_MIN && {
                 let rows = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
-                let share = (rows / 64).clamp(UNFLUSHED_BYTES_MIN, UNFLUSHED_BYTES_MAX);
+                let share = (rows / 64).min(budget::scaled(UNFLUSHED_BYTES_MAX));
                 self.unflushed >= share
             }
     }

@@ -21,6 +21,7 @@ use super::received::{Received, Restored};
 use super::shared::Shared;
 use super::status::Status;
 use super::watchdog::Watchdog;
+use crate::budget;
 use crate::consensus::{Change, Committed, Core, Fetch, LogWrite, Role, Turn, transfer};
 use crate::store;
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -306,7 +307,7 @@ impl Driver {
     /// Whether raft takes proposals of other members. Their callers go on when the stores
     /// there have carried them out, so this store has to keep up by itself.
     fn may_take_forwarded(&self) -> bool {
-        let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
+        let is_behind = self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
         self.may_propose() && !(is_behind && self.core.role().is_leader)
     }
 
@@ -331,9 +332,9 @@ impl Driver {
             return self.forwarded.push(message, now);
         }
         let is_append = message.r#type() == peer::MessageType::MsgAppend;
-        if is_append && self.shared.progress.backlog() > BACKLOG_BYTES_MAX {
+        if is_append && self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX) {
             tracing::debug!("dropped an append: the applier is behind");
-        } else if is_append && self.unwritten > UNWRITTEN_BYTES_MAX {
+        } else if is_append && self.unwritten > budget::scaled_queue(UNWRITTEN_BYTES_MAX) {
             tracing::debug!("dropped an append: the log's disk is behind");
         } else {
             self.core.step(message);
@@ -412,7 +413,7 @@ impl Driver {
     fn hold(&mut self, proposals: Vec<Proposal>) {
         for proposal in proposals {
             let bytes = proposal.command.len();
-            if self.held_bytes + bytes > PROPOSAL_BYTES_MAX {
+            if self.held_bytes + bytes > budget::scaled_queue(PROPOSAL_BYTES_MAX) {
                 self.shared.counters.proposals_failed.inc();
                 self.shared.pending.fail(&[proposal.count], Unavailable::Overloaded);
                 continue;
@@ -428,7 +429,8 @@ impl Driver {
             return self.hold(proposals);
         }
         pack(proposals, |Batch { entries, counts, .. }| {
-            let is_behind = self.shared.progress.backlog() > BACKLOG_BYTES_MAX;
+            let is_behind =
+                self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
             if is_behind || !self.core.propose_all(entries) {
                 self.shared.counters.proposals_failed.inc_by(counts.len() as u64);
                 self.shared.pending.fail(&counts, Unavailable::Overloaded);

@@ -26,6 +26,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::failure::Unavailable;
 use super::received::Received;
+use crate::budget;
 use crate::consensus::{Change, Fetched, LogWrite, Persisted};
 use crate::store::{self, Membership};
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -296,7 +297,9 @@ impl Inbox {
         if waiting.is_closed {
             return Err(Unavailable::Stopped);
         }
-        if waiting.proposal_bytes + proposal.command.len() > PROPOSAL_BYTES_MAX {
+        if waiting.proposal_bytes + proposal.command.len()
+            > budget::scaled_queue(PROPOSAL_BYTES_MAX)
+        {
             return Err(Unavailable::Overloaded);
         }
         waiting.proposal_bytes += proposal.command.len();
@@ -359,7 +362,7 @@ impl Inbox {
         let mut waiting = self.lock();
         let is_proposal = message.r#type() == MessageType::MsgPropose;
         let before = if is_proposal { waiting.forwarded_bytes } else { waiting.message_bytes };
-        if before > MESSAGE_BYTES_MAX && !waiting.has_ended {
+        if before > budget::scaled(MESSAGE_BYTES_MAX) && !waiting.has_ended {
             return Some(message);
         }
         if is_proposal {

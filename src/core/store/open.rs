@@ -21,6 +21,7 @@ use super::schema::{
 };
 use super::stock::Release;
 use super::view::{Published, Shared, State};
+use crate::budget;
 use crate::engine::{Batch, Engine, Family};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
@@ -104,7 +105,8 @@ impl Store {
         let allocated = rows.optional(meta::ALLOCATED, number)?.unwrap_or(0);
         let mut leases = Leases::default();
         rows.each(LEASES, |key, row| leases.load(key, row))?;
-        let keyspace = load(engine, (revision, options.cache_bytes), &mut leases, workers)?;
+        let cache_bytes = budget::scaled(options.cache_bytes);
+        let keyspace = load(engine, (revision, cache_bytes), &mut leases, workers)?;
         let applied = LogIndex(applied.cast_unsigned());
         let mut state = State {
             keyspace,

@@ -18,6 +18,7 @@ use super::probe::probe;
 use super::queue::{Queue, Refused};
 use super::snapshot::send;
 use super::urls::Urls;
+use kat_core::budget;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
@@ -78,7 +79,7 @@ impl Peer {
             activity: Arc::new(Activity::new(Arc::clone(&local.metrics), local.id(), id)),
             known: Arc::default(),
             messages: Queue::new(MESSAGE_BYTES_MAX, usize::MAX),
-            appends: Queue::new(APPEND_BYTES_MAX, usize::MAX),
+            appends: Queue::new(budget::scaled_queue(APPEND_BYTES_MAX), usize::MAX),
             posts: posts::queue(),
             uploads: TaskTracker::new(),
             newest_upload: send::Newest::default(),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::budget;
 use crate::replica::failure::Unavailable;
 use crate::replica::fair::{Flow, Lane, Ticket};
 use crate::replica::progress::Progress;
@@ -29,7 +30,7 @@ const LARGE_RESERVE: u32 = 2 << 20;
 /// The memory of a waiting call besides its request.
 const CALL_BYTES: usize = 2 << 10;
 /// The memory of the calls that wait in a lane; one beyond is refused as too many requests. Under
-/// a memory limit, the API stops reading requests long before.
+/// a memory limit, the API pauses all but compressed requests long before.
 const WAITING_BYTES_MAX: usize = 512 << 20;
 
 /// The lanes of the proposals of this member.
@@ -79,7 +80,7 @@ impl Admission {
         let bytes = CALL_BYTES + request.encoded_len();
         let before = waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let _waiting = Waiting(waiting_bytes, bytes);
-        if before + bytes > WAITING_BYTES_MAX {
+        if before + bytes > budget::scaled(WAITING_BYTES_MAX) {
             return Err(Unavailable::Overloaded);
         }
         let mut applied = progress.applied();

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 
+use crate::budget;
 use kat_proto::kat::peer::Message;
 
 /// Bytes that wait; a proposal beyond is lost, and its caller times out.
@@ -26,7 +27,7 @@ impl Forwarded {
     /// Takes a proposal that has arrived now.
     pub(in crate::replica) fn push(&mut self, message: Message, now: Duration) {
         let bytes = message.encoded_len();
-        if self.bytes + bytes > BYTES_MAX {
+        if self.bytes + bytes > budget::scaled_queue(BYTES_MAX) {
             tracing::debug!(
                 from = message.from,
                 "dropped a proposal: too many are waiting for a leader"

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::budget;
 use kat_proto::mvccpb::Event;
 
 /// The revisions in one response, as in etcd.
@@ -30,7 +31,7 @@ pub(super) struct BatchMemory(Arc<Semaphore>);
 
 impl Default for BatchMemory {
     fn default() -> BatchMemory {
-        BatchMemory(Arc::new(Semaphore::new(BATCH_MEMORY_BYTES / UNIT_BYTES)))
+        BatchMemory(Arc::new(Semaphore::new(budget::scaled(BATCH_MEMORY_BYTES) / UNIT_BYTES)))
     }
 }
 

@@ -12,6 +12,7 @@ use super::index::{Index, Registration};
 use super::mailbox::Mailbox;
 use super::published::Published;
 use super::reading::Readers;
+use crate::budget;
 use crate::store::{Changes, Event, KeyRange, Previous, Reader, Reduced};
 use kat_proto::ids::Revision;
 
@@ -286,7 +287,7 @@ impl Ring {
         let bytes = changes.events.iter().map(event_bytes).sum();
         self.bytes += bytes;
         self.entries.push_back((bytes, changes));
-        while self.bytes > RING_BYTES_MAX {
+        while self.bytes > budget::scaled(RING_BYTES_MAX) {
             let (bytes, _) = self.entries.pop_front().expect("bytes belong to an entry");
             self.bytes -= bytes;
         }

@@ -22,6 +22,7 @@ use super::key::KeyIndex;
 use super::keyspace::Keyspace;
 use super::newest::Newest;
 use super::tree::Run;
+use crate::budget;
 use crate::engine::Engine;
 use crate::store::body::Body;
 use crate::store::lease::Leases;
@@ -62,7 +63,8 @@ pub(crate) fn load(
     leases: &mut Leases,
     workers: Workers,
 ) -> Result<Keyspace, Damaged> {
-    Load { engine, revision, cache_bytes, sizes: SIZES }.run(leases, workers)
+    let sizes = Sizes { merge_at: budget::scaled(SIZES.merge_at), ..SIZES };
+    Load { engine, revision, cache_bytes, sizes }.run(leases, workers)
 }
 
 struct Load<'a> {
