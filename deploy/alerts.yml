@@ -161,6 +161,17 @@ groups:
           summary: "The certificate of {{ $labels.instance }} was not renewed, and expires soon"
           description: "Find the cause on that node: journalctl -g 'not renewed' -u kat-agent"
 
+      - alert: KatMemory
+        expr: |
+          process_resident_memory_bytes > 0.8 * (kat_memory_limit_bytes > 0)
+          or kat_memory_index_bytes > 0.5 * (kat_memory_limit_bytes > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is near its memory limit"
+          description: "Raise the limit, or delete keys and compact. `kat-agent top` shows the load,
+            and `kat-agent du` the keys."
+
       # With a low limit of open files, clients have to wait before 80% of it are in use.
       - alert: KatOpenFiles
         expr: |

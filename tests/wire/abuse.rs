@@ -8,6 +8,7 @@ mod budget;
 mod descriptors;
 mod fairness;
 mod frames;
+mod limit;
 mod readers;
 mod unauthorized;
 mod work;

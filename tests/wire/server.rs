@@ -255,6 +255,14 @@ impl Builder {
         server
     }
 
+    /// The same by a command that ends in that of [`Builder::command`].
+    pub(crate) fn start_by(&self, command: &mut Command) -> Server {
+        let process = Process::start(command, self.log());
+        let mut server = Server { process, builder: self.clone() };
+        server.wait_until_ready();
+        server
+    }
+
     /// Starts a server that must end by itself: its exit code, and its log.
     pub(crate) fn refused(&self) -> (i32, String) {
         let mut process = Process::start(&mut self.command(), self.log());

@@ -110,6 +110,7 @@ impl Lifecycle {
         tasks.spawn(usage::run(replica.clone(), api.load()));
         tasks.spawn(du::serve(transport.queries(), replica));
         tasks.spawn(closed_prefixes::serve(observer, replica.reader(), api.load()));
+        memory::add_to_status(observer, replica.clone());
         tasks.spawn(memory::run(replica.clone()));
         tasks.spawn(replica.pulse(Part::Listeners));
         tasks.spawn(versions::run(replica.clone(), transport.clone()));

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::status::{Health, Notes, Observer};
 use crate::config::MemoryLimit;
 use crate::process::Cgroups;
 use crate::units::size;
@@ -61,6 +62,11 @@ fn read_limit() {
     });
 }
 
+/// Adds the memory and its warnings to the status.
+pub(super) fn add_to_status(observer: &Observer, replica: Replica) {
+    observer.add(move |notes| Memory::of(&replica).note(notes));
+}
+
 /// Follows the limit, which can change while a container runs, and logs warnings. It never returns.
 pub(super) async fn run(replica: Replica) {
     let (mut known, mut logged, mut quiet) = (None, None, 0);
@@ -102,6 +108,15 @@ impl Memory {
         }
     }
 
+    fn note(&self, notes: &mut Notes) {
+        notes.fact("memory", self);
+        let of = self.limit_bytes.map(|limit| format!(" of {}", size(limit))).unwrap_or_default();
+        notes.line("Memory", format!("{}{of}", size(self.used_bytes)));
+        if let Some(Warning { text, fix, .. }) = self.warning() {
+            notes.problem(Health::Degraded, format!("{} {text}", notes.name()), fix);
+        }
+    }
+
     /// The text continues a sentence about the member.
     fn warning(&self) -> Option<Warning> {
         let limit = self.limit_bytes?;
@@ -111,14 +126,14 @@ impl Memory {
                 "needs about {index} for its index of keys, which will not fit into its memory \
                  limit of {of} under load"
             );
-            let fix = "raise the limit to twice the index, or delete keys and compact";
+            let fix = "Raise the limit to twice the index, or delete keys and compact";
             return Some(Warning { event: "index_too_large", text, fix });
         }
         let percent = self.used_bytes.saturating_mul(100) / limit;
         (percent >= 80).then(|| Warning {
             event: "memory_high",
             text: format!("uses {used} of memory, {percent}% of its limit of {of}"),
-            fix: "raise the limit, or find the load with kat-agent top",
+            fix: "Raise the limit, or find the load: kat-agent top",
         })
     }
 }

@@ -179,6 +179,22 @@ tests:
           - {labels: '{alertname="KatDegraded"}', value: 1}
           - {labels: '{alertname="KatToleratesNoFailure"}', value: 1}
 
+  # One member uses most of its memory, one has a large index, and one has no limit.
+  - interval: 1m
+    input_series:
+      - {series: 'kat_memory_limit_bytes{job="kat", instance="a"}', values: '100x30'}
+      - {series: 'kat_memory_limit_bytes{job="kat", instance="b"}', values: '100x30'}
+      - {series: 'kat_memory_limit_bytes{job="kat", instance="c"}', values: '0x30'}
+      - {series: 'process_resident_memory_bytes{job="kat", instance="a"}', values: '81x30'}
+      - {series: 'process_resident_memory_bytes{job="kat", instance="b"}', values: '70x30'}
+      - {series: 'process_resident_memory_bytes{job="kat", instance="c"}', values: '900x30'}
+      - {series: 'kat_memory_index_bytes{job="kat", instance="b"}', values: '51x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatMemory"}', value: 2}
+
   # The leader stays, but too few voters replicate.
   - interval: 1m
     input_series:

@@ -66,6 +66,11 @@ impl SortedKeys {
         SortedKeys { bytes, slots, prefix }
     }
 
+    /// The bytes that are allocated.
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity() + self.slots.capacity() * size_of::<Slot>()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }

@@ -23,6 +23,8 @@
 
 #[path = "build.rs"]
 mod build;
+#[path = "size.rs"]
+mod size;
 #[path = "sums.rs"]
 mod sums;
 #[path = "walk.rs"]

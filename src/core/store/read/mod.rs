@@ -1,11 +1,12 @@
 //! Reads of keys and of their history, each at one revision and in slices (`cursor.rs`).
 //!
 //! `range.rs` answers a Range, `range_rows.rs` a long one while it is sent, and `range_stream.rs`
-//! a RangeStream. `weight.rs` estimates the memory of a response. `history.rs` reads past events,
-//! and `hash.rs` computes HashKV.
+//! a RangeStream. `weight.rs` estimates the memory of a response, and `footprint.rs` measures it.
+//! `history.rs` reads past events, and `hash.rs` computes HashKV.
 
 pub(super) mod cursor;
 mod effort;
+mod footprint;
 pub(super) mod hash;
 pub(super) mod history;
 pub(super) mod range;

@@ -29,6 +29,7 @@ use crate::api::grpc::metadata::parse_timeout;
 use crate::api::grpc::request;
 use crate::api::grpc::services::Services;
 use crate::api::memory::budget::{Encoding, LargeBody, Share};
+use crate::api::memory::intake::{Held, Intake};
 use crate::api::methods::{Kind, Method};
 use crate::api::services::txn_size;
 use crate::api::status;
@@ -50,6 +51,8 @@ pub(crate) struct Gateway(Arc<GatewayState>);
 
 struct GatewayState {
     services: Arc<Services>,
+    /// The memory of requests, under a memory limit.
+    intake: Option<Arc<Intake>>,
     stop: CancellationToken,
     connect: Connect,
     /// The channel to the gRPC services, made for the first call.
@@ -66,7 +69,13 @@ impl Gateway {
         connect: Connect,
         stop: CancellationToken,
     ) -> Gateway {
-        Gateway(Arc::new(GatewayState { services, stop, connect, channel: OnceLock::new() }))
+        Gateway(Arc::new(GatewayState {
+            intake: services.unsent.intake(),
+            services,
+            stop,
+            connect,
+            channel: OnceLock::new(),
+        }))
     }
 
     /// Makes the call of a request, and returns its response.
@@ -97,7 +106,7 @@ impl Gateway {
         metadata: MetadataMap,
         body: Body,
     ) -> Result<Body, Status> {
-        let message = self.message(method, body).await?;
+        let (message, _held) = self.admitted_message(method, body).await?;
         let credentials = Credentials::read(metadata.as_ref(), &Extensions::new());
         let share = self.reserve(method, &credentials, &message).await?;
         let open = self.open_call().await?;
@@ -187,6 +196,28 @@ impl Gateway {
             Ok(None) => Ok(Response::new(Body::empty())),
             Err(status) => Ok(refuse_stream(&status)),
         }
+    }
+
+    /// Reads a message once there is memory for it, under a memory limit.
+    async fn admitted_message(
+        &self,
+        method: &Method,
+        body: Body,
+    ) -> Result<(Bytes, Option<Held>), Status> {
+        // The JSON and the message are in memory together, then the message and its copy.
+        const COPIES: usize = 2;
+        let Some(intake) = &self.0.intake else {
+            return Ok((self.message(method, body).await?, None));
+        };
+        let length = hyper::body::Body::size_hint(&body).exact();
+        let length = length.and_then(|length| usize::try_from(length).ok());
+        let held = match length.filter(|length| *length <= self.json_bytes_max()) {
+            Some(length) => Some(intake.admit(COPIES * length).await?),
+            None => None,
+        };
+        let message = intake.unless_stalled(self.message(method, body)).await?;
+        let held = held.map_or_else(|| intake.hold(COPIES * message.len()), Ok)?;
+        Ok((message, Some(held)))
     }
 
     async fn message(&self, method: &Method, body: Body) -> Result<Bytes, Status> {

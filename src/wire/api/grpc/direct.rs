@@ -60,7 +60,9 @@ impl Services {
             tally: Tally::new(account, caller.user().cloned(), "invalid", start.began),
         };
         let outcome = async {
-            let message = request::receive(request.into_body(), member.message_bytes_max()).await?;
+            let (body, bytes_max) = (request.into_body(), member.message_bytes_max());
+            let intake = unsent.intake.as_ref().filter(|_| has_budget);
+            let (message, _held) = request::receive(body, bytes_max, intake).await?;
             member.metrics.received_bytes.inc_by(message.len() as u64);
             (call.tally.bytes_in, call.message) = (message.len(), message.clone());
             match method {

@@ -108,7 +108,7 @@ impl Dispatcher {
             let start = CallStart::now(self.client.remote);
             return match direct {
                 Some(direct) => {
-                    let has_budget = self.client.source == Source::Client;
+                    let has_budget = self.has_budget();
                     let from = (&*self.unsent, &*self.account);
                     let work =
                         self.services.call_directly(direct, request, start, has_budget, from);
@@ -173,8 +173,15 @@ impl Dispatcher {
         request.extensions_mut().insert(Arc::clone(&self.unsent));
         let bytes_max = self.services.member.message_bytes_max();
         let meter = Meter::new(&self.services.member.metrics.received_bytes);
+        let intake = self.unsent.intake.clone();
         let request = metadata::compress_like_request(request);
-        request.map(|body| RequestBody::new(body, kind, bytes_max, meter))
+        request.map(|body| RequestBody::new(body, kind, bytes_max, meter).counted(intake))
+    }
+
+    /// The gateway reserves memory itself. A host program is exempt unless memory is limited.
+    fn has_budget(&self) -> bool {
+        let is_limited = self.client.source == Source::Agent && self.unsent.intake.is_some();
+        self.client.source == Source::Client || is_limited
     }
 
     /// Refuses calls that a learner does not serve. Ranges are checked once they are decoded.

@@ -4,7 +4,9 @@
 //! A unary call is served as soon as its message is complete. The rest of the body is not
 //! read, because a client could send it for ever.
 
+use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -14,6 +16,7 @@ use tonic::Status;
 
 use crate::api::grpc::meter::Meter;
 use crate::api::memory::chunks::PREFIX_BYTES;
+use crate::api::memory::intake::{Held, Intake};
 use crate::api::methods::Kind;
 use crate::api::services::txn_size;
 use crate::api::status;
@@ -26,20 +29,23 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
     M::decode(message).map_err(|error| status::undecodable(&error.to_string(), Kind::Unary))
 }
 
-/// Reads the first message of a body. A compressed message is refused: such calls are
-/// served by tonic.
-pub(crate) async fn receive(mut body: Incoming, bytes_max: usize) -> Result<Bytes, Status> {
+/// Reads the first message of a body, once the intake has memory for it. A compressed message is
+/// refused: such calls are served by tonic.
+pub(crate) async fn receive(
+    mut body: Incoming,
+    bytes_max: usize,
+    intake: Option<&Arc<Intake>>,
+) -> Result<(Bytes, Option<Held>), Status> {
     let mut reader = MessageReader::new(bytes_max);
-    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
-        if let Ok(data) = frame.into_data() {
-            reader.take(data)?;
-            if reader.is_done() {
-                break;
-            }
-        }
-    }
-    reader.finish()
+    let until = if intake.is_some() { MessageReader::has_length } else { MessageReader::is_done };
+    reader.read(&mut body, until).await?;
+    let held = match intake.filter(|_| reader.has_length()) {
+        None => None,
+        Some(intake) if reader.is_done() => Some(intake.hold(reader.length())?),
+        // Boxed, so that small calls do not carry its state.
+        Some(intake) => Some(Box::pin(reader.read_admitted(&mut body, intake)).await?),
+    };
+    Ok((reader.finish()?, held))
 }
 
 /// Puts a message together from the pieces in which it arrives.
@@ -49,13 +55,43 @@ pub(crate) struct MessageReader {
     /// Bytes of the prefix that have arrived.
     prefix_len: usize,
     message: BytesMut,
+    /// Counts the message of a call that cannot pause, while it arrives.
+    intake: Option<Arc<Intake>>,
+    held: Option<Held>,
 }
 
 impl MessageReader {
     /// Reads a message of at most so many bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
-        let prefix = [0; PREFIX_BYTES];
-        MessageReader { bytes_max, prefix, prefix_len: 0, message: BytesMut::new() }
+        let (prefix, message) = ([0; PREFIX_BYTES], BytesMut::new());
+        MessageReader { bytes_max, prefix, prefix_len: 0, message, intake: None, held: None }
+    }
+
+    /// Reads until a condition holds, or the body ends.
+    async fn read(&mut self, body: &mut Incoming, until: fn(&Self) -> bool) -> Result<(), Status> {
+        while !until(self)
+            && let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
+        {
+            let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
+            if let Ok(data) = frame.into_data() {
+                self.take(data)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_admitted(
+        &mut self,
+        body: &mut Incoming,
+        intake: &Arc<Intake>,
+    ) -> Result<Held, Status> {
+        let held = intake.admit(self.length()).await?;
+        intake.unless_stalled(self.read(body, MessageReader::is_done)).await?;
+        Ok(held)
+    }
+
+    fn has_length(&self) -> bool {
+        self.prefix_len == PREFIX_BYTES
     }
 
     /// Takes the next piece of the body.
@@ -70,6 +106,7 @@ impl MessageReader {
             if self.length() > self.bytes_max {
                 return Err(status::too_large(self.length(), self.bytes_max));
             }
+            self.held = self.intake.as_ref().map(|it| it.hold(self.length())).transpose()?;
             self.message.reserve(self.length().min(RESERVED_BYTES_MAX));
         }
         data.truncate(self.length() - self.message.len());
@@ -140,6 +177,14 @@ impl RequestBody {
             Kind::BidiStream => Form::Stream,
         };
         RequestBody { body, form, meter }
+    }
+
+    /// Counts the memory of the one message, under a memory limit.
+    pub(crate) fn counted(mut self, intake: Option<Arc<Intake>>) -> RequestBody {
+        if let Form::One(Some(reader)) = &mut self.form {
+            reader.intake = intake;
+        }
+        self
     }
 
     /// Counts the operations, if this is a txn.

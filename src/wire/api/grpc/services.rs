@@ -78,7 +78,7 @@ impl Services {
     /// The services of a replica that is connected to other members through `peers`.
     pub(crate) fn new(replica: Replica, peers: Transport, options: Options) -> Services {
         let metrics = Metrics::new(&options);
-        let budget = Budget::new(options.answers_bytes_max);
+        let budget = Budget::new(kat_core::budget::scaled(options.answers_bytes_max));
         let member = Arc::new(Member { replica, peers, metrics, budget, options });
         let bytes_max = member.message_bytes_max();
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);

@@ -34,8 +34,10 @@ use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::Responses;
 use crate::api::listen::limit::ConnectionSlot;
 use crate::api::listen::listener::Protocols;
+use crate::api::memory::intake::{CONNECTION_WINDOW_BYTES, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
+use kat_core::budget;
 use kat_core::replica::Flow;
 
 /// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
@@ -47,19 +49,13 @@ const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Streams that a connection may have open, whatever the flag allows: a response that its
 /// client does not read takes up to 3 KiB, even without a body.
-const STREAMS_MAX: u32 = 1 << 16;
+const STREAMS_MAX: usize = 1 << 16;
 
 /// How long open requests may take to finish when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
-
-/// Unread bytes of one stream; larger messages are read piece by piece.
-const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-
-/// Unread bytes of all streams of a connection; then the client waits.
-const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The headers of one request over HTTP/2.
 const HEADERS_BYTES_MAX: u32 = 64 << 10;
@@ -79,6 +75,7 @@ const MEMORY_BYTES: usize = 256 << 10;
 
 /// The settings of connections that may speak HTTP/1.1 and HTTP/2.
 pub(crate) fn protocol(options: &Options) -> Builder<TokioExecutor> {
+    let streams_max = u32::try_from(budget::scaled(STREAMS_MAX)).unwrap_or(u32::MAX);
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -90,9 +87,9 @@ pub(crate) fn protocol(options: &Options) -> Builder<TokioExecutor> {
     builder
         .http2()
         .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes())
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(options.streams_max.min(STREAMS_MAX))
+        .max_concurrent_streams(options.streams_max.min(streams_max))
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_pending_accept_reset_streams(RESETS_MAX)
         // No limit: hyper counts over the whole life of a connection, which may be a year,

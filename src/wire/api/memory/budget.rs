@@ -66,6 +66,12 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
+    /// The weight from which on a response takes so many bytes.
+    pub(crate) fn weight_of(self, bytes: usize) -> Weight {
+        let (copies, key_bytes) = self.costs();
+        Weight { keys: bytes.div_ceil(key_bytes), bytes: bytes.div_ceil(copies), ..Weight::MAX }
+    }
+
     /// How often each byte is in memory, and the bytes that each key takes besides.
     fn costs(self) -> (usize, usize) {
         match self {
@@ -77,7 +83,7 @@ impl Encoding {
     }
 
     /// The memory of a response of this weight.
-    fn bytes(self, weight: Weight) -> usize {
+    pub(crate) fn bytes(self, weight: Weight) -> usize {
         let (copies, key_bytes) = self.costs();
         let keys = weight.keys.saturating_mul(key_bytes);
         weight.bytes.saturating_mul(copies).saturating_add(keys)
@@ -163,8 +169,7 @@ impl Budget {
     /// The weight from which on a response takes the whole budget, so that nothing heavier
     /// need be weighed exactly.
     pub(crate) fn weight_max(&self, encoding: Encoding) -> Weight {
-        let (copies, key_bytes) = encoding.costs();
-        Weight { keys: self.bytes / key_bytes, bytes: self.bytes / copies, ..Weight::MAX }
+        encoding.weight_of(self.bytes)
     }
 
     /// Waits for a share of so many bytes.

@@ -21,6 +21,8 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use super::budget::Share;
+use super::intake::{Intake, Pool};
+use kat_core::budget;
 
 /// Unsent bytes that every connection may have. h2 buffers as many for one stream, so with
 /// fewer, a long list would delay the other requests of its connection.
@@ -48,11 +50,16 @@ const STREAMS_LOOK_EVERY: Duration = Duration::from_secs(2);
 pub(crate) struct CountsAhead;
 
 /// The unsent bytes of all connections, without the free bytes of each.
-#[derive(Default)]
-pub(crate) struct Total(AtomicUsize);
+pub(crate) struct Total {
+    bytes: AtomicUsize,
+    /// The memory of their requests, under a memory limit.
+    requests: Option<Arc<Pool>>,
+}
 
 /// The unsent bytes of one connection.
 pub(crate) struct Unsent {
+    /// The memory of its requests, under a memory limit.
+    pub(crate) intake: Option<Arc<Intake>>,
     total: Arc<Total>,
     bytes: AtomicUsize,
     /// Requests that wait for room. The first of them holds the lock of the queue, so that
@@ -69,6 +76,7 @@ impl Unsent {
     /// For a new connection.
     pub(crate) fn new(total: Arc<Total>) -> Arc<Unsent> {
         Arc::new(Unsent {
+            intake: total.intake(),
             total,
             bytes: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
@@ -158,7 +166,7 @@ impl Unsent {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let beyond = before.saturating_add(bytes).saturating_sub(FREE_BYTES.max(before));
         if beyond > 0 {
-            self.total.0.fetch_add(beyond, Ordering::Relaxed);
+            self.total.bytes.fetch_add(beyond, Ordering::Relaxed);
         }
     }
 
@@ -166,7 +174,7 @@ impl Unsent {
         let before = self.bytes.fetch_sub(bytes, Ordering::SeqCst);
         let beyond = before.saturating_sub(FREE_BYTES.max(before - bytes));
         if beyond > 0 {
-            self.total.0.fetch_sub(beyond, Ordering::Relaxed);
+            self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);
         }
         if self.waiting.load(Ordering::Relaxed) > 0 && !self.is_full(REQUESTS_PART) {
             self.room.notify_one();
@@ -189,9 +197,20 @@ pub(crate) async fn wait_unless_reserved(unsent: Option<&Unsent>, share: &Option
     }
 }
 
+impl Default for Total {
+    fn default() -> Total {
+        Total { bytes: AtomicUsize::new(0), requests: budget::limit().map(Pool::new) }
+    }
+}
+
 impl Total {
+    /// Limits the requests of a new connection, under a memory limit.
+    pub(crate) fn intake(&self) -> Option<Arc<Intake>> {
+        self.requests.as_ref().map(Pool::intake)
+    }
+
     fn bytes_left(&self) -> usize {
-        TOTAL_BYTES_MAX.saturating_sub(self.0.load(Ordering::Relaxed))
+        budget::scaled(TOTAL_BYTES_MAX).saturating_sub(self.bytes.load(Ordering::Relaxed))
     }
 }
 

@@ -4,6 +4,7 @@
 use prometheus::core::Collector;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
+use crate::api::memory::fit::refusals;
 use crate::api::options::Feature;
 use crate::net::version::ETCD_VERSION;
 use kat_core::replica::{Counters, Replica};
@@ -16,6 +17,7 @@ pub(crate) fn take(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily>
     families.extend(contents(replica));
     families.extend(identity(replica));
     families.extend(feature_states(features));
+    families.extend(memory(replica));
     families.extend(machine());
     families
 }
@@ -342,6 +344,16 @@ fn machine() -> Vec<MetricFamily> {
         }
     }
     families
+}
+
+/// The memory limit, and what counts against it besides `process_resident_memory_bytes`.
+fn memory(replica: &Replica) -> [MetricFamily; 3] {
+    let (limit, index) = (kat_core::budget::limit().unwrap_or(0), replica.reader().index_bytes());
+    [
+        gauge("kat_memory_limit_bytes", "Memory limit of the process; 0 is none.", limit),
+        gauge("kat_memory_index_bytes", "Estimated memory of the index of keys.", index),
+        counter("kat_memory_refusals_total", "Requests refused for lack of memory.", refusals()),
+    ]
 }
 
 /// The connections of clients. Their limit is reached before that of open files.

@@ -17,6 +17,7 @@ use crate::api::load::demand::Demand;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::fit::{self, DELETED_KEY_BYTES};
 use crate::api::memory::unsent::{self, Claim, CountsAhead, Unsent};
 use crate::api::metrics::calls::Call;
 use crate::api::services::long_read::{long_read, read_piece};
@@ -27,6 +28,7 @@ use kat_core::replica::{Flow, Unavailable};
 use kat_core::store::{self, Caller, RangeRows, RangeStream, Reader, Weight};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_server::Kv;
+use kat_proto::etcdserverpb::request_op::Request as Op;
 
 /// The size from which on a read is done on another thread.
 const LONG_READ: Weight = Weight { keys: 65, bytes: 256 << 10, looks: 1024 };
@@ -94,8 +96,7 @@ impl KvService {
         if is_streamed || is_refused || self.admit(credentials, request).await.is_err() {
             return Ok(None);
         }
-        let request = request.clone();
-        self.reserve(encoding, move |reader, max| reader.weigh_range(&request, max)).await
+        self.reserve(encoding, Op::RequestRange(request.clone())).await
     }
 
     /// Waits for a share of the budget for the response to a txn.
@@ -105,6 +106,10 @@ impl KvService {
         request: &pb::TxnRequest,
         encoding: Encoding,
     ) -> Result<Option<Share>, Status> {
+        if !self.may_delete(|reader| reader.keys_deleted_in(request)) {
+            self.admit_txn(credentials, request).await?;
+            return Err(fit::refusal(self.member.reader()));
+        }
         if !Outline::of(request).finds {
             return Ok(None);
         }
@@ -116,8 +121,7 @@ impl KvService {
         if is_refused || self.admit_txn(credentials, request).await.is_err() {
             return Ok(None);
         }
-        let request = request.clone();
-        self.reserve(encoding, move |reader, max| reader.weigh_txn(&request, max)).await
+        self.reserve(encoding, Op::RequestTxn(request.clone())).await
     }
 
     /// Waits for a share of the budget for the deleted keys, if the client asks for them.
@@ -128,28 +132,46 @@ impl KvService {
         encoding: Encoding,
     ) -> Result<Option<Share>, Status> {
         let is_refused = validate::delete_range(request).is_err();
+        if !is_refused && !self.may_delete(|reader| reader.keys_deleted(request)) {
+            self.admit_deletion(credentials, request).await?;
+            return Err(fit::refusal(self.member.reader()));
+        }
         if !request.prev_kv
             || is_refused
             || self.admit_deletion(credentials, request).await.is_err()
         {
             return Ok(None);
         }
-        let request = request.clone();
-        self.reserve(encoding, move |reader, max| reader.weigh_deletion(&request, max)).await
+        self.reserve(encoding, Op::RequestDeleteRange(request.clone())).await
+    }
+
+    /// Whether the deletion of so many keys fits under the memory limit.
+    fn may_delete(&self, keys: impl FnOnce(&Reader) -> usize) -> bool {
+        let reader = self.member.reader();
+        kat_core::budget::limit().is_none()
+            || fit::fits(reader, keys(reader).saturating_mul(DELETED_KEY_BYTES))
     }
 
     /// Estimates the size of a response, up to that of the whole budget, and waits for a
-    /// share.
-    async fn reserve(
-        &self,
-        encoding: Encoding,
-        weigh: impl FnOnce(&Reader, Weight) -> Weight + Send + 'static,
-    ) -> Result<Option<Share>, Status> {
-        let budget = &self.member.budget;
-        let max = budget.weight_max(encoding);
-        let (weight, _) =
-            long_read(self.member.reader(), None, move |reader| weigh(reader, max)).await?;
-        Ok(budget.reserve_for(weight, encoding).await)
+    /// share. A response that cannot fit under the memory limit is refused.
+    async fn reserve(&self, encoding: Encoding, request: Op) -> Result<Option<Share>, Status> {
+        let (budget, reader) = (&self.member.budget, self.member.reader());
+        let (max, room) = (budget.weight_max(encoding), fit::room(reader));
+        let weigh = move |reader: &Reader| {
+            let weight = match &request {
+                Op::RequestRange(range) => reader.weigh_range(range, max),
+                Op::RequestTxn(txn) => reader.weigh_txn(txn, max),
+                Op::RequestDeleteRange(deletion) => reader.weigh_deletion(deletion, max),
+                Op::RequestPut(_) => Weight::default(),
+            };
+            let held = room.map(|room| reader.footprint(&request, encoding.weight_of(room)));
+            (encoding.bytes(weight), encoding.bytes(held.unwrap_or_default()))
+        };
+        let ((estimated, held), _) = long_read(reader, None, weigh).await?;
+        if room.is_some_and(|room| held >= room) {
+            return Err(fit::refusal(reader));
+        }
+        Ok(budget.reserve_if_large(estimated.max(held)).await)
     }
 
     async fn read_txn(

@@ -1,0 +1,38 @@
+//! Estimates the memory of a tree from a sample of its leaves.
+
+use super::{Leaf, Node, Tree};
+
+/// The leaves of a sample.
+const SAMPLES: u32 = 64;
+/// 2^64 divided by the golden ratio: its multiples are spread evenly, at every level of the tree.
+const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+impl<V> Tree<V> {
+    /// Estimates the bytes of all leaves; `beside` returns those that a value holds elsewhere.
+    pub(crate) fn memory(&self, beside: impl Fn(&V) -> usize) -> usize {
+        let (mut bytes, mut entries) = (0, 0);
+        for sample in 0..SAMPLES {
+            let Leaf { keys, values, .. } = self.leaf_at(STEP.wrapping_mul(sample.into()));
+            bytes += size_of::<Node<V>>() + keys.capacity() + values.capacity() * size_of::<V>();
+            bytes += values.iter().map(&beside).sum::<usize>();
+            entries += values.len();
+        }
+        bytes.div_ceil(entries.max(1)).saturating_mul(self.len)
+    }
+
+    /// Returns the leaf at about this fraction of 2^64.
+    fn leaf_at(&self, mut fraction: u64) -> &Leaf<V> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(leaf) => return leaf,
+                Node::Branch(branch) => {
+                    let count = branch.children.len() as u64;
+                    let at = (u128::from(fraction) * u128::from(count)) >> 64;
+                    node = &branch.children[usize::try_from(at).unwrap_or(0)];
+                    fraction = fraction.wrapping_mul(count);
+                }
+            }
+        }
+    }
+}

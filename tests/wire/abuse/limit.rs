@@ -1,0 +1,202 @@
+//! A member under a memory limit: it finds the limit, stays below it, and refuses what cannot fit.
+
+use std::fs;
+use std::process::Command;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use kat::proto::etcdserverpb as pb;
+use kat::proto::etcdserverpb::kv_client::KvClient;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{MIB, OtherClient, channel, everything, fill};
+use crate::network::PROGRAMS;
+use crate::server::{Program, Server};
+use crate::skip::skip;
+use crate::slow::is_slow;
+use crate::wait::{block_on, until};
+
+/// Starts a member that sees a folder with this file in place of the machine's cgroups.
+fn in_cgroup(file: &str, bytes: u64) -> Option<Server> {
+    let builder = Server::builder(Program::Kat).print_log_on_failure();
+    let path = builder.path("cgroup").join(file);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, format!("{bytes}\n")).unwrap();
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", r#"mount --bind cgroup /sys/fs/cgroup && exec "$@""#]);
+        command.arg("sh").env_clear().env("PATH", PROGRAMS).current_dir(builder.path(""));
+        command
+    };
+    if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
+        skip("no mount namespace");
+        return None;
+    }
+    let (inner, mut command) = (builder.command(), unshare());
+    Some(builder.start_by(command.arg(inner.get_program()).args(inner.get_args())))
+}
+
+fn limited(limit: &str) -> Server {
+    let builder = Server::builder(Program::Kat).print_log_on_failure();
+    builder.variables(&[("KAT_MEMORY_LIMIT", limit)]).start()
+}
+
+fn metric(server: &Server, name: &str) -> u64 {
+    let page = server.http_get("/metrics").unwrap();
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
+}
+
+async fn client(server: &Server) -> KvClient<Channel> {
+    KvClient::new(channel(server).await).max_decoding_message_size(usize::MAX)
+}
+
+async fn send(mut client: KvClient<Channel>, request: Op) -> Result<(), Status> {
+    match request {
+        Op::RequestRange(range) => client.range(range).await.map(drop),
+        Op::RequestPut(put) => client.put(put).await.map(drop),
+        Op::RequestDeleteRange(deletion) => client.delete_range(deletion).await.map(drop),
+        Op::RequestTxn(txn) => client.txn(txn).await.map(drop),
+    }
+}
+
+/// Sends a request so many times at once, on four connections, and returns the errors.
+async fn flood(server: &Server, count: usize, request: &Op) -> Vec<Status> {
+    let clients = join_all([(); 4].map(|()| client(server))).await;
+    let calls = (0..count).map(|at| tokio::spawn(send(clients[at % 4].clone(), request.clone())));
+    join_all(calls).await.into_iter().filter_map(|call| call.unwrap().err()).collect()
+}
+
+/// Whether a write has waited too long, as it can on a busy machine.
+fn is_overload(error: &Status) -> bool {
+    error.code() == Code::Unavailable || error.message().contains("too many requests")
+}
+
+fn put(bytes: usize) -> Op {
+    let value = Bytes::from(vec![b'p'; bytes]);
+    Op::RequestPut(pb::PutRequest { key: "greedy".into(), value, ..Default::default() })
+}
+
+fn sorted(target: SortTarget, limit: i64) -> pb::RangeRequest {
+    let (sort_order, sort_target) = (SortOrder::Descend.into(), target.into());
+    pb::RangeRequest { sort_order, sort_target, limit, ..everything() }
+}
+
+fn txn(compare: Vec<pb::Compare>, request: Op) -> Op {
+    let success = vec![pb::RequestOp { request: Some(request) }];
+    Op::RequestTxn(pb::TxnRequest { compare, success, ..Default::default() })
+}
+
+#[test]
+fn the_limit_of_a_cgroup_is_found_and_followed() {
+    for file in ["memory.max", "memory/memory.limit_in_bytes"] {
+        let Some(mut server) = in_cgroup(file, 300 * MIB) else { return };
+        assert_eq!(metric(&server, "kat_memory_limit_bytes"), 300 * MIB, "{file}");
+        // A container that is resized, here to less than the program takes.
+        fs::write(server.path("cgroup").join(file), format!("{}\n", 8 * MIB)).unwrap();
+        server.wait_for("memory_high");
+    }
+}
+
+#[test]
+fn no_greedy_client_takes_a_member_above_its_limit() {
+    let server = in_cgroup("memory.max", 256 * MIB).unwrap_or_else(|| limited("256MiB"));
+    let all_values = pb::Compare {
+        result: CompareResult::NotEqual.into(),
+        target: CompareTarget::Value.into(),
+        target_union: Some(TargetUnion::Value("other".into())),
+        key: "k".into(),
+        range_end: "l".into(),
+    };
+    // Reads of 80 MB each take long on a busy machine.
+    let reads = |count: usize| if is_slow() { count } else { count / 8 };
+    let filtered = pb::RangeRequest { min_create_revision: i64::MAX, ..everything() };
+    let loads = [
+        (4096, put(256)),
+        (256, put(512 << 10)),
+        (reads(32), Op::RequestRange(everything())),
+        (reads(256), Op::RequestRange(filtered)),
+        (reads(64), Op::RequestRange(sorted(SortTarget::Value, 10))),
+        (reads(32), Op::RequestRange(sorted(SortTarget::Mod, 0))),
+        (reads(64), txn(vec![all_values], put(1))),
+    ];
+    block_on(fill(&server, 20_000, 4 << 10));
+    for (at, (count, request)) in loads.iter().enumerate() {
+        server.reset_memory_peak();
+        let errors = block_on(flood(&server, *count, request));
+        assert!(errors.len() < *count && errors.iter().all(is_overload), "{at}: {errors:?}");
+        let peak = server.memory_peak();
+        assert!(peak <= 256 * MIB, "load {at}: {} MiB", peak / MIB);
+    }
+}
+
+#[test]
+fn a_flood_larger_than_the_limit_leaves_room_for_another_client() {
+    let server = limited("256MiB");
+    block_on(async {
+        let other = OtherClient::at(&server).await;
+        let errors = flood(&server, 1024, &put(384 << 10)).await;
+        assert!(errors.iter().all(is_overload), "{errors:?}");
+        other.stop().await;
+    });
+    let peak = server.memory_peak();
+    assert!(peak <= 256 * MIB, "{} MiB", peak / MIB);
+}
+
+#[test]
+fn a_request_that_cannot_fit_is_refused_and_smaller_ones_are_served() {
+    let server = limited("64MiB");
+    let delete = |prev_kv| {
+        let (key, range_end) = ("k".into(), "l".into());
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv })
+    };
+    block_on(async {
+        fill(&server, 4000, 8 << 10).await;
+        let (client, whole) = (client(&server).await, sorted(SortTarget::Value, 0));
+        let read = Op::RequestRange;
+        for request in [read(whole.clone()), txn(vec![], read(everything())), delete(true)] {
+            let error = send(client.clone(), request).await.unwrap_err();
+            assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
+            assert!(error.message().contains("memory limit of 64 MiB"), "{error}");
+        }
+        for request in [
+            read(everything()),
+            read(sorted(SortTarget::Value, 100)),
+            read(pb::RangeRequest { keys_only: true, ..sorted(SortTarget::Create, 0) }),
+            read(pb::RangeRequest { max_mod_revision: 2, ..whole }),
+            delete(false),
+        ] {
+            send(client.clone(), request).await.unwrap();
+        }
+    });
+    assert_eq!(metric(&server, "kat_memory_refusals_total"), 3);
+}
+
+#[test]
+fn an_index_of_half_the_limit_is_reported() {
+    let server = limited("64MiB");
+    block_on(async {
+        let mut client = client(&server).await;
+        for number in 0..600 {
+            let key = format!("{number:04}{}", "k".repeat(64 << 10)).into();
+            client.put(pb::PutRequest { key, ..Default::default() }).await.unwrap();
+        }
+    });
+    let index = metric(&server, "kat_memory_index_bytes");
+    assert!((32 * MIB..128 * MIB).contains(&index), "{index}");
+    until("the warning", || server.log().contains("index_too_large").then_some(()));
+}
+
+#[test]
+fn an_invalid_setting_is_refused_before_anything_is_written() {
+    for name in ["KAT_REPAIR", "KAT_PREFIX_QUOTAS", "KAT_MEMORY_LIMIT"] {
+        let builder = Server::builder(Program::Kat).variables(&[(name, "12")]);
+        let (code, log) = builder.refused();
+        assert!(code == 1 && log.contains(&format!("for {name}")), "{code}: {log}");
+        assert!(!builder.path("data").exists());
+    }
+}
