@@ -1,10 +1,34 @@
 //! [`Failure`]: turns the first error of a disk into a panic, and remembers it.
 
+use std::cell::Cell;
 use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::OnceLock;
 
 use rustix::fs::statvfs;
+
+thread_local! {
+    /// Whether this thread is inside [`tolerate`].
+    static TOLERATES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The payload that carries a failure to [`tolerate`].
+struct Tolerated(String);
+
+/// Runs work that only reads. A failure of an engine ends the work, and not the member.
+///
+/// # Errors
+/// The text of that failure.
+pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, String> {
+    let before = TOLERATES.replace(true);
+    let done = catch_unwind(AssertUnwindSafe(read));
+    TOLERATES.set(before);
+    done.map_err(|payload| match payload.downcast::<Tolerated>() {
+        Ok(failure) => failure.0,
+        Err(other) => resume_unwind(other),
+    })
+}
 
 /// The text of the first failure of an engine.
 #[derive(Default)]
@@ -30,6 +54,10 @@ impl Failure {
 
     /// Panics with a text whose first words name the kind of failure.
     pub(super) fn raise_as(&self, text: &str) -> ! {
+        if TOLERATES.get() {
+            // This does not run the panic hook, which ends the process.
+            resume_unwind(Box::new(Tolerated(text.to_owned())));
+        }
         self.0.get_or_init(|| text.to_owned());
         panic!("{text}")
     }

@@ -40,6 +40,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 pub use self::batch::{Batch, Change};
+pub use self::failure::tolerate;
 pub use self::generations::{Generations, MemoryGenerations, RocksGenerations};
 pub use self::memory::Memory;
 pub use self::raft_log::{Guarded, RaftLog};

@@ -19,6 +19,9 @@ use kat_proto::ids::LogIndex;
 /// replays where writes are rare, at a negligible cost.
 pub(super) const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
+/// The size up to which the log is not cut while another member fetches the store for a repair.
+const HELD_BYTES_MAX: u64 = 4 << 30;
+
 /// Knows how far the state is durable.
 pub(super) struct Flusher {
     shared: Arc<Shared>,
@@ -55,7 +58,12 @@ impl Flusher {
             shared.reader.flush();
             drop(flushing);
             self.durable = applied;
-            shared.inbox.push(Input::Durable(applied, self.log.free_bytes()));
+            let free = self.log.free_bytes();
+            let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
+                && self.log.disk_bytes() < HELD_BYTES_MAX.min(free / 4);
+            if !is_held {
+                shared.inbox.push(Input::Durable(applied, free));
+            }
         }
         if upgrades {
             self.log.upgrade();

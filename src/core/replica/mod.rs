@@ -64,6 +64,7 @@ mod proposals;
 mod queue;
 mod reads;
 mod received;
+pub mod repair;
 #[expect(clippy::module_inception, reason = "the handle is what the folder is for")]
 mod replica;
 mod runtime;

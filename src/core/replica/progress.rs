@@ -2,6 +2,7 @@
 //! it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
@@ -26,6 +27,8 @@ pub(super) struct Progress {
     changed: Notify,
     /// Whether the other work of the member advances.
     pub(super) vitals: Vitals,
+    /// It has one more owner for each `LogHold`.
+    pub(super) log_holds: Arc<()>,
 }
 
 /// The calls that wait, by the entry that each waits for and a number of its own.
@@ -65,6 +68,7 @@ impl Progress {
             waiters: Mutex::default(),
             changed: Notify::new(),
             vitals: Vitals::default(),
+            log_holds: Arc::default(),
         }
     }
 

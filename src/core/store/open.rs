@@ -63,6 +63,12 @@ impl Store {
         (format > FORMAT).then(|| String::from_utf8_lossy(&writer).into_owned())
     }
 
+    /// Returns the last entry that a store holds, and checks nothing else.
+    pub(crate) fn applied_in(engine: &dyn Engine) -> Option<LogIndex> {
+        let (applied, _) = pair(&engine.get(META, meta::APPLIED)?)?;
+        Some(LogIndex(applied.cast_unsigned()))
+    }
+
     /// Writes the rows of a new store, and makes them durable.
     pub fn found(engine: &dyn Engine, genesis: &Genesis) {
         assert!(!Store::exists(engine), "a store is founded once");

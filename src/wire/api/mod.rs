@@ -50,6 +50,7 @@ mod tokens;
 
 pub use self::access::{Access, Names};
 pub use self::certificates::ClientCertificate;
+pub use self::http::standby::standby_routes;
 pub use self::listen::http_server::{serve_calls, serve_pages};
 pub use self::listen::listener::{Listener, ListenerConfig, Protocols, probe};
 #[cfg(test)]
@@ -59,7 +60,7 @@ pub use self::load::window::{By, Load, LoadEntry, LoadReport, Writer};
 pub use self::options::{Feature, Options, TokenKind, Web, request_timeout};
 pub use self::proxy::{Advertised, Registry, serve_proxy_as};
 pub use self::proxy::{Upstream, serve_proxy};
-pub use self::server::Api;
+pub use self::server::{Api, HostLink};
 pub use self::tokens::jwt::Jwt;
 pub use self::tokens::keys::BadKeys;
 pub use crate::net::agent_client::AgentClient;

@@ -2,11 +2,11 @@
 //!
 //! The futures that serve are boxed, so that they are compiled in this optimised crate, and once.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use axum::Router;
-use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
@@ -134,13 +134,31 @@ impl Api {
             CancellationToken::new(),
         )
     }
+}
 
-    /// The same for a host program, whose clients may outlive the member: after `stop` the channel
-    /// refuses connections, and does not keep the store open.
-    #[doc(hidden)]
-    pub fn host_channel(&self, stop: CancellationToken) -> Channel {
-        let (shared, stopped) = (Arc::downgrade(&self.shared), stop.clone());
-        let find = move || shared.upgrade().filter(|_| !stopped.is_cancelled());
-        connection::channel_to(find, Source::Agent.into(), stop)
+/// Connects the in-memory channel of a host program to its member. The channel outlives the member:
+/// it does not keep the store open, and reaches the member that is opened after a repair.
+#[derive(Clone, Default)]
+pub struct HostLink(Arc<Mutex<(Weak<Shared>, CancellationToken)>>);
+
+impl HostLink {
+    /// Returns a channel like [`Api::agent_channel`].
+    pub fn channel(&self) -> Channel {
+        let link = self.clone();
+        let find = move || {
+            let (shared, stop) = &*link.0.lock();
+            Some((shared.upgrade()?, stop.clone()))
+        };
+        connection::channel_to(find, Source::Agent.into())
+    }
+
+    /// Leads new connections to a member.
+    pub fn connect(&self, api: &Api) {
+        *self.0.lock() = (Arc::downgrade(&api.shared), CancellationToken::new());
+    }
+
+    /// Ends the connections, and refuses new ones.
+    pub fn disconnect(&self) {
+        std::mem::take(&mut *self.0.lock()).1.cancel();
     }
 }

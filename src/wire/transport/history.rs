@@ -34,7 +34,8 @@ pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
     }
 }
 
-fn parse(headers: &HeaderMap) -> Option<History> {
+/// Reads the history that a request or a response names.
+pub(super) fn parse(headers: &HeaderMap) -> Option<History> {
     let mut words = identity::text(headers, &HEADER)?.split(' ');
     let mut next = |radix| u64::from_str_radix(words.next()?, radix).ok();
     Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })

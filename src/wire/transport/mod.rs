@@ -17,6 +17,7 @@
 //! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
 //! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
 //! of both programs equal. `query.rs` asks the named queries of commands.
+//! `repair.rs` has the routes and calls with which a damaged member fetches a store.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
 //!   space it drops the message and reports that to raft.
@@ -51,6 +52,7 @@ mod raft_routes;
 mod refused;
 mod relocation;
 mod removal;
+mod repair;
 mod roles;
 mod routes;
 mod snapshot;
@@ -65,6 +67,8 @@ mod version_route;
 
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
+pub(crate) use self::refused::UNDER_REPAIR;
+pub use self::repair::{Beacon, Surveyed};
 pub(crate) use self::members::encode as encode_members;
 pub use self::queries::Queries;
 pub use self::query::{Answered, Unanswered};

@@ -13,6 +13,9 @@ use super::identity;
 use crate::net::respond::refuse;
 use kat_proto::ids::MemberId;
 
+/// The response of a member that is closed for a repair.
+pub(crate) const UNDER_REPAIR: &str = "the member is being repaired";
+
 /// How often refused requests are logged: their senders repeat them ten times a second.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 

@@ -12,6 +12,7 @@ use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::identity::{APPLIED, CLUSTER, FROM, member_id, text};
+use super::refused::UNDER_REPAIR;
 use super::transport::Transport;
 use crate::net::client::{Answer, request};
 use crate::net::version::KAT;
@@ -38,9 +39,11 @@ impl Transport {
     /// stopping.
     #[doc(hidden)]
     pub async fn identify(&self, url: &str, limit: Duration) -> io::Result<Responder> {
-        let Answer { status, headers, .. } = self.survey(url, "/members", limit).await?;
+        let Answer { status, headers, body } = self.survey(url, "/members", limit).await?;
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "it is starting or stopping"));
+            let is_repaired = body.starts_with(UNDER_REPAIR.as_bytes());
+            let text = if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         }
         let id = |name| text(&headers, name).and_then(member_id);
         let Some(cluster) = id(&CLUSTER) else {
@@ -75,7 +78,8 @@ impl Transport {
         }
     }
 
-    async fn survey(&self, url: &str, path: &str, limit: Duration) -> io::Result<Answer> {
+    /// Sends a `GET` request to a peer URL.
+    pub(super) async fn survey(&self, url: &str, path: &str, limit: Duration) -> io::Result<Answer> {
         let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
         let asking = self.runtime().spawn(async move {

@@ -290,23 +290,22 @@ pub(crate) async fn run<C, E: fmt::Display>(
 /// created and used inside a tokio runtime. Its connections end when it is dropped, or with
 /// `stop`.
 pub(crate) fn channel(shared: Arc<Shared>, client: ClientInfo, stop: CancellationToken) -> Channel {
-    channel_to(move || Some(Arc::clone(&shared)), client, stop)
+    channel_to(move || Some((Arc::clone(&shared), stop.clone())), client)
 }
 
 /// The same for a member that `find` returns at each connection, unless it has stopped.
 pub(crate) fn channel_to(
-    find: impl Fn() -> Option<Arc<Shared>> + Send + 'static,
+    find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
-    stop: CancellationToken,
 ) -> Channel {
     let connector = tower::service_fn(move |_uri: http::Uri| {
-        let Some(shared) = find() else {
+        let Some((shared, stop)) = find() else {
             let stopped =
                 io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
             return std::future::ready(Err(stopped));
         };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
-        tokio::spawn(serve(shared, ours, None, client.clone(), Protocols::All, stop.clone()));
+        tokio::spawn(serve(shared, ours, None, client.clone(), Protocols::All, stop));
         std::future::ready(Ok(TokioIo::new(theirs)))
     });
     Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)

@@ -3,7 +3,9 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::sockopt;
@@ -65,7 +67,7 @@ pub enum Protocols {
 #[derive(Debug)]
 enum Socket {
     Tcp(TcpListener),
-    Unix(UnixListener, OwnFile),
+    Unix(UnixListener, Arc<OwnFile>),
 }
 
 /// The file of a Unix socket, removed together with its listener.
@@ -112,8 +114,26 @@ impl Listener {
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
             Ok(()) | Err(_) => {}
         }
-        let socket = Socket::Unix(UnixListener::bind(path)?, OwnFile(path.to_owned()));
+        let socket = Socket::Unix(UnixListener::bind(path)?, OwnFile(path.to_owned()).into());
         Ok(Listener { socket, config: ListenerConfig::default() })
+    }
+
+    /// Returns a second listener on the same socket.
+    ///
+    /// # Errors
+    /// No file descriptor is left.
+    #[doc(hidden)]
+    pub fn try_clone(&self) -> io::Result<Listener> {
+        let socket = match &self.socket {
+            Socket::Tcp(listener) => {
+                Socket::Tcp(TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?)
+            }
+            Socket::Unix(listener, file) => {
+                let listener = UnixListener::from_std(listener.as_fd().try_clone_to_owned()?.into());
+                Socket::Unix(listener?, Arc::clone(file))
+            }
+        };
+        Ok(Listener { socket, config: self.config.clone() })
     }
 
     /// The same listener, with another configuration.
@@ -133,7 +153,7 @@ impl Listener {
             Socket::Tcp(listener) => {
                 listener.local_addr().map_or_else(|why| why.to_string(), |found| found.to_string())
             }
-            Socket::Unix(_, OwnFile(path)) => path.display().to_string(),
+            Socket::Unix(_, file) => file.0.display().to_string(),
         }
     }
 

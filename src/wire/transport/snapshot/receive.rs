@@ -259,9 +259,9 @@ fn import_database(
 }
 
 /// Joins the pieces of a store, for a thread that may block.
-struct Joiner {
-    pieces: mpsc::Receiver<Bytes>,
-    piece: Bytes,
+pub(crate) struct Joiner {
+    pub(crate) pieces: mpsc::Receiver<Bytes>,
+    pub(crate) piece: Bytes,
 }
 
 impl io::Read for Joiner {

@@ -220,11 +220,11 @@ fn write(
 }
 
 /// Splits the store into pieces.
-struct Splitter {
-    out: mpsc::Sender<io::Result<Bytes>>,
-    piece: BytesMut,
+pub(crate) struct Splitter {
+    pub(crate) out: mpsc::Sender<io::Result<Bytes>>,
+    pub(crate) piece: BytesMut,
     /// The bytes of all pieces before.
-    bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Write for Splitter {

@@ -1,0 +1,231 @@
+//! [`View`]: decides from the states of the other members whether a repair may begin.
+//!
+//! Repairs take turns without a quorum, which two damaged members of three do not have. A member
+//! announces a claim, then asks the others, and goes on only if it sees no other claim. Of two
+//! members that claim at once, at least one sees the other; the one with the higher id withdraws
+//! (Burns' mutual exclusion). The turns protect the quorum and the source. The data is safe
+//! without them.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use kat_proto::ids::{LogIndex, MemberId};
+
+/// The state that a member announces to the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// It runs, and knows of no damage.
+    #[default]
+    Serving,
+    /// It runs a release that knows no repairs.
+    Older,
+    /// It runs stock etcd, or its cluster may have such members.
+    Migrating,
+    /// It knows of damage, and still votes.
+    Damaged,
+    /// The same, and it claims the turn to close.
+    Leaving,
+    /// It is closed for a repair.
+    Waiting,
+    /// The same, and it claims the turn to fetch a store, or has it.
+    Fetching,
+}
+
+/// Another member that answers, with the same cluster id and history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Its id.
+    pub id: MemberId,
+    /// Its state.
+    pub state: State,
+    /// The last entry that its store holds; 0 if it is closed.
+    pub applied: LogIndex,
+    /// The raft leader that it knows, if it says so.
+    pub leader: Option<MemberId>,
+}
+
+/// The cluster as a damaged member sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct View<'a> {
+    /// The damaged member.
+    pub own: MemberId,
+    /// All voters.
+    pub voters: &'a [MemberId],
+    /// The other members that answer.
+    pub peers: &'a [Peer],
+}
+
+/// The reason why a repair does not begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// No other member votes.
+    #[error("this member is the only voter")]
+    Alone,
+    /// The cluster may have members of stock etcd.
+    #[error("the migration from etcd is not finished")]
+    Migration,
+    /// Too few voters confirm the cluster and its history.
+    #[error("only {answering} of {voters} voters answer, which is no majority")]
+    NoMajority {
+        /// The voters that answer, this member included.
+        answering: usize,
+        /// All voters.
+        voters: usize,
+    },
+    /// The others could not commit without this member.
+    #[error("the cluster would have no quorum without this member")]
+    Quorum,
+    /// Another member is being repaired, or claims the turn.
+    #[error("member {0} is repaired first")]
+    Turn(MemberId),
+    /// No member that answers can send a store that fits the log.
+    #[error("no member that answers has an intact store that is recent enough")]
+    NoSource,
+    /// No other member can send its store at all.
+    #[error("the other members run a release that cannot send its store")]
+    Older,
+}
+
+impl Obstacle {
+    /// Tells whether waiting cannot help.
+    pub fn is_final(self) -> bool {
+        matches!(self, Obstacle::Alone | Obstacle::Migration | Obstacle::Older)
+    }
+
+    /// Tells whether a member that has claimed the turn keeps its claim while it waits.
+    pub fn keeps_claim(self, own: MemberId) -> bool {
+        matches!(self, Obstacle::Turn(other) if own < other)
+    }
+}
+
+impl View<'_> {
+    /// Decides whether a running member may close for a repair. The voters that stay must be a
+    /// quorum, have a leader, and have applied the entry `applied`.
+    ///
+    /// # Errors
+    /// The member must go on voting.
+    pub fn may_leave(&self, applied: LogIndex) -> Result<(), Obstacle> {
+        self.check(&[State::Leaving, State::Waiting, State::Fetching])?;
+        let works = |peer: &&Peer| {
+            applied <= peer.applied && (peer.leader.is_some() || peer.state == State::Older)
+        };
+        if self.other_voters().filter(works).count() <= self.voters.len() / 2 {
+            return Err(Obstacle::Quorum);
+        }
+        self.sources(applied).map(drop)
+    }
+
+    /// Returns the members from which a closed member may fetch a store that holds the entry `cut`.
+    /// The raft leader is first, as for any snapshot.
+    ///
+    /// # Errors
+    /// The member must not fetch one now.
+    pub fn sources(&self, cut: LogIndex) -> Result<Vec<MemberId>, Obstacle> {
+        self.check(&[State::Fetching])?;
+        let fits = |peer: &&Peer| peer.state == State::Serving && cut <= peer.applied;
+        let mut sources: Vec<_> = self.peers.iter().filter(fits).collect();
+        sources.sort_by_key(|peer| Reverse((peer.leader == Some(peer.id), peer.applied)));
+        if !sources.is_empty() {
+            return Ok(sources.iter().map(|peer| peer.id).collect());
+        }
+        let all_are_older = self.peers.iter().all(|peer| peer.state == State::Older)
+            && self.answering() == self.voters.len();
+        Err(if all_are_older { Obstacle::Older } else { Obstacle::NoSource })
+    }
+
+    /// Requires a majority, and no other member in one of the states.
+    fn check(&self, claims: &[State]) -> Result<(), Obstacle> {
+        if self.voters == [self.own] {
+            return Err(Obstacle::Alone);
+        }
+        if self.peers.iter().any(|peer| peer.state == State::Migrating) {
+            return Err(Obstacle::Migration);
+        }
+        let (answering, voters) = (self.answering(), self.voters.len());
+        if answering <= voters / 2 {
+            return Err(Obstacle::NoMajority { answering, voters });
+        }
+        let claiming = self.peers.iter().filter(|peer| claims.contains(&peer.state));
+        claiming.map(|peer| peer.id).min().map_or(Ok(()), |first| Err(Obstacle::Turn(first)))
+    }
+
+    fn other_voters(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(|peer| self.voters.contains(&peer.id))
+    }
+
+    fn answering(&self) -> usize {
+        self.other_voters().count() + usize::from(self.voters.contains(&self.own))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::State::{Damaged, Fetching, Leaving, Migrating, Older, Serving, Waiting};
+    use super::*;
+
+    type Decisions = (Result<(), Obstacle>, Result<Vec<u64>, Obstacle>);
+
+    /// Decides for member 1 of the voters 1 to `voters`, at entry 10. The members from 2 on answer
+    /// with these states and indexes, and member 3 leads.
+    fn decide(voters: u64, peers: &[(State, u64)]) -> Decisions {
+        let voters: Vec<_> = (1..=voters).map(MemberId).collect();
+        let peer = |(id, &(state, applied))| Peer {
+            id: MemberId(id),
+            state,
+            applied: LogIndex(applied),
+            leader: Some(MemberId(3)).filter(|_| state != Older),
+        };
+        let peers: Vec<_> = (2..).zip(peers).map(peer).collect();
+        let view = View { own: MemberId(1), voters: &voters, peers: &peers };
+        let sources = view.sources(LogIndex(10));
+        (view.may_leave(LogIndex(10)), sources.map(|ids| ids.iter().map(|id| id.0).collect()))
+    }
+
+    fn neither(obstacle: Obstacle) -> Decisions {
+        (Err(obstacle), Err(obstacle))
+    }
+
+    #[test]
+    fn the_store_comes_from_the_leader_and_never_from_a_damaged_member() {
+        assert_eq!(decide(3, &[(Serving, 12), (Serving, 11)]), (Ok(()), Ok(vec![3, 2])));
+        assert_eq!(decide(3, &[(Serving, 10), (Damaged, 11)]), (Ok(()), Ok(vec![2])));
+        assert_eq!(decide(3, &[(Damaged, 10), (Damaged, 11)]), neither(Obstacle::NoSource));
+        assert_eq!(decide(3, &[(Serving, 9)]).1, Err(Obstacle::NoSource));
+    }
+
+    #[test]
+    fn a_running_member_stays_while_the_quorum_needs_it() {
+        let stays = |source| (Err(Obstacle::Quorum), Ok(vec![source]));
+        assert_eq!(decide(3, &[(Serving, 10)]), stays(2));
+        assert_eq!(decide(2, &[(Serving, 10)]), stays(2));
+        assert_eq!(decide(3, &[(Serving, 9), (Serving, 10)]), stays(3), "member 2 is behind");
+        assert_eq!(decide(2, &[(Serving, 10), (Serving, 10)]).0, Err(Obstacle::Quorum), "a learner");
+    }
+
+    #[test]
+    fn nothing_is_repaired_alone_in_a_minority_or_during_a_migration() {
+        assert_eq!(decide(1, &[(Serving, 10)]), neither(Obstacle::Alone));
+        let minority = Obstacle::NoMajority { answering: 2, voters: 5 };
+        assert_eq!(decide(5, &[(Serving, 10)]), neither(minority));
+        assert_eq!(decide(3, &[(Serving, 10), (Migrating, 10)]), neither(Obstacle::Migration));
+    }
+
+    #[test]
+    fn repairs_take_turns() {
+        let turn = Obstacle::Turn(MemberId(2));
+        assert_eq!(decide(3, &[(Fetching, 0), (Serving, 10)]), neither(turn));
+        for state in [Leaving, Waiting] {
+            assert_eq!(decide(3, &[(state, 10), (Serving, 10)]), (Err(turn), Ok(vec![3])));
+        }
+        assert!(turn.keeps_claim(MemberId(1)) && !turn.keeps_claim(MemberId(3)));
+    }
+
+    #[test]
+    fn an_older_release_counts_for_the_majority_and_is_no_source() {
+        assert_eq!(decide(3, &[(Serving, 10), (Older, 10)]), (Ok(()), Ok(vec![2])));
+        assert_eq!(decide(3, &[(Older, 10), (Older, 10)]), neither(Obstacle::Older));
+        assert_eq!(decide(3, &[(Older, 10)]).1, Err(Obstacle::NoSource), "the third may be newer");
+    }
+}

@@ -1,0 +1,33 @@
+//! The routes on the client and metrics ports of a member that is closed for a repair.
+//!
+//! The checks that supervisors use for liveness pass, so that none kills the repair. Everything
+//! else is refused with 503, which gRPC clients take for `Unavailable`.
+
+use axum::Router;
+use axum::routing::get;
+use http::{StatusCode, Uri};
+
+use crate::net::respond::{PLAIN, refuse, respond};
+use crate::transport::UNDER_REPAIR;
+
+/// Returns the routes. `metrics` returns the text of `/metrics`.
+pub fn standby_routes(metrics: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+    let live = || get(async || respond(StatusCode::OK, PLAIN, "ok\n"));
+    let unavailable = |text: &str| refuse(StatusCode::SERVICE_UNAVAILABLE, text);
+    let ready = || get(async move || unavailable(&format!("[-]repair failed: {UNDER_REPAIR}")));
+    let health = async move |uri: Uri| {
+        // kubeadm's liveness probe before `/livez`.
+        if uri.query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true")) {
+            return respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":"REPAIR"}"#);
+        }
+        unavailable(r#"{"health":"false","reason":"REPAIR"}"#)
+    };
+    Router::new()
+        .route("/livez", live())
+        .route("/livez/serializable_read", live())
+        .route("/readyz", ready())
+        .route("/readyz/{check}", ready())
+        .route("/health", get(health))
+        .route("/metrics", get(move || std::future::ready(metrics())))
+        .fallback(async move || unavailable(UNDER_REPAIR))
+}
