@@ -101,6 +101,10 @@ impl Kind {
     pub const IO: Kind = Kind("KAT-E0309", 1);
     /// A newer version of kat wrote the store or the snapshot.
     pub(super) const NEWER: Kind = Kind("KAT-E0310", 11);
+    /// The member is damaged again after two repairs in a day, and stays down.
+    pub(crate) const FAILING_DISK: Kind = Kind("KAT-E0313", 11);
+    /// The member has stopped for a repair, which its next start makes.
+    pub const REPAIR_DUE: Kind = Kind("KAT-E0314", 1);
     /// The file is not a snapshot, is corrupt, or has no hash.
     pub const BAD_SNAPSHOT: Kind = Kind("KAT-E0401", 11);
     /// The output file already exists.

@@ -9,6 +9,7 @@ use kat_server::dropin::{
     log_refusal as log_etcd_refusal, proxy_help, run_proxy_until_signal, serve as serve_etcd,
     start_log as start_etcd_log,
 };
+use kat_server::process::allow_restart;
 
 pub(super) const EXAMPLES: &str = "Examples:
   kat-agent etcd --data-dir default.etcd    serve etcd's API on http://127.0.0.1:2379
@@ -54,6 +55,7 @@ pub(super) fn run(arguments: &[String]) -> ExitCode {
         Ok(settings) => settings,
         Err(error) => return refuse(&error),
     };
+    allow_restart(std::env::args_os().skip(1).collect());
     match block_on(serve_etcd(settings)) {
         Ok(Ended::Failed(exit)) => ExitCode::from(exit),
         Ok(Ended::Signal(signal)) => end_by_signal(signal),

@@ -64,6 +64,24 @@ impl Global {
         Global { data_dir: absolute.or_else(|| self.data_dir.clone()), ..self.clone() }
     }
 
+    /// Returns the flags as arguments, unless they cannot be repeated: standard input is read once.
+    pub(super) fn arguments(&self) -> Option<Vec<OsString>> {
+        let texts = [
+            ("--data-dir", &self.data_dir),
+            ("--log-level", &self.log_level),
+            ("--log-format", &self.log_format),
+        ];
+        let flag = |(name, value): (&str, &Option<String>)| Some(format!("{name}={}", value.as_ref()?));
+        let mut arguments: Vec<_> = texts.into_iter().filter_map(flag).map(OsString::from).collect();
+        arguments.extend((self.format() == Format::Json).then(|| "--json".into()));
+        match self.config.as_deref() {
+            Some(path) if ConfigSource::of_flag(path) == ConfigSource::Stdin => return None,
+            Some(path) => arguments.extend(["--config".into(), path.into()]),
+            None => {}
+        }
+        Some(arguments)
+    }
+
     /// What the global flags and the environment say about the configuration.
     pub(super) fn inputs(&self) -> Inputs {
         let named = |flag: &str, field: &str, value: &Option<String>| {

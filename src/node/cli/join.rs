@@ -76,7 +76,10 @@ pub(super) fn run(args: &JoinArgs, global: &Global) -> Result<(), Failure> {
     };
     match args.exit && !args.dry_run {
         true => block_on(join_and_exit(inputs, request, tell()))?,
-        false => block_on(join_cluster(inputs, request, tell(), greet_when_ready()))?,
+        false => {
+            args.node.allow_restart(global);
+            block_on(join_cluster(inputs, request, tell(), greet_when_ready()))?
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use crate::{OnReady, Ready, RemoteStore, RemoteTls};
 use kat_proto::small_file::{self, SECRET_BYTES_MAX};
 use kat_server::config::{Inputs, Override};
 use kat_server::errors::{Failure, Report, quoted};
+use kat_server::process::allow_restart;
 
 /// What a node is, for `init`, `join` and `run`.
 #[derive(Args, Debug)]
@@ -54,6 +55,17 @@ pub(super) struct NodeArgs {
 }
 
 impl Description {
+    /// Lets the process restart for a repair, as `kat-agent run` with these flags.
+    pub(super) fn allow_restart(&self, global: &Global) {
+        let Some(mut arguments) = global.arguments() else { return };
+        let name = self.node_name.iter().map(|name| format!("--node-name={name}"));
+        let address = self.advertise_address.iter().map(|it| format!("--advertise-address={it}"));
+        let fields = self.set.iter().map(|field| format!("--set={field}"));
+        arguments.insert(0, "run".into());
+        arguments.extend(name.chain(address).chain(fields).map(Into::into));
+        allow_restart(arguments);
+    }
+
     /// What these flags and the global ones say about the configuration.
     pub(super) fn inputs(&self, global: &Global) -> Result<Inputs, Failure> {
         let mut inputs = global.inputs();
@@ -72,6 +84,7 @@ impl Description {
 impl NodeArgs {
     /// What these flags and the global ones say about the configuration.
     pub(super) fn inputs(&self, global: &Global) -> Result<Inputs, Failure> {
+        self.description.allow_restart(global);
         self.description.inputs(global)
     }
 

@@ -21,6 +21,7 @@ use super::refusals::bad_record;
 use kat_core::engine::synced;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_server::errors::{Report, disk};
+use kat_server::member::repair::{PEERS, RECORD as REPAIRS};
 use kat_server::member::{
     LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
 };
@@ -175,7 +176,7 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
         return Ok(Contents::EtcdStore);
     }
     // A node that was stopped while it was joining has left the last two.
-    let own = [LOCK, NEW_RECORD, LOST_AND_FOUND, PKI, RESERVE, SOCKET];
+    let own = [LOCK, NEW_RECORD, LOST_AND_FOUND, PKI, PEERS, REPAIRS, RESERVE, SOCKET];
     names.retain(|name| !own.contains(&name.as_str()));
     names.sort_unstable();
     names.truncate(FOREIGN_MAX);

@@ -9,7 +9,7 @@
 //! The store is closed last, so that every acknowledged write is flushed.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -35,12 +35,13 @@ use crate::{access, certificates};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
 use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences};
-use kat_server::errors::{Failure, Report, store};
+use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
+use kat_server::member::repair::{Fault, Host, Repairs, Sockets};
 use kat_server::member::{
-    Lifecycle, Listeners, Lock, Member, Upkeep, limit_memory, open_blocking, transport,
+    Lifecycle, Listeners, Lock, Member, Upkeep, limit_memory, transport,
 };
-use kat_server::process::{Stop, notify, set_repair};
+use kat_server::process::{Stop, notify, restart, set_repair};
 use kat_wire::api::Exclusion;
 use kat_wire::state::{EtcdStore, StateStore};
 
@@ -112,8 +113,11 @@ impl Node {
         let tracker = Tracker::new(&config, inputs.last_address);
         let settings = config.spec.member_settings();
         limit_memory(settings.memory_limit);
-        let (member, tls) = open(&config, &paths, &record).await?;
-        let Served { member: listeners, joining: for_new_nodes } = ports.secure(tls.as_ref());
+        let Some(opened) = Box::pin(open(&config, &paths, &record, ports, stop)).await? else {
+            return Ok(());
+        };
+        let Opened { member, tls, served, repairs } = opened;
+        let Served { member: Listeners { clients, peers, metrics }, joining: for_new_nodes } = served;
         let local = NodeContext {
             config: Arc::new(config.clone()),
             location: Arc::new(Location::new(&config)),
@@ -128,8 +132,8 @@ impl Node {
             observer: Arc::clone(member.observer()),
         };
         access::prepare(&local);
-        let Listeners { clients, peers, metrics } = listeners;
-        let upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
+        let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
+        upkeep.repairs = repairs;
         member.connect();
         tasks::prepare(&local);
         let lifecycle =
@@ -173,39 +177,69 @@ impl Node {
         certificates::delete_if_removed(&directories);
         tracing::info!(event = "shutdown", step = "4/4", "Shutting down: syncing and closing");
         lifecycle.stop().await;
-        outcome
+        restart_if_due(outcome, stop)
     }
 }
 
-/// Opens the member of a node, and its certificates.
+/// Restarts the process of a node that has stopped for a repair.
+fn restart_if_due(outcome: Result<(), Report>, stop: &Stop) -> Result<(), Report> {
+    if outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
+        if stop.token.is_cancelled() {
+            return Ok(());
+        }
+        restart();
+    }
+    outcome
+}
+
+/// The member of a node, with all that was needed to open it.
+struct Opened {
+    member: Member,
+    tls: Option<NodeTls>,
+    served: Served,
+    repairs: Repairs,
+}
+
+/// Opens the member of a node, and its certificates; `None` if the node is stopped during a repair.
 async fn open(
     config: &Config,
     paths: &Paths,
     record: &Record,
-) -> Result<(Member, Option<NodeTls>), Report> {
+    ports: Ports,
+    stop: &Stop,
+) -> Result<Option<Opened>, Report> {
+    let data_dir = paths.data_dir.clone();
+    let advise = |report| with_repair(report, &paths.data_dir);
     // It becomes one line of the log, in which three spaces end a command.
-    set_repair(repair(&paths.data_dir).replace('\n', "   "));
+    set_repair(repair(&data_dir).replace('\n', "   "));
+    let host = Host {
+        data_dir: data_dir.clone(),
+        name: config.node_name.clone(),
+        peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
+        named_urls: Vec::new(),
+        owns_process: true,
+    };
+    let repairs = Repairs::new(config.spec.member_settings().repair, host);
     if !certificates::are_prepared(config, paths) {
         // The member needs them to open, and a refused start changes no file.
-        on_member(paths, Member::check).await?;
+        let data_dir = data_dir.clone();
+        match repairs.blocking(move || Member::check(&data_dir)).await {
+            Err(report) if report.is_damage() && repairs.is_possible(Fault::Store) => {}
+            checked => checked.map_err(advise)?,
+        }
     }
     let tls = certificates::prepare(config, paths, record);
-    let (options, api) = (replica_options(config, &paths.data_dir), api_options(config));
-    let others = tls.as_ref().map(|tls| tls.others.clone());
-    let open =
-        move |data_dir: &Path| Member::open(data_dir, &options, api, transport(others, None)?);
-    Ok((on_member(paths, open).await?, tls))
-}
-
-/// Runs work that blocks on the data directory, and adds the node's advice to a refusal.
-async fn on_member<T: Send + 'static>(
-    paths: &Paths,
-    work: impl FnOnce(&Path) -> Result<T, Report> + Send + 'static,
-) -> Result<T, Report> {
-    let data_dir = paths.data_dir.clone();
-    open_blocking(move || work(&data_dir))
-        .await
-        .map_err(|report| with_repair(report, &paths.data_dir))
+    let served = ports.secure(tls.as_ref());
+    let (options, api) = (replica_options(config, &data_dir), api_options(config));
+    let transport = transport(tls.as_ref().map(|tls| tls.others.clone()), None)?;
+    let others = transport.clone();
+    let open = move || Member::open(&data_dir, &options, api.clone(), others.clone());
+    let Listeners { clients, peers, metrics } = &served.member;
+    let member = tokio::select! {
+        opened = repairs.open(Sockets { clients, peers, metrics }, &transport, open) => opened,
+        () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
+    };
+    Ok(Some(Opened { member: member.map_err(advise)?, tls, served, repairs }))
 }
 
 /// A node whose member serves clients.
@@ -228,10 +262,11 @@ impl Serving<'_> {
     async fn run(mut self, on_ready: OnReady) -> Result<(), Report> {
         let token = self.stop.token.clone();
         let state = Arc::clone(&self.state);
-        let member = &self.lifecycle.member;
+        let Lifecycle { member, repairs, .. } = self.lifecycle;
         tokio::select! {
             joined = self.join_cluster(&*state) => joined?,
             removed = member.removed() => return self.on_removed(removed),
+            report = repairs.due(member) => return Err(report),
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
@@ -241,6 +276,7 @@ impl Serving<'_> {
         let outcome = tokio::select! {
             outcome = self.keep_record(&election, &*state, on_ready) => outcome,
             removed = member.removed() => self.on_removed(removed),
+            report = repairs.due(member) => Err(report),
             () = token.cancelled() => Ok(()),
         };
         election.shut_down().await;

@@ -14,13 +14,16 @@ use super::bootstrap::named_urls;
 use super::listeners::{ClientListeners, bind_for_clients, bind_for_peers, log_ready};
 use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
+use crate::config::Repair;
 use crate::errors::{Kind, Report, disk};
+use crate::member::repair::{Host, Repairs, Sockets};
 use crate::member::{
-    LOCK, Lifecycle, Lock, Member, Routes, check_at_start, create, etcd_limits, limit_memory,
+    LOCK, Lifecycle, Lock, Member, Routes, Upkeep, check_at_start, create, etcd_limits, limit_memory,
     member_exists, open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
 };
 use crate::migration::{self, Plan};
-use crate::process::{SecondSignal, Stop, crash_report, notify};
+use crate::process::{SecondSignal, Stop, crash_report, notify, restart};
+use kat_core::replica::Identity;
 use kat_wire::api::{Listener, Transport};
 
 /// How long another member may take to take over the raft leadership.
@@ -60,28 +63,56 @@ async fn run(settings: &Settings) -> Result<Ended, Report> {
     log_flags(settings);
     let stop = Stop::listen(SecondSignal::IsIgnored)?;
     let on_stage = |stage: Stage<'_>| match stage {
-        Stage::Opened(_) => {}
+        Stage::Repairing(_) | Stage::Opened(_) | Stage::Closing => {}
         Stage::Serving => notify(&[NotifyState::Ready]),
         Stage::Stopping => notify(&[NotifyState::Stopping]),
     };
-    let was_removed = run_member(settings, &stop.token, FLUSH_WITHIN, on_stage).await?;
-    Ok(if was_removed { Ended::Removed } else { last_signal(&stop) })
+    let repairs = repairs(settings, true);
+    let was_removed = run_member(settings, &repairs, &stop.token, FLUSH_WITHIN, on_stage).await;
+    if was_removed.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
+        if stop.token.is_cancelled() {
+            return Ok(last_signal(&stop));
+        }
+        restart();
+    }
+    Ok(if was_removed? { Ended::Removed } else { last_signal(&stop) })
+}
+
+/// Returns the repairs for one run of a member.
+pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
+    // The operator has declared the others lost, and a restart would remove them again.
+    let is_forced = settings.replica.force_new_cluster;
+    // The default of the flag names no other member.
+    let names_members = settings.flags.is_given("initial-cluster");
+    let host = Host {
+        data_dir: settings.data_dir.clone(),
+        name: settings.name.clone(),
+        peer_urls: settings.urls.advertise_peers.clone(),
+        named_urls: if names_members { named_urls(&settings.flags) } else { Vec::new() },
+        owns_process,
+    };
+    Repairs::new(if is_forced { Repair::Off } else { settings.upkeep.settings.repair }, host)
 }
 
 /// A step in the life of a member.
 pub(crate) enum Stage<'a> {
+    /// Its ports are bound, and it is repaired before it opens. It may not know its ids.
+    Repairing(Option<Identity>),
     /// Its ports are bound, and its store is open.
     Opened(&'a Member),
     /// It has joined a quorum, and serves clients.
     Serving,
     /// It begins to stop.
     Stopping,
+    /// It begins to stop for a repair, and will be run again.
+    Closing,
 }
 
 /// Runs a member until `stop`, and returns whether it was removed from its cluster before. It
 /// changes nothing that belongs to the process, so embedded members use it too.
 pub(crate) async fn run_member(
     settings: &Settings,
+    repairs: &Repairs,
     stop: &CancellationToken,
     flush_within: Duration,
     mut on_stage: impl FnMut(Stage<'_>),
@@ -92,10 +123,16 @@ pub(crate) async fn run_member(
     if let Some(warning) = &settings.token_warning {
         tracing::warn!("{warning}");
     }
-    let Some(opened) = stop.run_until_cancelled(open(settings)).await else {
-        return Ok(false);
+    let sockets = Sockets { clients: &clients, peers: &[], metrics: &metrics };
+    let repairing = async {
+        on_stage(Stage::Repairing(repairs.closed().await));
+        stop.cancelled().await;
     };
-    let Opened { lock, member, peers, was_initialized } = opened?;
+    let Opened { lock, member, peers, was_initialized } = tokio::select! {
+        opened = Box::pin(open(settings, repairs, sockets)) => opened?,
+        () = repairing => return Ok(false),
+        () = stop.cancelled() => return Ok(false),
+    };
     if settings.flags.is_gate_on("LeaseCheckpoint") {
         member.replica().enable_lease_checkpoints();
     }
@@ -103,8 +140,8 @@ pub(crate) async fn run_member(
     if !checks_store {
         member.connect();
     }
-    let lifecycle =
-        Lifecycle::start(member, lock, peers, metrics, &Routes::default(), &settings.upkeep);
+    let upkeep = Upkeep { repairs: repairs.clone(), ..settings.upkeep.clone() };
+    let lifecycle = Lifecycle::start(member, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
     lifecycle.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
     let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
@@ -118,6 +155,7 @@ pub(crate) async fn run_member(
     let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
     let outcome = tokio::select! {
         biased;
+        report = repairs.due(member) => Err(report),
         reason = member.replica().crashed() => Err(crash_report(&reason)),
         Err(failed) = serve => Err(failed),
         removed = member.removed() => match removed {
@@ -134,18 +172,23 @@ pub(crate) async fn run_member(
         report = migration::supervise(replica, peers, data_dir, wal_dir(settings)) => Err(report),
         () = stop.cancelled() => Ok(false),
     };
-    on_stage(Stage::Stopping);
+    let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
+    on_stage(if is_repaired { Stage::Closing } else { Stage::Stopping });
+    close(settings, lifecycle, flush_within).await;
+    outcome
+}
+
+async fn close(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {
     log_end(settings, "closing etcd server");
     if !lifecycle.hand_over(HAND_OVER_WITHIN).await {
         tracing::warn!("raft leadership transfer timed out");
     }
     lifecycle.stop_serving().await;
-    member.save_lost_files().await;
+    lifecycle.member.save_lost_files().await;
     if timeout(flush_within, lifecycle.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start replays more of the raft log");
     }
     log_end(settings, "closed etcd server");
-    outcome
 }
 
 /// Serves clients once the cluster knows the member.
@@ -223,12 +266,14 @@ struct Opened {
 ///
 /// The other members are asked for the cluster before the port for them is bound: founders
 /// that start at the same time would otherwise wait for one another's answers.
-async fn open(settings: &Settings) -> Result<Opened, Report> {
+async fn open(settings: &Settings, repairs: &Repairs, sockets: Sockets<'_>) -> Result<Opened, Report> {
     let data_dir = &settings.data_dir;
     refuse_node(data_dir)?;
     let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
     let transport = transport(tls.client, settings.local_address)?;
-    let origin = match settings.bootstrap.clone() {
+    // An embedded member is opened again with the settings of its first start.
+    let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
+    let origin = match bootstrap {
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,
     };
@@ -243,7 +288,8 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
     // As in etcd, a member without data ignores the flag: founders with the same flags would
     // otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
-    let member = open_blocking(move || {
+    let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
+    let created = open_blocking(move || {
         let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(&settings));
         match origin {
             Some(origin) if !was_initialized => {
@@ -258,13 +304,20 @@ async fn open(settings: &Settings) -> Result<Opened, Report> {
             _ => migration::take_over(data_dir, wal_dir, takeover)
                 .inspect_err(|_report| drop(new_lock.map(fs::remove_file)))?,
         }
-        let member = Member::open(data_dir, &settings.replica, settings.api.clone(), transport)?;
+        Ok(())
+    });
+    created.await?;
+    let open = move || {
+        let (settings, transport) = &for_member;
+        let (data_dir, wal_dir, api) = (&settings.data_dir, wal_dir(settings), settings.api.clone());
+        let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
         if member.replica().reader().is_compatible() {
             migration::remember_wal_dir(data_dir, wal_dir)?;
         }
         Ok(member)
-    });
-    Ok(Opened { lock, member: member.await?, peers, was_initialized })
+    };
+    let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
+    Ok(Opened { lock, member, peers, was_initialized })
 }
 
 /// Checks the data directory of a stock etcd and its cluster, and decides whether the member is

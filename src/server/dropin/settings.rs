@@ -16,6 +16,7 @@ use super::tokens;
 use super::url::{ListenUrl, urls};
 use super::value::duration;
 use crate::config::MemberSettings;
+use crate::member::repair::Repairs;
 use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
@@ -102,6 +103,7 @@ impl Settings {
                 history: history(flags, has_data)?,
                 checks: checks(flags),
                 data_dir: data_dir.clone(),
+                repairs: Repairs::default(),
                 settings,
             },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),

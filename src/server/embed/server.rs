@@ -9,10 +9,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use super::builder::Builder;
-use crate::dropin::{Settings, Stage, run_member};
+use crate::dropin::{Settings, Stage, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
+use kat_wire::api::HostLink;
 use kat_wire::state::{EtcdClient, EtcdStore, client};
 
 /// How long open calls may keep the store open after the member has stopped.
@@ -23,9 +24,17 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// that.
 pub struct Server {
     channel: Channel,
-    identity: Identity,
+    /// Set from the start on. A repair may change the id of the member.
+    identity: watch::Receiver<Option<Identity>>,
     phase: watch::Receiver<Phase>,
     stop: DropGuard,
+}
+
+/// The ways from the task of the member to its [`Server`].
+struct Outlets {
+    link: HostLink,
+    ids: watch::Sender<Option<Identity>>,
+    phases: watch::Sender<Phase>,
 }
 
 #[derive(Clone, Debug)]
@@ -44,22 +53,25 @@ impl Server {
 
     pub(super) async fn start(settings: Settings) -> Result<Server, Failure> {
         let (phases, phase) = watch::channel(Phase::Starting);
-        let (on_open, opened) = oneshot::channel();
+        let (ids, mut identity) = watch::channel(None);
+        let outlets = Outlets { link: HostLink::default(), ids, phases };
+        let channel = outlets.link.channel();
         let token = CancellationToken::new();
         // It also stops a member whose start is cancelled.
         let stop = token.clone().drop_guard();
         tokio::spawn(async move {
-            let outcome = Box::pin(run(&settings, &token, on_open, &phases)).await;
-            phases.send_replace(Phase::Stopped(outcome));
+            let outcome = supervise(&settings, &token, &outlets).await;
+            outlets.phases.send_replace(Phase::Stopped(outcome));
         });
-        match opened.await {
-            Ok((channel, identity)) => Ok(Server { channel, identity, phase, stop }),
-            Err(_) => Err(outcome(phase).await.err().unwrap_or_else(task_ended).into()),
+        let is_known = identity.wait_for(Option::is_some).await.is_ok();
+        match is_known {
+            true => Ok(Server { channel, identity, phase, stop }),
+            false => Err(outcome(phase).await.err().unwrap_or_else(task_ended).into()),
         }
     }
 
     /// Waits until the member has joined a quorum and serves clients. It waits without limit
-    /// while too few members run.
+    /// while too few members run, and during a repair.
     ///
     /// # Errors
     /// The member has stopped: the same reason as that of [`Server::stopped`].
@@ -85,12 +97,12 @@ impl Server {
 
     /// Returns the id of the member, as in the member list.
     pub fn member_id(&self) -> u64 {
-        self.identity.member.0
+        self.identity.borrow().map_or(0, |identity| identity.member.0)
     }
 
     /// Returns the id of the cluster.
     pub fn cluster_id(&self) -> u64 {
-        self.identity.cluster.0
+        self.identity.borrow().map_or(0, |identity| identity.cluster.0)
     }
 
     /// Waits until the member has stopped without a call of [`Server::stop`], and returns the
@@ -125,26 +137,41 @@ fn task_ended() -> Report {
         .because("its task has exited")
 }
 
-/// Runs the member until it stops, and closes its store.
-async fn run(
+/// Runs the member until it stops, and again after each stop for a repair.
+async fn supervise(
     settings: &Settings,
     stop: &CancellationToken,
-    on_open: oneshot::Sender<(Channel, Identity)>,
-    phases: &watch::Sender<Phase>,
+    outlets: &Outlets,
 ) -> Result<(), Report> {
-    let (mut on_open, mut replica) = (Some(on_open), None);
-    let connections = CancellationToken::new();
+    loop {
+        match Box::pin(run(settings, stop, outlets)).await {
+            Err(report) if report.is(Kind::REPAIR_DUE) && !stop.is_cancelled() => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Runs the member until it stops, and closes its store.
+async fn run(settings: &Settings, stop: &CancellationToken, outlets: &Outlets) -> Result<(), Report> {
+    let (Outlets { link, ids, phases }, mut replica) = (outlets, None);
     let on_stage = |stage: Stage<'_>| match stage {
+        Stage::Repairing(None) => {}
+        Stage::Repairing(identity) => ids.send_modify(|ids| *ids = identity),
         Stage::Opened(member) => {
-            let channel = member.api().host_channel(connections.clone());
-            // The caller may have cancelled the start.
-            on_open.take().map(|to| to.send((channel, member.replica().identity())));
+            link.connect(member.api());
+            ids.send_modify(|ids| *ids = Some(member.replica().identity()));
             replica = Some(member.replica().clone());
         }
         Stage::Serving => drop(phases.send_replace(Phase::Serving)),
-        Stage::Stopping => connections.cancel(),
+        Stage::Stopping => link.disconnect(),
+        Stage::Closing => {
+            phases.send_replace(Phase::Starting);
+            link.disconnect();
+        }
     };
-    let was_removed = run_member(settings, stop, Duration::MAX, on_stage).await;
+    let repairs = repairs(settings, false);
+    let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
+    drop(repairs);
     let crash = replica.as_ref().and_then(Replica::crash_reason);
     if let Some(replica) = replica {
         close(replica).await;

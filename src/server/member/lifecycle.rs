@@ -18,6 +18,7 @@ use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::lock::Lock;
 use super::member::Member;
+use super::repair::Repairs;
 use super::{closed_prefixes, du, memory, queries, status, stock_release, top, usage, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
@@ -46,6 +47,8 @@ pub struct Upkeep {
     pub(crate) checks: Checks,
     /// Where automatic compaction keeps its samples.
     pub(crate) data_dir: PathBuf,
+    /// Takes the damage that is found, and repairs it.
+    pub repairs: Repairs,
     /// The settings beyond those of etcd.
     pub settings: MemberSettings,
 }
@@ -53,7 +56,7 @@ pub struct Upkeep {
 impl Upkeep {
     /// The upkeep of a member with the default checks.
     pub fn new(history: History, data_dir: &Path, settings: MemberSettings) -> Upkeep {
-        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned(), settings }
+        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned(), repairs: Repairs::default(), settings }
     }
 }
 
@@ -84,6 +87,8 @@ pub struct Lifecycle {
     others: Mutex<JoinSet<()>>,
     stop_others: CancellationToken,
     pub member: Member,
+    /// The repairs of the member.
+    pub repairs: Repairs,
     lock: Lock,
 }
 
@@ -116,9 +121,13 @@ impl Lifecycle {
         tasks.spawn(versions::run(replica.clone(), transport.clone()));
         tasks.spawn(stock_release::run(replica.clone(), transport.clone()));
         tasks.spawn(corruption::run(replica.clone(), transport.clone(), upkeep.checks));
+        let repairs = upkeep.repairs.clone();
+        let (repair_routes, repair_task) = repairs.attach(&member);
+        tasks.spawn(repair_task);
         for listener in peers {
             let (api, stop) = (api.clone(), stop_others.clone());
             let more = routes.peers.clone().merge(status::for_members(observer));
+            let more = more.merge(repair_routes.clone());
             tasks.spawn(async move { api.serve_peers(listener, more, stop).await });
         }
         for listener in metrics {
@@ -127,7 +136,7 @@ impl Lifecycle {
             tasks.spawn(async move { api.serve_metrics(listener, more, stop).await });
         }
         let (clients, stop_clients) = (Mutex::default(), CancellationToken::new());
-        Lifecycle { clients, stop_clients, others: Mutex::new(tasks), stop_others, member, lock }
+        Lifecycle { clients, stop_clients, others: Mutex::new(tasks), stop_others, member, repairs, lock }
     }
 
     /// Runs a task of the front end for as long as the member serves.
@@ -137,6 +146,7 @@ impl Lifecycle {
 
     /// Serves clients from now on.
     pub fn serve_clients(&self, listeners: Vec<Listener>) {
+        self.repairs.on_serving_clients();
         let observer = self.member.observer();
         observer.watch_certificates(&listeners);
         self.spawn(status::try_reads(observer.clone()));

@@ -137,13 +137,18 @@ fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report
     Ok((Arc::new(log), Arc::new(RocksGenerations::new(place.to_owned(), STATE, store::ENGINE))))
 }
 
+/// Does the same, and returns the engines.
+pub(super) fn inspect_engines(place: &Path) -> Result<Engines, Report> {
+    let (log, states) = inspect(place)?;
+    Ok(Engines { log, states })
+}
+
 impl Member {
     /// Refuses a damaged member as [`Member::open`] does, and changes no file. This blocks for
     /// about as long. The caller holds the lock of the directory.
     pub fn check(data_dir: &Path) -> Result<(), Report> {
         let place = data_dir.join(MEMBER);
-        let (log, states) = inspect(&place)?;
-        check_engines(&Engines { log, states }).map_err(|why| unusable(&place, &why))
+        check_engines(&inspect_engines(&place)?).map_err(|why| unusable(&place, &why))
     }
 
     /// Opens the member of a data directory and starts its threads. It has no connections to

@@ -27,6 +27,7 @@
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
 //! - `top.rs`: merges the load of all members.
+//! - `repair/`: repairs a damaged member from the others.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads the store of a member whose raft log is damaged.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
@@ -49,6 +50,7 @@ mod memory;
 mod monitor;
 mod origin;
 mod queries;
+pub mod repair;
 mod salvage;
 mod samples;
 mod snapshots;

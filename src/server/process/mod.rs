@@ -7,6 +7,7 @@
 //! - `cgroup.rs`: finds the memory limit.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
+//! - `restart.rs`: replaces the process by a new run, for a repair.
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
 mod cgroup;
@@ -15,6 +16,7 @@ mod notify;
 mod open_files;
 mod panic;
 mod priority;
+mod restart;
 mod service;
 mod signals;
 
@@ -25,6 +27,8 @@ pub use open_files::check_open_files;
 pub use open_files::raise_open_files;
 pub use panic::exit_on_panic;
 pub use panic::{crash_report, set_repair};
+pub(crate) use panic::{Reaction, on_disk_failure};
+pub use restart::{allow_restart, restart};
 pub use priority::yield_to_others;
 pub use service::{START, is_of_service, start_command};
 pub use signals::{AwaitedAnswer, SecondSignal, Stop};

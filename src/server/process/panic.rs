@@ -1,7 +1,8 @@
 //! A panic in any thread is logged and ends the process.
 //!
 //! After a panic the data in memory may be wrong, so that no further request may be
-//! served from it. The next start restores the store from the raft log.
+//! served from it. The next start restores the store from the raft log. If that start can repair
+//! the member, the process makes it itself.
 
 use std::io::Write as _;
 use std::panic;
@@ -9,6 +10,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use parking_lot::Mutex;
+
+use super::restart::restart;
 use crate::errors::{Kind, REPAIR, Report};
 use crate::log::{self, FATAL};
 
@@ -85,6 +89,27 @@ static KNOWN_REPAIR: OnceLock<String> = OnceLock::new();
 /// Whether a thread has panicked.
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
+/// Decides on the failure of a disk, from the text of its panic.
+type Decide = Box<dyn Fn(&str) -> Reaction + Send>;
+
+static ON_DISK_FAILURE: Mutex<Option<Decide>> = Mutex::new(None);
+
+/// The reaction of the process to the failure of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reaction {
+    /// It exits with the code of the failure.
+    Exit,
+    /// It restarts; or it exits with 1, so that a supervisor starts it again.
+    Restart,
+    /// The panic returns to a caller that expects it.
+    Unwind,
+}
+
+/// Sets the function that decides on failures of a disk. It runs in the panic hook.
+pub(crate) fn on_disk_failure(decide: Decide) {
+    *ON_DISK_FAILURE.lock() = Some(decide);
+}
+
 /// Sets what the operator is told to do if the data of this process is damaged. Only the first
 /// call has an effect.
 pub fn set_repair(text: String) {
@@ -106,19 +131,30 @@ pub fn crash_report(text: &str) -> Report {
 /// Ends the process at any panic from now on.
 pub fn exit_on_panic() {
     panic::set_hook(Box::new(|info| {
-        if IS_ENDING.swap(true, Ordering::SeqCst) {
-            // Another thread reports the same failure, and ends the process.
-            loop {
-                thread::park();
-            }
-        }
         let payload = info.payload();
         let text = payload.downcast_ref::<&str>().copied();
         let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let text = text.unwrap_or("no reason");
         let place = info.location().map(ToString::to_string).unwrap_or_default();
         let failure = DISK_FAILURES.iter().find(|failure| text.starts_with(failure.text));
+        let decide = || ON_DISK_FAILURE.lock().as_ref().map(|decide| decide(text));
+        let reaction = failure.and_then(|_| decide()).unwrap_or(Reaction::Exit);
+        if reaction == Reaction::Unwind {
+            return;
+        }
+        if IS_ENDING.swap(true, Ordering::SeqCst) {
+            // Another thread reports the same failure, and ends the process.
+            loop {
+                thread::park();
+            }
+        }
         match failure {
+            Some(DiskFailure { event, .. }) if reaction == Reaction::Restart => {
+                tracing::error!(event, "{text}");
+                restart();
+                log::flush();
+                signal_hook::low_level::exit(1);
+            }
             Some(DiskFailure { event, hint, has_lost_data, .. }) => {
                 let repair = KNOWN_REPAIR.get().map_or(REPAIR, String::as_str);
                 let hint =

@@ -18,6 +18,7 @@ use signal_hook::low_level::{emulate_default_handler, exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::restart::forbid_restart;
 use crate::errors::{Kind, Report};
 use crate::log;
 
@@ -95,6 +96,7 @@ impl Stop {
             let signal = if first == SIGTERM { "terminated" } else { "interrupt" };
             tracing::info!(signal, "received signal; shutting down");
             shared.signal.store(first, Ordering::SeqCst);
+            forbid_restart();
             shared.token.cancel();
             loop {
                 let again = either(&mut terminate, &mut interrupt).await;

@@ -1,0 +1,32 @@
+//! Repairs a damaged member without an operator.
+//!
+//! ```text
+//!   a scrub or a transfer ─ report ─ its turn ─┐
+//!   a read crashes ────────────────────────────┴─ damage.json ─ restart ─┐
+//!   a start finds damage ────────────────────────────────────────────────┴─ repair ─ open
+//! ```
+//!
+//! A repair runs while the member is closed, as a part of its start. So a kill or a power cut needs
+//! no path of its own: the next start resumes. `kat_core::replica::repair` has the steps and the
+//! decisions that the data depends on.
+//!
+//! - `files.rs`: the side files, which earlier releases ignore.
+//! - `kept.rs`: keeps the damaged files if there is room.
+//! - `repairs.rs`: the setting, the record, and the limit of two repairs in a day.
+//! - `standby.rs`: answers probes, other members and systemd while the member is closed.
+//! - `start.rs`: opens a member, and repairs it first if necessary.
+//! - `rebuild.rs`: fetches a store.
+//! - `running.rs`: closes a running member for a repair, and reports repairs.
+
+mod files;
+mod kept;
+mod rebuild;
+mod repairs;
+mod running;
+mod standby;
+mod start;
+
+pub use files::{Finding, PEERS, RECORD};
+pub use kat_core::replica::repair::Fault;
+pub use repairs::{Host, Repairs};
+pub use standby::Sockets;

@@ -1,0 +1,216 @@
+//! Replaces the damaged store of a closed member by that of another member.
+//!
+//! ```text
+//!   a majority answers, and it is this member's turn      no file has changed before
+//!   damage.json names the damaged store
+//!   import into the next generation
+//!   one synced batch in the log                           ◀─ commit point
+//!   move the damaged store aside, record the repair, remove damage.json
+//! ```
+
+use std::env;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::files::{Known, Pending};
+use super::kept;
+use super::repairs::Repairs;
+use super::standby::Sockets;
+use crate::errors::{Kind, Report, disk};
+use crate::member::member::{inspect_engines, unusable};
+use crate::units::size;
+use kat_core::replica::Engines;
+use kat_core::replica::repair::{self, Fetched, Intact, Obstacle, State, View};
+use kat_wire::api::Transport;
+use kat_wire::transport::Surveyed;
+
+/// How long the member waits for a majority and a source before it refuses to start.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Transfers that may fail, and the pause after each.
+const FAILURES_MAX: usize = 6;
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The reason why a member is not repaired.
+pub(crate) enum Declined {
+    /// The cluster does not allow it. The refusal of the damaged member stays.
+    Because(String),
+    /// Another failure takes the place of that refusal.
+    Failed(Report),
+}
+
+impl From<Report> for Declined {
+    fn from(report: Report) -> Declined {
+        Declined::Failed(report)
+    }
+}
+
+struct Rebuild<'a> {
+    repairs: &'a Repairs,
+    transport: &'a Transport,
+    engines: Engines,
+    log: Intact,
+    /// The newest list of members that is known.
+    known: Option<Known>,
+}
+
+pub(super) async fn rebuild(
+    repairs: &Repairs,
+    sockets: Sockets<'_>,
+    transport: &Transport,
+    Pending { finding, generation }: Pending,
+) -> Result<(), Declined> {
+    let member_dir = repairs.member_dir();
+    let inspect = move || {
+        let engines = inspect_engines(&member_dir)?;
+        let log = repair::intact(&engines.log).map_err(|why| unusable(&member_dir, &why))?;
+        Ok((engines, log))
+    };
+    let (engines, log) = match repairs.blocking(inspect).await {
+        Ok(inspected) => inspected,
+        Err(report) if report.is_damage() => {
+            // The start checks the log again, and finds the greater damage.
+            return Ok(repairs.abandon()?);
+        }
+        Err(report) => return Err(report.into()),
+    };
+    let known = repairs.known().filter(|known| known.identity() == log.identity);
+    let mut rebuild = Rebuild { repairs, transport, engines, log, known };
+    let damaged = rebuild.place(generation.unwrap_or(log.generation));
+    if generation.is_none_or(|damaged| damaged == log.generation) {
+        repairs.check_limit(&finding)?;
+        let damage = finding.text.as_str();
+        tracing::error!(event = "store_damaged", damage, "the store is damaged; its log is intact");
+        repairs.stand_by(sockets, Some(log.identity));
+        let mut sources = rebuild.await_turn().await?;
+        repairs.write_pending(finding.clone(), Some(log.generation))?;
+        repairs.begin(&finding)?;
+        let mut failures = 0;
+        let fetched = loop {
+            match rebuild.fetch(&sources[failures % sources.len()], &sources).await {
+                Err(Declined::Because(error)) if failures + 1 < FAILURES_MAX => {
+                    tracing::warn!(event = "repair_retry", error, "cannot fetch the store");
+                }
+                fetched => break fetched?,
+            }
+            failures += 1;
+            sleep(FAILURE_PAUSE).await;
+            sources = rebuild.await_turn().await?;
+        };
+        let (engines, place) = (rebuild.engines.clone(), repairs.member_dir());
+        let commit = move || repair::commit(&engines, &fetched).map_err(|why| unusable(&place, &why));
+        repairs.blocking(commit).await?;
+        tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
+        repairs.0.beacon.set(State::Waiting);
+    }
+    let (own, engines) = (repairs.clone(), rebuild.engines);
+    let finish = move || {
+        drop(engines);
+        own.set_aside(&[damaged]).and_then(|_kept| own.finish())
+    };
+    Ok(repairs.blocking(finish).await?)
+}
+
+impl Rebuild<'_> {
+    fn place(&self, generation: u64) -> PathBuf {
+        self.engines.states.place(generation).into()
+    }
+
+    /// Waits until this member has the turn, and returns the sources.
+    async fn await_turn(&mut self) -> Result<Vec<Surveyed>, Declined> {
+        let (beacon, own) = (&self.repairs.0.beacon, self.log.identity.member);
+        // systemd does not start a node again that has refused to start.
+        let is_service = self.repairs.0.host.owns_process && env::var_os("NOTIFY_SOCKET").is_some();
+        let (mut deadline, mut logged) = (Instant::now() + WAIT_MAX, None);
+        loop {
+            let obstacle = match self.sources().await? {
+                Ok(sources) if beacon.state() == State::Fetching => return Ok(sources),
+                Ok(_) => {
+                    beacon.set(State::Fetching);
+                    continue;
+                }
+                Err(obstacle) => obstacle,
+            };
+            if !obstacle.keeps_claim(own) {
+                beacon.set(State::Waiting);
+            }
+            if is_service || matches!(obstacle, Obstacle::Turn(_)) {
+                deadline = Instant::now() + WAIT_MAX;
+            }
+            if obstacle.is_final() || deadline <= Instant::now() {
+                return Err(Declined::Because(obstacle.to_string()));
+            }
+            if logged.replace(obstacle) != Some(obstacle) {
+                tracing::warn!(event = "repair_waits", "the repair waits: {obstacle}");
+            }
+            sleep(ASK_EVERY).await;
+        }
+    }
+
+    /// Asks the other members once.
+    async fn sources(&mut self) -> Result<Result<Vec<Surveyed>, Obstacle>, Declined> {
+        let Intact { identity, history, cut, .. } = self.log;
+        let urls = self.known.as_ref().map_or_else(|| self.repairs.peer_urls(), Known::peer_urls);
+        let answers = self.transport.repair_states(identity, history, &urls).await;
+        let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
+        if let Some(newest) = lists.max_by_key(|it| it.peer.applied) {
+            // The store that was cut at that index has listed this member.
+            if newest.members.iter().all(|member| member.id != identity.member.0) {
+                let why = format!("member {} does not list this one any more", newest.peer.id);
+                return Err(Declined::Because(why));
+            }
+            self.known = Some(Known::new(identity, newest.members.clone(), false));
+        }
+        let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
+        let voters = self.known.as_ref().map(Known::voters).unwrap_or_default();
+        let sources = View { own: identity.member, voters: &voters, peers: &peers }.sources(cut);
+        let answer = |id| answers.iter().find(|it| it.peer.id == id).cloned();
+        Ok(match sources {
+            // Only the flags name the others.
+            Err(Obstacle::NoMajority { voters: 0, .. }) => {
+                Err(Obstacle::NoMajority { answering: 1, voters: urls.len() + 1 })
+            }
+            sources => sources.map(|ids| ids.into_iter().filter_map(answer).collect()),
+        })
+    }
+
+    async fn fetch(&self, source: &Surveyed, all: &[Surveyed]) -> Result<Fetched, Declined> {
+        self.make_room(source.store_bytes, all.len())?;
+        let (peer, bytes) = (source.peer.id.to_string(), source.store_bytes);
+        tracing::info!(event = "store_fetching", peer, bytes, "fetching the store");
+        let (engines, own) = (self.engines.clone(), self.log.identity.member);
+        let import = move |stream: &mut dyn std::io::Read| repair::import(&engines, stream);
+        match self.transport.fetch_store(&source.url, (own, &self.repairs.0.beacon), import).await {
+            Ok(Ok(fetched)) => Ok(fetched),
+            Ok(Err(why)) => Err(Declined::Because(format!("the store of member {peer}: {why}"))),
+            Err(why) => Err(Declined::Because(why.to_string())),
+        }
+    }
+
+    /// Deletes what has to go for a store of this size. The damaged store goes only while two other
+    /// members have an intact one.
+    fn make_room(&self, bytes: u64, sources: usize) -> Result<(), Report> {
+        let (member_dir, damaged) = (self.repairs.member_dir(), self.place(self.log.generation));
+        let free = || kept::free_bytes(&member_dir);
+        let fits = |more: u64| bytes <= Transport::largest_snapshot(free().saturating_add(more));
+        let failed = |why| disk("make room in", &member_dir, &why);
+        self.engines.states.retain(self.log.generation);
+        if !fits(0) {
+            kept::remove_all(&member_dir).map_err(failed)?;
+        }
+        if fits(0) {
+            return Ok(());
+        }
+        if 2 <= sources && fits(kept::bytes(&damaged)) {
+            let text = "deleting the damaged store: the disk has no room for both";
+            tracing::warn!(event = "damaged_store_deleted", "{text}");
+            return fs::remove_dir_all(&damaged).map_err(failed);
+        }
+        let why = format!("a new store takes {}, and {} are free", size(bytes), size(free()));
+        let fix = "free space on that file system, and start again: the repair continues";
+        Err(Kind::NO_SPACE.report("the disk has no room to repair the store", fix).because(why))
+    }
+}

@@ -1,0 +1,351 @@
+//! [`Repairs`]: the setting, the findings and the record of one member's repairs.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::files::{self, Entry, Finding, Known, PEERS, Pending, RECORD};
+use super::kept;
+use crate::config::Repair;
+use crate::errors::{Kind, Report, damaged, disk, quoted};
+use crate::member::data_dir::{LOG, MEMBER, STATE};
+use crate::process::{Reaction, on_disk_failure};
+use kat_core::replica::Identity;
+use kat_core::replica::repair::{Fault, State};
+use kat_wire::transport::Beacon;
+
+/// The repairs in a day after which a damaged member stays down.
+pub(super) const REPAIRS_MAX: usize = 2;
+/// The repairs that the record keeps.
+const ENTRIES_MAX: usize = 16;
+
+/// The facts of the program that runs a member.
+#[derive(Clone, Debug, Default)]
+pub struct Host {
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The name of the member.
+    pub name: String,
+    /// Its advertised peer URLs.
+    pub peer_urls: Vec<String>,
+    /// Peer URLs from the flags, for a member that has not recorded its peers.
+    pub named_urls: Vec<String>,
+    /// Whether the process belongs to the member, with its panic hook and its service manager.
+    pub owns_process: bool,
+}
+
+/// The repairs of one member, from its start to its stop. A clone is the same. The default repairs
+/// nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Repairs(pub(super) Arc<Inner>);
+
+#[derive(Debug, Default)]
+pub(super) struct Inner {
+    pub(super) host: Host,
+    setting: Option<Repair>,
+    pub(super) beacon: Beacon,
+    pub(super) known: Mutex<Option<Known>>,
+    pub(super) entries: Mutex<Vec<Entry>>,
+    /// Damage of the running member.
+    pub(super) found: watch::Sender<Option<Finding>>,
+    /// The reason for which its repair waits.
+    pub(super) obstacle: Mutex<Option<String>>,
+    /// Set while the member is opened: a panic of the engine then returns as an error.
+    is_opening: AtomicBool,
+    /// Set once the member is closed for a repair, with its ids if it knows them.
+    pub(super) closed: watch::Sender<Option<Option<Identity>>>,
+    /// Cancelled when the member serves its peers, and its clients.
+    pub(super) serves_peers: CancellationToken,
+    pub(super) serves_clients: CancellationToken,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.serves_peers.cancel();
+        self.serves_clients.cancel();
+    }
+}
+
+impl Repairs {
+    /// Reads the side files of a data directory, which need not exist.
+    pub fn new(setting: Repair, host: Host) -> Repairs {
+        let mut inner = Inner::default();
+        *inner.known.get_mut() = files::read(&host.data_dir.join(PEERS));
+        *inner.entries.get_mut() = files::read(&host.data_dir.join(RECORD)).unwrap_or_default();
+        (inner.setting, inner.host) = (Some(setting), host);
+        let repairs = Repairs(Arc::new(inner));
+        if repairs.0.host.owns_process {
+            let weak = Arc::downgrade(&repairs.0);
+            on_disk_failure(Box::new(move |text| {
+                weak.upgrade().map_or(Reaction::Exit, |inner| Repairs(inner).on_panic(text))
+            }));
+        }
+        repairs
+    }
+
+    pub(crate) fn setting(&self) -> Repair {
+        self.0.setting.unwrap_or(Repair::Off)
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.0.host.data_dir
+    }
+
+    pub(crate) fn known(&self) -> Option<Known> {
+        self.0.known.lock().clone()
+    }
+
+    /// Returns the peer URLs of the other members, as far as they are known without the store.
+    pub(crate) fn peer_urls(&self) -> Vec<String> {
+        let Host { named_urls, peer_urls: own, .. } = &self.0.host;
+        let named = || named_urls.iter().filter(|url| !own.contains(url)).cloned().collect();
+        self.known().map_or_else(named, |known| known.peer_urls())
+    }
+
+    /// Tells whether the setting and the cluster allow the repair of a part.
+    pub fn is_possible(&self, fault: Fault) -> bool {
+        let needed = if fault == Fault::Store { Repair::Store } else { Repair::Replace };
+        let has_peers = self.known().map(|known| known.can_repair());
+        needed <= self.setting() && has_peers.unwrap_or_else(|| !self.peer_urls().is_empty())
+    }
+
+    /// Takes damage of the running member, which closes for a repair as soon as its cluster can do
+    /// without it. Returns false if no repair follows.
+    pub fn report(&self, finding: Finding) -> bool {
+        // Even without a repair, no other member may fetch a damaged store.
+        if self.0.beacon.state() == State::Serving {
+            self.0.beacon.set(State::Damaged);
+        }
+        if !self.is_possible(finding.fault) {
+            return false;
+        }
+        self.0.found.send_if_modified(|found| {
+            // The replacement of a member also replaces its store.
+            let is_news = found.as_ref().is_none_or(|it| (it.fault, finding.fault) == (Fault::Store, Fault::Log));
+            if is_news {
+                *found = Some(finding);
+            }
+            is_news
+        });
+        true
+    }
+
+    /// Runs work on the files of the closed member, on a thread that may block. Damage at which an
+    /// engine panics returns as an error, if the member could be repaired.
+    ///
+    /// # Errors
+    /// Those of the work.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Report> + Send + 'static,
+    ) -> Result<T, Report> {
+        self.0.is_opening.store(true, Ordering::SeqCst);
+        let done = tokio::task::spawn_blocking(work).await;
+        self.0.is_opening.store(false, Ordering::SeqCst);
+        done.unwrap_or_else(|why| {
+            let failed = Kind::STORE.report("the store cannot be opened", "check the log").because(&why);
+            let text = why.try_into_panic().ok().and_then(|it| it.downcast::<String>().ok());
+            Err(text.filter(|text| self.fault_of(text).is_some()).map_or(failed, damaged))
+        })
+    }
+
+    fn on_panic(&self, text: &str) -> Reaction {
+        if self.0.is_opening.load(Ordering::SeqCst) {
+            let unwinds = self.fault_of(text).is_some() && self.is_possible(Fault::Store);
+            return if unwinds { Reaction::Unwind } else { Reaction::Exit };
+        }
+        if self.prepare_restart(text) { Reaction::Restart } else { Reaction::Exit }
+    }
+
+    /// Records the damage in the text of a crash. Returns whether a restart repairs the member.
+    pub(super) fn prepare_restart(&self, text: &str) -> bool {
+        let Some(fault) = self.fault_of(text) else {
+            // The start has what it needs for these.
+            let is_mended = text.starts_with("file lost") || text.starts_with("record lost");
+            return is_mended && self.is_possible(Fault::Store);
+        };
+        let finding = Finding { fault, text: text.to_owned() };
+        self.is_possible(fault) && self.write_pending(finding, None).is_ok()
+    }
+
+    /// Returns the part that the panic of an engine names, if that has lost data. A failed write
+    /// has not.
+    pub(super) fn fault_of(&self, text: &str) -> Option<Fault> {
+        let is_lost = |why: &&str| why.contains("pread") || why.contains("No such file");
+        let unreadable = || text.strip_prefix("disk failure in ").filter(is_lost);
+        let place = text.strip_prefix("damaged data in ").or_else(unreadable)?;
+        let is_in = |part| place.starts_with(&*self.member_dir().join(part).to_string_lossy());
+        [(STATE, Fault::Store), (LOG, Fault::Log)].into_iter().find(|it| is_in(it.0)).map(|it| it.1)
+    }
+
+    pub(super) fn member_dir(&self) -> PathBuf {
+        self.data_dir().join(MEMBER)
+    }
+
+    pub(super) fn write_pending(
+        &self,
+        finding: Finding,
+        generation: Option<u64>,
+    ) -> Result<(), Report> {
+        files::write(&Pending::path(self.data_dir()), &Pending { finding, generation })
+    }
+
+    /// Refuses a third repair in a day.
+    pub(crate) fn check_limit(&self, finding: &Finding) -> Result<(), Report> {
+        let count = self.recent().len();
+        if count < REPAIRS_MAX {
+            return Ok(());
+        }
+        let what = format!("the member is damaged again after {count} repairs in a day: it stays down");
+        let fix = format!(
+            "check the kernel log, and replace the disk. To repair it once more on this disk:\n\
+             rm {}   and start it again",
+            quoted(&self.data_dir().join(RECORD))
+        );
+        Err(Kind::FAILING_DISK.report(what, fix).because(&finding.text))
+    }
+
+    /// Returns the repairs that have ended in the last day.
+    pub(super) fn recent(&self) -> Vec<Entry> {
+        let now = Timestamp::now().as_second();
+        self.0.entries.lock().iter().filter(|entry| entry.is_recent(now)).cloned().collect()
+    }
+
+    /// Returns the damage whose repair has begun and not ended.
+    pub(crate) fn unfinished(&self) -> Option<Finding> {
+        let entries = self.0.entries.lock();
+        entries.last().filter(|entry| entry.ended.is_none()).map(|entry| entry.finding.clone())
+    }
+
+    /// Records that a repair begins. One that was interrupted continues, and counts once.
+    pub(crate) fn begin(&self, finding: &Finding) -> Result<(), Report> {
+        self.check_limit(finding)?;
+        let (is_resumed, now) = (self.unfinished().is_some(), Timestamp::now().as_second());
+        self.update(|entries| {
+            let interrupted = entries.pop_if(|entry| entry.ended.is_none());
+            let began = interrupted.map_or(now, |entry| entry.began);
+            entries.push(Entry { finding: finding.clone(), began, ended: None, kept: None });
+            entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
+        })?;
+        let (event, damage) = ("repair_started", finding.text.as_str());
+        let text = match finding.fault {
+            Fault::Store => "fetching a new store from another member",
+            Fault::Log => "replacing this member by a new one",
+        };
+        tracing::warn!(event, damage, resumed = is_resumed, "{text}");
+        Ok(())
+    }
+
+    /// Moves damaged files of the repair that has begun out of the way, and returns where they are
+    /// kept. Without room it deletes them.
+    pub(crate) fn set_aside(&self, parts: &[PathBuf]) -> Result<Option<PathBuf>, Report> {
+        let (member_dir, began) = (self.member_dir(), self.0.entries.lock().last().map(|it| it.began));
+        let kept = kept::set_aside(&member_dir, parts, began.unwrap_or_default());
+        let kept = kept.map_err(|why| disk("move the damaged files in", &member_dir, &why))?;
+        let place = kept.as_ref().map(|path| path.display().to_string());
+        self.update(|entries| entries.last_mut().into_iter().for_each(|it| it.kept.clone_from(&place)))?;
+        Ok(kept)
+    }
+
+    /// Records that the member has intact files again.
+    pub(crate) fn finish(&self) -> Result<(), Report> {
+        let (now, mut finished) = (Timestamp::now().as_second(), None);
+        self.update(|entries| {
+            if let Some(entry) = entries.last_mut().filter(|entry| entry.ended.is_none()) {
+                entry.ended = Some(now);
+                finished = Some(entry.clone());
+            }
+        })?;
+        files::remove(&Pending::path(self.data_dir()))?;
+        if let Some(Entry { began, kept, .. }) = finished {
+            let (took, kept) = (format!("{}s", now - began), kept.unwrap_or_else(|| "no".to_owned()));
+            tracing::warn!(event = "repair_finished", took, kept, "the member is repaired");
+        }
+        Ok(())
+    }
+
+    /// Forgets a repair that the operator has overtaken: the member has opened without it.
+    pub(super) fn abandon(&self) -> Result<(), Report> {
+        if self.unfinished().is_some() {
+            self.update(|entries| drop(entries.pop()))?;
+        }
+        files::remove(&Pending::path(self.data_dir()))
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Vec<Entry>)) -> Result<(), Report> {
+        let mut entries = self.0.entries.lock().clone();
+        change(&mut entries);
+        files::write(&self.data_dir().join(RECORD), &entries)?;
+        *self.0.entries.lock() = entries;
+        Ok(())
+    }
+
+    /// Returns the name, the help and the value of each gauge.
+    pub(super) fn gauges(&self, is_active: bool) -> [(&'static str, &'static str, i64); 3] {
+        let last = self.0.entries.lock().iter().filter_map(|entry| entry.ended).max();
+        let recent = i64::try_from(self.recent().len()).unwrap_or(i64::MAX);
+        [
+            ("kat_repair_active", "Whether the member is repaired, or waits for it.", is_active.into()),
+            ("kat_repair_last_timestamp_seconds", "When its last repair ended.", last.unwrap_or(0)),
+            ("kat_repairs_last_day", "Repairs of the member in the last 24 hours.", recent),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn open(data_dir: &Path, setting: Repair) -> Repairs {
+        fs::create_dir_all(data_dir.join(MEMBER)).unwrap();
+        let named_urls = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
+        let (data_dir, peer_urls) = (data_dir.to_owned(), named_urls[..1].to_vec());
+        Repairs::new(setting, Host { data_dir, peer_urls, named_urls, ..Host::default() })
+    }
+
+    #[test]
+    fn an_interrupted_repair_counts_once_and_the_third_in_a_day_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let start = || open(folder.path(), Repair::Store);
+        let finding = Finding { fault: Fault::Store, text: "a bad block".to_owned() };
+        for _repair in 0..2 {
+            (0..3).for_each(|_kill| start().begin(&finding).unwrap());
+            start().finish().unwrap();
+        }
+        assert_eq!(start().begin(&finding).unwrap_err().code, "KAT-E0313");
+        let repairs = start();
+        repairs.update(|all| all[0].ended = all[0].ended.map(|it| it - 25 * 3600)).unwrap();
+        start().begin(&finding).unwrap();
+    }
+
+    #[test]
+    fn only_lost_data_that_the_setting_covers_restarts_the_member() {
+        let folder = tempfile::tempdir().unwrap();
+        let restarts = |setting, text: &str| {
+            let repairs = open(folder.path(), setting);
+            repairs.prepare_restart(&text.replace("DIR", &repairs.member_dir().to_string_lossy()))
+        };
+        for text in [
+            "disk full: DIR/state: No space left on device",
+            "disk failure in DIR/state: IO error: While fsync: Read-only file system",
+            "tocommit(9) is out of range",
+        ] {
+            assert!(!restarts(Repair::Replace, text), "{text}");
+        }
+        assert!(!restarts(Repair::Off, "damaged data in DIR/state: checksum mismatch"));
+        assert!(!restarts(Repair::Store, "damaged data in DIR/log: checksum mismatch"));
+        assert!(!Pending::path(folder.path()).exists());
+        assert!(restarts(Repair::Store, "damaged data in DIR/state.3: checksum mismatch"));
+        assert!(restarts(Repair::Store, "disk failure in DIR/state: IO error: While pread"));
+        assert!(restarts(Repair::Replace, "damaged data in DIR/log: checksum mismatch"));
+        let pending: Pending = files::read(&Pending::path(folder.path())).unwrap();
+        assert_eq!(pending.finding.fault, Fault::Log);
+    }
+}

@@ -1,0 +1,157 @@
+//! The part of repairs in a running member: it records its peers, serves its store to them, reports
+//! its repairs, and closes for one when it is its turn.
+
+use std::time::Duration;
+
+use axum::Router;
+use jiff::Timestamp;
+use tokio::time::{sleep, timeout};
+
+use super::files::{self, Entry, Finding, Known, PEERS};
+use super::repairs::{REPAIRS_MAX, Repairs};
+use crate::errors::{Kind, Report};
+use crate::member::member::Member;
+use crate::member::status::{Health, Notes};
+use crate::units::duration;
+use kat_core::replica::Replica;
+use kat_core::replica::repair::{Fault, State, View};
+use kat_wire::api::{Api, Transport};
+
+/// How often a damaged member asks whether it may close.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// How often the gauges are set without a change, because repairs get older.
+const EXPORT_EVERY: Duration = Duration::from_secs(60);
+
+impl Repairs {
+    /// Takes over from the standby. Returns the peer routes, and the task of the running member.
+    pub(crate) fn attach(&self, member: &Member) -> (Router, impl Future<Output = ()> + use<>) {
+        let (replica, beacon) = (member.replica().clone(), self.0.beacon.clone());
+        beacon.set(State::Serving);
+        self.0.serves_peers.cancel();
+        let routes = beacon.routes(&replica, member.peers());
+        let noted = self.clone();
+        member.observer().add(move |notes: &mut Notes| noted.note(notes));
+        let (repairs, api) = (self.clone(), member.api().clone());
+        let task = async move {
+            let transfers = async {
+                repairs.report(Finding { fault: Fault::Store, text: beacon.found_damage().await });
+            };
+            tokio::join!(repairs.record_peers(&replica), repairs.export(&api), transfers);
+        };
+        (routes, task)
+    }
+
+    /// Adds the repairs of the last day to the status, and one that waits.
+    fn note(&self, notes: &mut Notes) {
+        let (name, recent, now) = (notes.name(), self.recent(), Timestamp::now().as_second());
+        for Entry { finding, ended, kept, .. } in &recent {
+            let done = match finding.fault {
+                Fault::Store => "fetched a new store",
+                Fault::Log => "was replaced",
+            };
+            let ago = duration(ended.map_or(0, |ended| ended.abs_diff(now)));
+            let kept = kept.as_ref().map(|kept| format!(" (the damaged files are in {kept})"));
+            notes.line("Repair", format!("{done} {ago} ago{}", kept.unwrap_or_default()));
+        }
+        if !recent.is_empty() {
+            notes.fact("repairs", &recent);
+        }
+        if REPAIRS_MAX <= recent.len() {
+            let text = format!("{name} was repaired twice in a day, and stays down at more damage");
+            notes.problem(Health::Degraded, text, "Check its kernel log, and replace its disk");
+        }
+        if let Some(obstacle) = self.0.obstacle.lock().clone() {
+            let text = format!("{name} is damaged, and its repair waits: {obstacle}");
+            notes.problem(Health::Degraded, text, "It begins when the other members are healthy");
+        }
+    }
+
+    /// Keeps the file with the members equal to the store.
+    async fn record_peers(&self, replica: &Replica) {
+        let path = self.data_dir().join(PEERS);
+        // A store that is always alone has the default, without a directory.
+        while self.data_dir().is_dir() {
+            let (members, known) = (replica.reader().members(), Known::of(replica));
+            // Without the file, only the flags name other members. During a migration they refuse.
+            let names_others = !known.is_compatible && !self.peer_urls().is_empty();
+            let is_needed = path.exists() || known.can_repair() || names_others;
+            let is_new = !members.is_empty()
+                && self.0.known.lock().replace(known.clone()).as_ref() != Some(&known);
+            if is_new && is_needed {
+                let path = path.clone();
+                let written = tokio::task::spawn_blocking(move || files::write(&path, &known)).await;
+                if let Ok(Err(Report { what, why, .. })) = written {
+                    tracing::warn!(why, "{what}");
+                }
+            }
+            // The end of a migration changes no member.
+            let limit = if replica.reader().is_compatible() { 4 * ASK_EVERY } else { EXPORT_EVERY };
+            if timeout(limit, replica.members_changed(&members)).await == Ok(None) {
+                return;
+            }
+        }
+    }
+
+    async fn export(&self, api: &Api) {
+        let mut found = self.0.found.subscribe();
+        loop {
+            let is_active = found.borrow_and_update().is_some();
+            for (name, help, value) in self.gauges(is_active) {
+                api.export(name, help, value);
+            }
+            timeout(EXPORT_EVERY, found.changed()).await.ok();
+        }
+    }
+
+    /// Waits until the member has to stop for a repair. The caller stops it and opens it again; one
+    /// that cannot reports the result.
+    pub async fn due(&self, member: &Member) -> Report {
+        let crashed = async {
+            let reason = member.replica().crashed().await;
+            match self.prepare_restart(&reason) {
+                true => Ok::<_, Report>(reason),
+                false => std::future::pending().await,
+            }
+        };
+        let damage = tokio::select! {
+            biased;
+            damage = crashed => damage,
+            damage = self.leave(member.replica(), member.peers()) => damage,
+        };
+        let fix = "start it again: it repairs itself, and nothing that was acknowledged is lost";
+        let stopped = Kind::REPAIR_DUE.report("the member has stopped for a repair", fix);
+        damage.map_or_else(|failure| failure, |damage| stopped.because(damage))
+    }
+
+    /// Waits for reported damage and for the turn of this member, and records the damage.
+    async fn leave(&self, replica: &Replica, transport: &Transport) -> Result<String, Report> {
+        self.0.found.subscribe().wait_for(Option::is_some).await.ok();
+        let (beacon, own) = (&self.0.beacon, replica.identity());
+        let mut applied = replica.status().applied;
+        loop {
+            let (known, now_applied) = (Known::of(replica), replica.status().applied);
+            let answers = transport.repair_states(own, replica.history(), &known.peer_urls()).await;
+            let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
+            let view = View { own: own.member, voters: &known.voters(), peers: &peers };
+            match view.may_leave(applied) {
+                Ok(()) if beacon.state() == State::Leaving => break,
+                Ok(()) => beacon.set(State::Leaving),
+                Err(obstacle) => {
+                    if !obstacle.keeps_claim(own.member) {
+                        beacon.set(State::Damaged);
+                    }
+                    let text = obstacle.to_string();
+                    if self.0.obstacle.lock().replace(text.clone()).as_ref() != Some(&text) {
+                        tracing::warn!(event = "repair_waits", "the repair waits: {text}");
+                    }
+                    sleep(ASK_EVERY).await;
+                    // The others may be behind by one pause.
+                    applied = now_applied;
+                }
+            }
+        }
+        let finding = self.0.found.borrow().clone().expect("it was reported");
+        self.write_pending(finding.clone(), None)?;
+        Ok(finding.text)
+    }
+}

@@ -1,0 +1,91 @@
+//! Opens a member, and repairs it first if it is damaged.
+
+use std::sync::Arc;
+
+use super::files::{self, Finding, Pending};
+use super::rebuild::{Declined, rebuild};
+use super::repairs::Repairs;
+use super::standby::Sockets;
+use crate::errors::{Report, damaged};
+use crate::member::data_dir::LOG;
+use crate::member::member::{Member, inspect_engines};
+use kat_core::replica::repair::{Fault, diagnose};
+use kat_wire::api::Transport;
+
+impl Repairs {
+    /// Opens the member with a function that blocks. The caller holds the lock of the directory.
+    ///
+    /// # Errors
+    /// Those of `open`. If it is damage that cannot be repaired, the error also says why not.
+    pub async fn open(
+        &self,
+        sockets: Sockets<'_>,
+        transport: &Transport,
+        open: impl Fn() -> Result<Member, Report> + Send + Sync + 'static,
+    ) -> Result<Member, Report> {
+        let open = Arc::new(open);
+        // The limit of repairs ends the loop.
+        loop {
+            let pending = files::read::<Pending>(&Pending::path(self.data_dir()));
+            let (pending, refusal) = match pending.filter(|it| self.is_possible(it.finding.fault)) {
+                Some(pending) => {
+                    let refusal = damaged(&pending.finding.text);
+                    (pending, refusal)
+                }
+                None => {
+                    let open = Arc::clone(&open);
+                    let refusal = match self.blocking(move || open()).await {
+                        Ok(member) => return Ok(self.on_opened(member)),
+                        Err(refusal) => refusal,
+                    };
+                    let Some(finding) = self.examine(&refusal).await else { return Err(refusal) };
+                    (Pending { finding, generation: None }, refusal)
+                }
+            };
+            match Box::pin(self.repair(sockets, transport, pending)).await {
+                Ok(()) => {}
+                Err(Declined::Failed(report)) => return Err(report),
+                Err(Declined::Because(why)) => {
+                    let damage = refusal.why.as_deref().unwrap_or_default();
+                    let why = Some(format!("{damage}; it is not repaired: {why}"));
+                    return Err(Report { why, ..refusal });
+                }
+            }
+        }
+    }
+
+    async fn repair(
+        &self,
+        sockets: Sockets<'_>,
+        transport: &Transport,
+        pending: Pending,
+    ) -> Result<(), Declined> {
+        match pending.finding.fault {
+            Fault::Store => rebuild(self, sockets, transport, pending).await,
+            Fault::Log => Err(Declined::Because("the raft log is damaged".to_owned())),
+        }
+    }
+
+    fn on_opened(&self, member: Member) -> Member {
+        if let Err(Report { what, why, .. }) = self.abandon() {
+            tracing::warn!(why, "{what}");
+        }
+        member
+    }
+
+    /// Finds the damage behind the refusal of a start, if it is of a kind that is repaired.
+    async fn examine(&self, refusal: &Report) -> Option<Finding> {
+        if !refusal.is_damage() || !self.is_possible(Fault::Store) {
+            return None;
+        }
+        let (text, member_dir) = (refusal.why.clone()?, self.member_dir());
+        let names_log = text.contains(&*member_dir.join(LOG).to_string_lossy());
+        let fault = match self.blocking(move || Ok(diagnose(&inspect_engines(&member_dir)?))).await {
+            // The log can be read and not written: a new store would not help.
+            Ok(Fault::Store) if names_log => return None,
+            Ok(fault) => fault,
+            Err(report) => report.is_damage().then_some(Fault::Log)?,
+        };
+        self.is_possible(fault).then_some(Finding { fault, text })
+    }
+}

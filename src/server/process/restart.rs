@@ -1,0 +1,47 @@
+//! Replaces the process by a new run of the same program, for a repair.
+//!
+//! The process id stays, so a supervisor notices nothing, and none is needed. No thread and no
+//! open file of the damaged member survives.
+
+use std::env;
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::log;
+
+/// The program, also after its file was replaced by an upgrade.
+const OWN_PROGRAM: &str = "/proc/self/exe";
+
+static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Sets the arguments that start the member of this process again. Without them, it never restarts.
+pub fn allow_restart(arguments: Vec<OsString>) {
+    ARGUMENTS.get_or_init(|| arguments);
+}
+
+/// Keeps damage that the stop finds from undoing a signal.
+pub(super) fn forbid_restart() {
+    IS_STOPPING.store(true, Ordering::SeqCst);
+}
+
+/// Restarts the process. It returns only if that is not possible.
+pub fn restart() {
+    let Some(arguments) = ARGUMENTS.get().filter(|_| !IS_STOPPING.load(Ordering::SeqCst)) else { return };
+    let name = env::args_os().next().unwrap_or_default();
+    let file = env::current_exe().ok().filter(|file| file.exists());
+    // The kernel names the process after the path, which may be a link called `etcd`.
+    let link = PathBuf::from(&name);
+    let is_link = link.components().count() > 1 && file.is_some() && fs::canonicalize(&link).ok() == file;
+    let program = if is_link { link } else { file.unwrap_or_else(|| OWN_PROGRAM.into()) };
+    tracing::warn!(event = "restart", "restarting the process to repair the member");
+    log::flush();
+    let error = Command::new(program).arg0(name).args(arguments).exec();
+    tracing::error!(%error, "cannot restart the process");
+    log::flush();
+}
