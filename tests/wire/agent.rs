@@ -24,6 +24,7 @@ mod operations;
 mod packages;
 mod page;
 mod quorum;
+mod rebuilding;
 mod refusals;
 mod replaced;
 mod restores;

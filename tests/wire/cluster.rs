@@ -16,6 +16,7 @@ mod founding;
 mod joining;
 mod leading;
 mod operating;
+mod rebuilding;
 mod recovery;
 mod stalls;
 mod upgrading;

@@ -38,6 +38,7 @@ mod disk;
 mod dropin;
 mod du;
 mod embedded;
+mod harm;
 mod metrics;
 mod migration;
 mod network;

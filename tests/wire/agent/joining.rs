@@ -349,7 +349,8 @@ fn a_node_with_old_or_damaged_data_joins_again_as_it_is_told() {
     let mut bytes = fs::read(&table).unwrap();
     bytes[10] ^= 1;
     fs::write(&table, bytes).unwrap();
-    let mut third = c.run();
+    let mut run = host.command(&["run", "--data-dir", data.to_str().unwrap()]);
+    let mut third = host.start_command("node-c.log", run.env("KAT_REPAIR", "off"));
     assert_eq!(third.end().code(), Some(11), "{}", third.log());
     assert!(status().contains("kat-agent join URL"), "{}", status());
     let mut third = c.join_as_advised(&third.log());

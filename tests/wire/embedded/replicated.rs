@@ -10,6 +10,7 @@ use kat::state::StateStore as _;
 
 use crate::cluster::READY;
 use crate::disk::SmallDisk;
+use crate::harm::{MARK, flip_marked, flip_table, kept};
 use crate::process::{Folder, free_ports, peer};
 use crate::server::{PEER, Program, Server};
 use crate::wait::{block_on, in_time, until_async};
@@ -183,5 +184,36 @@ fn a_member_runs_on_a_runtime_with_one_thread() {
         assert_eq!(code(&refused), "KAT-E0104", "{refused}");
         server.state().put("key", b"value").await.unwrap();
         server.stop().await.unwrap();
+    });
+}
+
+#[test]
+fn a_damaged_member_is_repaired_behind_the_clients_of_its_host() {
+    let folder = Folder::new();
+    let members = ["a", "b", "c"].map(|name| (name, member(name, &folder.path(name), "http")));
+    let list = members.clone().map(|(name, (_, url))| (name, url));
+    let builders = members.map(|(_, (builder, _))| builder.initial_cluster(list.clone()));
+    block_on(async {
+        let mut servers = futures::future::join_all(builders.clone().map(serving)).await;
+        servers[0].state().put("marked", MARK.as_bytes()).await.unwrap();
+        let id = servers[0].member_id();
+        servers.remove(0).stop().await.unwrap();
+        flip_table(&folder.path("a"));
+        let server = serving(builders[0].clone()).await;
+        assert_eq!(kept(&folder.path("a")).len(), 1);
+
+        let (state, mut client) = (server.state(), server.client());
+        flip_marked(&folder.path("a")).unwrap();
+        assert!(client.hash_kv(0).await.is_err());
+        let repaired = async || {
+            let record = fs::read_to_string(folder.path("a/repairs.json")).ok()?;
+            let found = state.get("marked").await.ok()?;
+            found.filter(|_| record.matches("damaged-").count() == 2)
+        };
+        assert_eq!(until_async("the member serves again", repaired).await.value, MARK.as_bytes());
+        assert_eq!(server.member_id(), id);
+        for server in servers.into_iter().chain([server]) {
+            server.stop().await.unwrap();
+        }
     });
 }

@@ -1,0 +1,280 @@
+//! Members whose stores are damaged fetch new ones from the others, over mutual TLS.
+
+use std::fs;
+use std::path::PathBuf;
+
+use rustix::process::Signal;
+
+use super::founding::{Written, check_all, followers, write_while};
+use super::{Cluster, READY, found_on};
+use crate::disk::CrashingDisk;
+use crate::harm::{Harm, MARK, flip_marked, flip_table, kept, store_files};
+use crate::migration;
+use crate::process::Folder;
+use crate::server::{PEER, Program, Server, connect, value};
+use crate::slow::{is_slow, runs_slow_test};
+use crate::wait::{block_on, until};
+
+const REPAIRED: &str = "repair_finished";
+
+/// Three members with a marked key in their stores. They flush after a few entries.
+fn start() -> Cluster {
+    let folder = Folder::new();
+    let member = |at: usize| {
+        let builder = Server::builder(Program::Kat).folder(&folder).peer_tls();
+        builder.default_flag(&format!("--data-dir=m{at}")).ready_when(READY).print_log_on_failure()
+    };
+    let members: Vec<_> = (0..3).map(member).collect();
+    members[0].certificates().server(1);
+    let flags = [
+        "--peer-cert-file=server.pem",
+        "--peer-key-file=server.key",
+        "--peer-trusted-ca-file=ca.pem",
+        "--peer-client-cert-auth",
+        "--snapshot-count=20",
+    ];
+    let cluster = Cluster::found(Program::Kat, &found_on(members, &flags));
+    block_on(async {
+        let mut client = connect(&cluster[0].endpoint()).await;
+        client.put("marked", format!("{MARK:2000}"), None).await.unwrap();
+        for number in 0..30 {
+            client.put(format!("key/{number}"), "value", None).await.unwrap();
+        }
+    });
+    cluster
+}
+
+fn data_dir(member: &Server) -> PathBuf {
+    member.path(member.setup().value("data-dir").unwrap())
+}
+
+fn stop_and_damage(member: &mut Server) {
+    member.terminate();
+    flip_table(&data_dir(member));
+}
+
+fn status_of(member: &Server, path: &str) -> String {
+    member.http_get(path).unwrap_or_default().chars().skip(9).take(3).collect()
+}
+
+/// Reads the whole store, and so finds any damage in its keys.
+fn hash(member: &Server) -> Option<(i64, u32)> {
+    block_on(async {
+        let mut client = etcd_client::Client::connect([member.endpoint()], None).await.ok()?;
+        let hashed = client.hash_kv(0).await.ok()?;
+        Some((hashed.header()?.revision(), hashed.hash()))
+    })
+}
+
+/// Checks that all members are ready under their old ids, with equal stores and all writes.
+fn check_healthy(cluster: &Cluster, ids: &[u64], written: &[Written]) {
+    until("all members are ready with equal hashes", || {
+        let is_ready = |member: &Server| status_of(member, "/readyz") == "200";
+        let hashes = cluster.iter().map(|it| hash(it).filter(|_| is_ready(it)));
+        let hashes = hashes.collect::<Option<Vec<_>>>()?;
+        hashes.iter().all(|hash| *hash == hashes[0]).then_some(())
+    });
+    assert_eq!(cluster.ids(), ids);
+    for member in cluster.iter() {
+        block_on(async {
+            check_all(&member.endpoint(), written).await;
+            let mut client = connect(&member.endpoint()).await;
+            assert!(value(&mut client, "marked").await.starts_with(MARK));
+        });
+    }
+}
+
+#[test]
+fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
+    let mut cluster = start();
+    let ids = cluster.ids();
+    let kinds = [".sst", "MANIFEST-", "CURRENT", "OPTIONS-", "IDENTITY", ".log"];
+    let cases = kinds.iter().flat_map(|kind| Harm::ALL.map(|harm| (*kind, harm)));
+    for (number, (kind, harm)) in cases.enumerate().filter(|(at, _)| *at < 12 || is_slow()) {
+        let roles = if is_slow() { vec![0, 1] } else { vec![(number + number / 4) % 2] };
+        for after_leader in roles {
+            let at = (cluster.leader() + after_leader) % 3;
+            let data = data_dir(&cluster[at]);
+            let written = write_while(&followers(&cluster, at), || {
+                cluster[at].terminate();
+                harm.apply(&store_files(&data, kind)[0]);
+                fs::remove_file(data.join("repairs.json")).ok();
+                cluster[at].start_again();
+            });
+            // The start needs no other file, and a shorter manifest may name an older store.
+            let is_needed = [".sst", "CURRENT"].contains(&kind);
+            assert!(!is_needed || cluster[at].log().contains(REPAIRED), "{kind} {harm:?}");
+            assert!(written.iter().all(|client| client.failures.is_empty()), "{kind} {harm:?}");
+            check_healthy(&cluster, &ids, &written);
+        }
+    }
+}
+
+#[test]
+fn a_running_leader_that_reads_damage_repairs_itself_and_reports_it() {
+    let mut cluster = start();
+    let (ids, at) = (cluster.ids(), cluster.leader());
+    let data = data_dir(&cluster[at]);
+    let written = write_while(&followers(&cluster, at), || {
+        until("the value is in a table", || flip_marked(&data));
+        assert_eq!(hash(&cluster[at]), None);
+        cluster[at].wait_for(REPAIRED);
+    });
+    check_healthy(&cluster, &ids, &written);
+    let place = cluster[at].line(REPAIRED)["kept"].as_str().unwrap().to_owned();
+    assert_eq!(kept(&data), [cluster[at].path(&place)]);
+    assert!(cluster[at].path(&place).join("state/CURRENT").exists());
+    let metrics = cluster[at].http_get("/metrics").unwrap();
+    assert!(metrics.contains("\nkat_repairs_last_day 1\n"), "{metrics}");
+    assert!(!metrics.contains("CORRUPT"));
+}
+
+#[test]
+fn two_damaged_members_of_three_are_repaired_one_after_the_other() {
+    let mut cluster = start();
+    let ids = cluster.ids();
+    let written = write_while(&followers(&cluster, 0), || {});
+    for member in &mut cluster[..2] {
+        member.terminate();
+    }
+    // Without its store and without the flags, the member still knows its peers.
+    fs::remove_dir_all(data_dir(&cluster[0]).join("member/state")).unwrap();
+    cluster[0].spawn_again_with(&["--initial-cluster=m0=PEER_URL"]);
+    flip_table(&data_dir(&cluster[1]));
+    cluster[1].spawn_again_with(&[]);
+    check_healthy(&cluster, &ids, &written);
+    let time = |at: usize, event| cluster[at].line(event)["ts"].as_str().unwrap().to_owned();
+    let mut turns = [0, 1].map(|at| (time(at, "store_fetching"), time(at, "store_fetched")));
+    turns.sort();
+    assert!(turns[0].1 <= turns[1].0, "{turns:?}");
+}
+
+#[test]
+fn a_source_that_finds_damage_keeps_the_quorum_and_is_repaired_next() {
+    let mut cluster = start();
+    let (ids, leader) = (cluster.ids(), cluster.leader());
+    let (first, data) = ((leader + 1) % 3, data_dir(&cluster[leader]));
+    let written = write_while(&[cluster[(leader + 2) % 3].endpoint()], || {
+        stop_and_damage(&mut cluster[first]);
+        until("the value is in a table", || flip_marked(&data));
+        cluster[first].start_again();
+        cluster[leader].wait_for(REPAIRED);
+    });
+    assert_eq!(written[0].failures, [""; 0]);
+    check_healthy(&cluster, &ids, &written);
+}
+
+#[test]
+fn without_a_majority_the_member_is_alive_is_not_ready_and_changes_nothing() {
+    let mut cluster = start();
+    let (ids, data) = (cluster.ids(), data_dir(&cluster[0]));
+    stop_and_damage(&mut cluster[0]);
+    for member in &mut cluster[1..] {
+        member.terminate();
+    }
+    let files = store_files(&data, "");
+    cluster[0].spawn_again_with(&[]);
+    cluster[0].wait_for("only 1 of 3 voters answer");
+    let probes = ["/livez", "/health?serializable=true", "/readyz", "/health"];
+    assert_eq!(probes.map(|path| status_of(&cluster[0], path)), ["200", "200", "503", "503"]);
+    assert!(cluster[0].http_get("/metrics").unwrap().contains("\nkat_repair_active 1\n"));
+    assert!(store_files(&data, "") == files && !data.join("repairs.json").exists());
+    cluster[0].signal(Signal::TERM);
+    cluster[0].end();
+    cluster[0].spawn_again_with(&[]);
+    if is_slow() {
+        assert_eq!(cluster[0].end().code(), Some(11));
+        assert!(cluster[0].log().contains("it is not repaired: only 1 of 3 voters answer"));
+        cluster[0].spawn_again_with(&[]);
+    }
+    // One other member is enough, although it has no quorum itself.
+    cluster[1].spawn_again_with(&[]);
+    cluster[0].wait_for(READY);
+    cluster[2].start_again();
+    check_healthy(&cluster, &ids, &[]);
+}
+
+#[test]
+fn a_member_stays_down_after_two_repairs_in_a_day_or_if_repairs_are_off() {
+    let mut cluster = start();
+    stop_and_damage(&mut cluster[0]);
+    let (exit, log) = cluster[0].setup().clone().variables(&[("KAT_REPAIR", "off")]).refused();
+    assert!(exit == 11 && !log.contains("repair_started"), "{log}");
+    for _repair in 0..2 {
+        cluster[0].start_again();
+        assert!(cluster[0].log().contains(REPAIRED));
+        stop_and_damage(&mut cluster[0]);
+    }
+    let (exit, log) = cluster[0].setup().refused();
+    assert!(exit == 11 && log.contains("after 2 repairs in a day"), "{log}");
+    fs::remove_file(data_dir(&cluster[0]).join("repairs.json")).unwrap();
+    cluster[0].start_again();
+}
+
+#[test]
+fn a_repair_that_is_killed_at_any_step_resumes_and_counts_once() {
+    let (mut cluster, disk) = (start(), CrashingDisk::new());
+    let (ids, data) = (cluster.ids(), data_dir(&cluster[0]));
+    let written = write_while(&followers(&cluster, 0), || {});
+    for step in (1..).step_by(if is_slow() { 1 } else { 7 }) {
+        stop_and_damage(&mut cluster[0]);
+        fs::remove_file(data.join("repairs.json")).ok();
+        let variables = disk.variables(step);
+        disk.count();
+        let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
+        let mut crashing = cluster[0].setup().clone().variables(&variables).spawn();
+        let is_repaired = until("the member is killed or repaired", || {
+            let (has_ended, is_repaired) = (crashing.has_ended(), crashing.log().contains(REPAIRED));
+            (has_ended || is_repaired).then_some(is_repaired)
+        });
+        drop(crashing);
+        cluster[0].start_again();
+        let record = fs::read_to_string(data.join("repairs.json")).unwrap();
+        assert_eq!(record.matches("began").count(), 1, "step {step}: {record}");
+        assert!(!record.contains("null") && !data.join("member/damage.json").exists(), "{record}");
+        if is_repaired {
+            assert!(step > 1);
+            break;
+        }
+    }
+    check_healthy(&cluster, &ids, &written);
+}
+
+#[test]
+fn nothing_is_repaired_during_a_migration() {
+    let mut cluster = migration::start(Program::Etcd, 3, |builder| builder);
+    migration::swap(&mut cluster[0], Program::Kat);
+    stop_and_damage(&mut cluster[0]);
+    let (exit, log) = cluster[0].setup().refused();
+    assert!(exit == 11 && log.contains("the migration from etcd is not finished"), "{log}");
+    assert!(!log.contains("repair_started"), "{log}");
+}
+
+#[test]
+fn a_stranger_on_the_peer_port_gets_no_store() {
+    let cluster = Cluster::start(Program::Kat, 2, &[]);
+    let body = format!(r#"{{"member":{},"secret":"guessed"}}"#, cluster.ids()[1]);
+    let request = format!("POST /kat/store HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", cluster[0].port(PEER))).unwrap();
+    std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    assert!(response.starts_with("HTTP/1.0 403"), "{response}");
+}
+
+#[test]
+fn members_of_the_last_release_count_for_the_majority_and_send_no_store() {
+    if !runs_slow_test() || std::env::var_os("KAT_PREVIOUS").is_none() {
+        return;
+    }
+    let mut cluster = start();
+    let ids = cluster.ids();
+    cluster[2].start_again_as(Program::Previous);
+    stop_and_damage(&mut cluster[0]);
+    cluster[0].start_again();
+    // It opens a repaired directory.
+    cluster[0].start_again_as(Program::Previous);
+    check_healthy(&cluster, &ids, &[]);
+    stop_and_damage(&mut cluster[1]);
+    let (exit, log) = cluster[1].setup().refused();
+    assert!(exit == 11 && log.contains("a release that cannot send its store"), "{log}");
+}
