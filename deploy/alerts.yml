@@ -142,6 +142,22 @@ groups:
           description: "After NOSPACE, `kat-agent status` or the log event store_full shows what
             takes the space. After CORRUPT, replace the member {{ $labels.server_id }}."
 
+      - alert: KatRepaired
+        expr: kat_repairs_last_day > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} was damaged, and has repaired itself"
+          description: "Check its kernel log and its disk: after two repairs in a day it stays down.
+            The log event repair_started names the damage."
+
+      - alert: KatRepairStuck
+        expr: kat_repair_active == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is damaged, and its repair has not ended"
+          description: "The log event repair_waits has the reason, such as a member that is down."
+
       - alert: KatNoBackup
         expr: |
           time() - kat_backup_last_success_timestamp_seconds > 3 * kat_backup_interval_seconds

@@ -205,3 +205,17 @@ tests:
         eval_time: 19m
         exp_samples:
           - {labels: '{alertname="KatNoQuorum"}', value: 1}
+
+  # One member was repaired, and the repair of another does not end.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'kat_repairs_last_day{job="kat", instance="a"}', values: '1x30'}
+      - {series: 'kat_repair_active{job="kat", instance="a"}', values: '0x30'}
+      - {series: 'kat_repair_active{job="kat", instance="b"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="KatRepairStuck"}', value: 1}
+          - {labels: '{alertname="KatRepaired"}', value: 1}
