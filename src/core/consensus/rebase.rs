@@ -73,7 +73,7 @@ mod tests {
     use kat_proto::kat::peer;
 
     /// Rebases a log that is cut at 10 and has entries 11 to 20, all of term 2. It has committed
-    /// 15, and voted for member 7 in term 3. Returns its first and last index, term, vote and commit.
+    /// 15, and voted for member 7 in term 3. Returns first and last index, term, vote, commit.
     fn rebased(index: u64, term: u64) -> Result<[u64; 5], String> {
         let log: Arc<dyn Engine> = Arc::new(Memory::new(Options { families: FAMILIES, wal: true }));
         let identity = Identity { cluster: ClusterId(1), member: MemberId(1) };

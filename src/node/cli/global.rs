@@ -71,8 +71,10 @@ impl Global {
             ("--log-level", &self.log_level),
             ("--log-format", &self.log_format),
         ];
-        let flag = |(name, value): (&str, &Option<String>)| Some(format!("{name}={}", value.as_ref()?));
-        let mut arguments: Vec<_> = texts.into_iter().filter_map(flag).map(OsString::from).collect();
+        let flag =
+            |(name, value): (&str, &Option<String>)| Some(format!("{name}={}", value.as_ref()?));
+        let mut arguments: Vec<_> =
+            texts.into_iter().filter_map(flag).map(OsString::from).collect();
         arguments.extend((self.format() == Format::Json).then(|| "--json".into()));
         match self.config.as_deref() {
             Some(path) if ConfigSource::of_flag(path) == ConfigSource::Stdin => return None,

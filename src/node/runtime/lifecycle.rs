@@ -38,9 +38,7 @@ use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Track
 use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::member::repair::{Fault, Host, Repairs, Sockets};
-use kat_server::member::{
-    Lifecycle, Listeners, Lock, Member, Upkeep, limit_memory, transport,
-};
+use kat_server::member::{Lifecycle, Listeners, Lock, Member, Upkeep, limit_memory, transport};
 use kat_server::process::{Stop, notify, restart, set_repair};
 use kat_wire::api::Exclusion;
 use kat_wire::state::{EtcdStore, StateStore};
@@ -111,13 +109,9 @@ impl Node {
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
         lineage::check_not_replaced(&paths.data_dir)?;
         let tracker = Tracker::new(&config, inputs.last_address);
-        let settings = config.spec.member_settings();
-        limit_memory(settings.memory_limit);
-        let Some(opened) = Box::pin(open(&config, &paths, &record, ports, stop)).await? else {
-            return Ok(());
-        };
-        let Opened { member, tls, served, repairs } = opened;
-        let Served { member: Listeners { clients, peers, metrics }, joining: for_new_nodes } = served;
+        let opened = Box::pin(open(&config, &paths, &record, ports, stop)).await?;
+        let Some(Opened { member, tls, served, upkeep }) = opened else { return Ok(()) };
+        let Listeners { clients, peers, metrics } = served.member;
         let local = NodeContext {
             config: Arc::new(config.clone()),
             location: Arc::new(Location::new(&config)),
@@ -132,8 +126,6 @@ impl Node {
             observer: Arc::clone(member.observer()),
         };
         access::prepare(&local);
-        let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
-        upkeep.repairs = repairs;
         member.connect();
         tasks::prepare(&local);
         let lifecycle =
@@ -155,7 +147,7 @@ impl Node {
         let environment = inputs.environment.clone();
         tasks::start(&lifecycle, &local, inputs);
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
-        for listener in for_new_nodes {
+        for listener in served.joining {
             lifecycle.spawn(join::serve(local.clone(), listener));
         }
         let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
@@ -197,7 +189,7 @@ struct Opened {
     member: Member,
     tls: Option<NodeTls>,
     served: Served,
-    repairs: Repairs,
+    upkeep: Upkeep,
 }
 
 /// Opens the member of a node, and its certificates; `None` if the node is stopped during a repair.
@@ -208,7 +200,8 @@ async fn open(
     ports: Ports,
     stop: &Stop,
 ) -> Result<Option<Opened>, Report> {
-    let data_dir = paths.data_dir.clone();
+    let (data_dir, settings) = (paths.data_dir.clone(), config.spec.member_settings());
+    limit_memory(settings.memory_limit);
     let advise = |report| with_repair(report, &paths.data_dir);
     // It becomes one line of the log, in which three spaces end a command.
     set_repair(repair(&data_dir).replace('\n', "   "));
@@ -219,7 +212,7 @@ async fn open(
         named_urls: Vec::new(),
         owns_process: true,
     };
-    let repairs = Repairs::new(config.spec.member_settings().repair, host);
+    let repairs = Repairs::new(settings.repair, host);
     if !certificates::are_prepared(config, paths) {
         // The member needs them to open, and a refused start changes no file.
         let data_dir = data_dir.clone();
@@ -239,7 +232,9 @@ async fn open(
         opened = repairs.open(Sockets { clients, peers, metrics }, &transport, open) => opened,
         () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
     };
-    Ok(Some(Opened { member: member.map_err(advise)?, tls, served, repairs }))
+    let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
+    upkeep.repairs = repairs;
+    Ok(Some(Opened { member: member.map_err(advise)?, tls, served, upkeep }))
 }
 
 /// A node whose member serves clients.

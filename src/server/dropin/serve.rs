@@ -18,8 +18,9 @@ use crate::config::Repair;
 use crate::errors::{Kind, Report, disk};
 use crate::member::repair::{Host, Repairs, Sockets};
 use crate::member::{
-    LOCK, Lifecycle, Lock, Member, Routes, Upkeep, check_at_start, create, etcd_limits, limit_memory,
-    member_exists, open_blocking, refuse_node, refuse_orphaned_wal, transport, watch_health,
+    LOCK, Lifecycle, Lock, Member, Routes, Upkeep, check_at_start, create, etcd_limits,
+    limit_memory, member_exists, open_blocking, refuse_node, refuse_orphaned_wal, transport,
+    watch_health,
 };
 use crate::migration::{self, Plan};
 use crate::process::{SecondSignal, Stop, crash_report, notify, restart};
@@ -266,7 +267,11 @@ struct Opened {
 ///
 /// The other members are asked for the cluster before the port for them is bound: founders
 /// that start at the same time would otherwise wait for one another's answers.
-async fn open(settings: &Settings, repairs: &Repairs, sockets: Sockets<'_>) -> Result<Opened, Report> {
+async fn open(
+    settings: &Settings,
+    repairs: &Repairs,
+    sockets: Sockets<'_>,
+) -> Result<Opened, Report> {
     let data_dir = &settings.data_dir;
     refuse_node(data_dir)?;
     let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
@@ -309,7 +314,8 @@ async fn open(settings: &Settings, repairs: &Repairs, sockets: Sockets<'_>) -> R
     created.await?;
     let open = move || {
         let (settings, transport) = &for_member;
-        let (data_dir, wal_dir, api) = (&settings.data_dir, wal_dir(settings), settings.api.clone());
+        let (data_dir, wal_dir, api) =
+            (&settings.data_dir, wal_dir(settings), settings.api.clone());
         let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
         if member.replica().reader().is_compatible() {
             migration::remember_wal_dir(data_dir, wal_dir)?;

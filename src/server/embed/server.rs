@@ -152,7 +152,11 @@ async fn supervise(
 }
 
 /// Runs the member until it stops, and closes its store.
-async fn run(settings: &Settings, stop: &CancellationToken, outlets: &Outlets) -> Result<(), Report> {
+async fn run(
+    settings: &Settings,
+    stop: &CancellationToken,
+    outlets: &Outlets,
+) -> Result<(), Report> {
     let (Outlets { link, ids, phases }, mut replica) = (outlets, None);
     let on_stage = |stage: Stage<'_>| match stage {
         Stage::Repairing(None) => {}

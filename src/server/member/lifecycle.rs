@@ -56,7 +56,13 @@ pub struct Upkeep {
 impl Upkeep {
     /// The upkeep of a member with the default checks.
     pub fn new(history: History, data_dir: &Path, settings: MemberSettings) -> Upkeep {
-        Upkeep { history, checks: Checks::default(), data_dir: data_dir.to_owned(), repairs: Repairs::default(), settings }
+        Upkeep {
+            history,
+            checks: Checks::default(),
+            data_dir: data_dir.to_owned(),
+            repairs: Repairs::default(),
+            settings,
+        }
     }
 }
 
@@ -136,7 +142,15 @@ impl Lifecycle {
             tasks.spawn(async move { api.serve_metrics(listener, more, stop).await });
         }
         let (clients, stop_clients) = (Mutex::default(), CancellationToken::new());
-        Lifecycle { clients, stop_clients, others: Mutex::new(tasks), stop_others, member, repairs, lock }
+        Lifecycle {
+            clients,
+            stop_clients,
+            others: Mutex::new(tasks),
+            stop_others,
+            member,
+            repairs,
+            lock,
+        }
     }
 
     /// Runs a task of the front end for as long as the member serves.

@@ -32,12 +32,15 @@ pub(super) fn forbid_restart() {
 
 /// Restarts the process. It returns only if that is not possible.
 pub fn restart() {
-    let Some(arguments) = ARGUMENTS.get().filter(|_| !IS_STOPPING.load(Ordering::SeqCst)) else { return };
+    let Some(arguments) = ARGUMENTS.get().filter(|_| !IS_STOPPING.load(Ordering::SeqCst)) else {
+        return;
+    };
     let name = env::args_os().next().unwrap_or_default();
     let file = env::current_exe().ok().filter(|file| file.exists());
     // The kernel names the process after the path, which may be a link called `etcd`.
     let link = PathBuf::from(&name);
-    let is_link = link.components().count() > 1 && file.is_some() && fs::canonicalize(&link).ok() == file;
+    let is_link =
+        link.components().count() > 1 && file.is_some() && fs::canonicalize(&link).ok() == file;
     let program = if is_link { link } else { file.unwrap_or_else(|| OWN_PROGRAM.into()) };
     tracing::warn!(event = "restart", "restarting the process to repair the member");
     log::flush();

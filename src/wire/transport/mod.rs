@@ -67,11 +67,11 @@ mod version_route;
 
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
-pub(crate) use self::refused::UNDER_REPAIR;
-pub use self::repair::{Beacon, Surveyed};
 pub(crate) use self::members::encode as encode_members;
 pub use self::queries::Queries;
 pub use self::query::{Answered, Unanswered};
+pub(crate) use self::refused::UNDER_REPAIR;
+pub use self::repair::{Beacon, Surveyed};
 pub use self::roles::overwrites_role;
 pub use self::routes::OPEN_TO_REVOKED;
 pub use self::stock::{Program, check_stock_version};

@@ -36,8 +36,7 @@ use super::transport::Transport;
 use super::{history, members};
 use crate::net::client::request;
 use crate::net::respond::{JSON, refuse, respond};
-use kat_core::engine::tolerate;
-use kat_core::replica::repair::{Peer, State};
+use kat_core::replica::repair::{Peer, State, tolerate};
 use kat_core::replica::{History, Identity, Replica};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LogIndex, MemberId};
@@ -192,7 +191,10 @@ async fn serve_state(Shared(Source { beacon, replica, .. }): Shared<Source>) -> 
     })
 }
 
-async fn serve_store(Shared(source): Shared<Source>, request: Request) -> Result<Response, Refused> {
+async fn serve_store(
+    Shared(source): Shared<Source>,
+    request: Request,
+) -> Result<Response, Refused> {
     let body = read(request.into_body(), REQUEST_BYTES_MAX).await?;
     let fetch: Fetch = serde_json::from_slice(&body).map_err(|_why| Refused::bad("bad request"))?;
     let Source { beacon, replica, transport } = source;
@@ -234,8 +236,8 @@ async fn serve_store(Shared(source): Shared<Source>, request: Request) -> Result
 }
 
 impl Transport {
-    /// Asks the members at these peer URLs for their states. It leaves out this member, and those of
-    /// another cluster or history. The transport need not be attached.
+    /// Asks the members at these peer URLs for their states. It leaves out this member, and those
+    /// of another cluster or history. The transport need not be attached.
     #[doc(hidden)]
     pub async fn repair_states(
         &self,
@@ -270,7 +272,11 @@ impl Transport {
                     // Stock etcd does not name itself.
                     member: id(&FROM).unwrap_or_default(),
                     history: history::parse(&list.headers).map(|h| [h.revision, h.checksum, h.run]),
-                    state: if program == Program::Finished { State::Older } else { State::Migrating },
+                    state: if program == Program::Finished {
+                        State::Older
+                    } else {
+                        State::Migrating
+                    },
                     applied: applied.unwrap_or_default(),
                     ..Announcement::default()
                 }

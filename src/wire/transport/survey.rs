@@ -42,7 +42,8 @@ impl Transport {
         let Answer { status, headers, body } = self.survey(url, "/members", limit).await?;
         if status == StatusCode::SERVICE_UNAVAILABLE {
             let is_repaired = body.starts_with(UNDER_REPAIR.as_bytes());
-            let text = if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
+            let text =
+                if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         }
         let id = |name| text(&headers, name).and_then(member_id);
@@ -79,7 +80,12 @@ impl Transport {
     }
 
     /// Sends a `GET` request to a peer URL.
-    pub(super) async fn survey(&self, url: &str, path: &str, limit: Duration) -> io::Result<Answer> {
+    pub(super) async fn survey(
+        &self,
+        url: &str,
+        path: &str,
+        limit: Duration,
+    ) -> io::Result<Answer> {
         let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
         let asking = self.runtime().spawn(async move {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::access::{etcdctl, must};
 use super::joining::{B, C, members, node};
-use super::{Host, until};
+use super::{Host, Process, until};
 use crate::harm::{Harm, MARK, flip_marked, flip_table, store_files};
 
 const REPAIRED: &str = "repair_finished";
@@ -32,11 +32,12 @@ fn nodes_repair_their_stores_while_they_run_and_at_a_start() {
     until("the node serves again", || has_marked_key(&b.endpoint()));
     until("the status has the repair", || {
         let status = String::from_utf8(host.output(&["status"]).stdout).unwrap();
-        (status.contains("node-b fetched a new store") && status.contains("/damaged-")).then_some(())
+        (status.contains("node-b fetched a new store") && status.contains("/damaged-"))
+            .then_some(())
     });
 
     // Two at once. The first waits for a majority, and keeps systemd from ending it.
-    [&mut first, &mut second, &mut third].into_iter().for_each(|agent| agent.stop());
+    [&mut first, &mut second, &mut third].into_iter().for_each(Process::stop);
     flip_table(&host.data_dir());
     Harm::Delete.apply(&store_files(&c.data_dir(), "CURRENT")[0]);
     let systemd = UnixDatagram::bind(host.path("notify")).unwrap();

@@ -201,7 +201,11 @@ mod tests {
         assert_eq!(decide(3, &[(Serving, 10)]), stays(2));
         assert_eq!(decide(2, &[(Serving, 10)]), stays(2));
         assert_eq!(decide(3, &[(Serving, 9), (Serving, 10)]), stays(3), "member 2 is behind");
-        assert_eq!(decide(2, &[(Serving, 10), (Serving, 10)]).0, Err(Obstacle::Quorum), "a learner");
+        assert_eq!(
+            decide(2, &[(Serving, 10), (Serving, 10)]).0,
+            Err(Obstacle::Quorum),
+            "a learner"
+        );
     }
 
     #[test]

@@ -101,7 +101,8 @@ pub(super) async fn rebuild(
             sources = rebuild.await_turn().await?;
         };
         let (engines, place) = (rebuild.engines.clone(), repairs.member_dir());
-        let commit = move || repair::commit(&engines, &fetched).map_err(|why| unusable(&place, &why));
+        let commit =
+            move || repair::commit(&engines, &fetched).map_err(|why| unusable(&place, &why));
         repairs.blocking(commit).await?;
         tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
         repairs.0.beacon.set(State::Waiting);

@@ -126,7 +126,9 @@ impl Repairs {
         }
         self.0.found.send_if_modified(|found| {
             // The replacement of a member also replaces its store.
-            let is_news = found.as_ref().is_none_or(|it| (it.fault, finding.fault) == (Fault::Store, Fault::Log));
+            let is_news = found
+                .as_ref()
+                .is_none_or(|it| (it.fault, finding.fault) == (Fault::Store, Fault::Log));
             if is_news {
                 *found = Some(finding);
             }
@@ -148,7 +150,8 @@ impl Repairs {
         let done = tokio::task::spawn_blocking(work).await;
         self.0.is_opening.store(false, Ordering::SeqCst);
         done.unwrap_or_else(|why| {
-            let failed = Kind::STORE.report("the store cannot be opened", "check the log").because(&why);
+            let failed =
+                Kind::STORE.report("the store cannot be opened", "check the log").because(&why);
             let text = why.try_into_panic().ok().and_then(|it| it.downcast::<String>().ok());
             Err(text.filter(|text| self.fault_of(text).is_some()).map_or(failed, damaged))
         })
@@ -201,7 +204,8 @@ impl Repairs {
         if count < REPAIRS_MAX {
             return Ok(());
         }
-        let what = format!("the member is damaged again after {count} repairs in a day: it stays down");
+        let what =
+            format!("the member is damaged again after {count} repairs in a day: it stays down");
         let fix = format!(
             "check the kernel log, and replace the disk. To repair it once more on this disk:\n\
              rm {}   and start it again",
@@ -244,11 +248,14 @@ impl Repairs {
     /// Moves damaged files of the repair that has begun out of the way, and returns where they are
     /// kept. Without room it deletes them.
     pub(crate) fn set_aside(&self, parts: &[PathBuf]) -> Result<Option<PathBuf>, Report> {
-        let (member_dir, began) = (self.member_dir(), self.0.entries.lock().last().map(|it| it.began));
+        let (member_dir, began) =
+            (self.member_dir(), self.0.entries.lock().last().map(|it| it.began));
         let kept = kept::set_aside(&member_dir, parts, began.unwrap_or_default());
         let kept = kept.map_err(|why| disk("move the damaged files in", &member_dir, &why))?;
         let place = kept.as_ref().map(|path| path.display().to_string());
-        self.update(|entries| entries.last_mut().into_iter().for_each(|it| it.kept.clone_from(&place)))?;
+        self.update(|entries| {
+            entries.last_mut().into_iter().for_each(|it| it.kept.clone_from(&place))
+        })?;
         Ok(kept)
     }
 
@@ -263,7 +270,8 @@ impl Repairs {
         })?;
         files::remove(&Pending::path(self.data_dir()))?;
         if let Some(Entry { began, kept, .. }) = finished {
-            let (took, kept) = (format!("{}s", now - began), kept.unwrap_or_else(|| "no".to_owned()));
+            let (took, kept) =
+                (format!("{}s", now - began), kept.unwrap_or_else(|| "no".to_owned()));
             tracing::warn!(event = "repair_finished", took, kept, "the member is repaired");
         }
         Ok(())
@@ -290,7 +298,11 @@ impl Repairs {
         let last = self.0.entries.lock().iter().filter_map(|entry| entry.ended).max();
         let recent = i64::try_from(self.recent().len()).unwrap_or(i64::MAX);
         [
-            ("kat_repair_active", "Whether the member is repaired, or waits for it.", is_active.into()),
+            (
+                "kat_repair_active",
+                "Whether the member is repaired, or waits for it.",
+                is_active.into(),
+            ),
             ("kat_repair_last_timestamp_seconds", "When its last repair ended.", last.unwrap_or(0)),
             ("kat_repairs_last_day", "Repairs of the member in the last 24 hours.", recent),
         ]

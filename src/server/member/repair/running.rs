@@ -79,7 +79,8 @@ impl Repairs {
                 && self.0.known.lock().replace(known.clone()).as_ref() != Some(&known);
             if is_new && is_needed {
                 let path = path.clone();
-                let written = tokio::task::spawn_blocking(move || files::write(&path, &known)).await;
+                let written =
+                    tokio::task::spawn_blocking(move || files::write(&path, &known)).await;
                 if let Ok(Err(Report { what, why, .. })) = written {
                     tracing::warn!(why, "{what}");
                 }

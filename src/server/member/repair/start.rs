@@ -80,7 +80,8 @@ impl Repairs {
         }
         let (text, member_dir) = (refusal.why.clone()?, self.member_dir());
         let names_log = text.contains(&*member_dir.join(LOG).to_string_lossy());
-        let fault = match self.blocking(move || Ok(diagnose(&inspect_engines(&member_dir)?))).await {
+        let fault = match self.blocking(move || Ok(diagnose(&inspect_engines(&member_dir)?))).await
+        {
             // The log can be read and not written: a new store would not help.
             Ok(Fault::Store) if names_log => return None,
             Ok(fault) => fault,

@@ -129,7 +129,8 @@ impl Listener {
                 Socket::Tcp(TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?)
             }
             Socket::Unix(listener, file) => {
-                let listener = UnixListener::from_std(listener.as_fd().try_clone_to_owned()?.into());
+                let listener =
+                    UnixListener::from_std(listener.as_fd().try_clone_to_owned()?.into());
                 Socket::Unix(listener?, Arc::clone(file))
             }
         };
