@@ -156,7 +156,8 @@ impl Builder {
 
     /// Binds the ports, and opens or creates the member. It does not wait for a quorum:
     /// [`Server::ready`] does. It must be called inside a tokio runtime, which then runs some of
-    /// the member's tasks.
+    /// the member's tasks. A damaged member that may be repaired returns before its repair, whose
+    /// result is that of [`Server::ready`].
     ///
     /// # Errors
     /// An option is invalid, a port is taken, the data directory is damaged or in use, or the
