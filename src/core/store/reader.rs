@@ -280,6 +280,12 @@ impl Reader {
         self.shared().state.read().members.was_removed(member)
     }
 
+    /// The ids of the members that were removed.
+    #[doc(hidden)]
+    pub fn removed_members(&self) -> Vec<MemberId> {
+        self.shared().state.read().members.removed().collect()
+    }
+
     /// The version that all members will be put back to, if they will.
     pub fn downgrade(&self) -> Option<String> {
         self.shared().state.read().members.downgrade().cloned()

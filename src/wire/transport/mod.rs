@@ -14,6 +14,8 @@
 //! `routes.rs` serves the peer port, with `raft_routes.rs`, `lease_routes.rs` and
 //! `version_route.rs`. `calls.rs` sends requests to other members, and `snapshot/` transfers the
 //! whole store. `identity.rs`, `history.rs` and `known.rs` check the identity of a peer.
+//! `replacement.rs` replaces a member that has lost its log, and `old_cluster.rs` notices one that
+//! has begun a new cluster instead.
 //! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
 //! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
 //! of both programs equal. `query.rs` asks the named queries of commands.
@@ -41,6 +43,7 @@ mod lease_routes;
 mod local;
 mod members;
 mod metrics;
+mod old_cluster;
 mod outgoing;
 mod peer;
 mod posts;
@@ -53,6 +56,7 @@ mod refused;
 mod relocation;
 mod removal;
 mod repair;
+mod replacement;
 mod roles;
 mod routes;
 mod snapshot;
@@ -68,10 +72,12 @@ mod version_route;
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
+pub use self::old_cluster::{OldCluster, is_new_cluster};
 pub use self::queries::Queries;
 pub use self::query::{Answered, Unanswered};
 pub(crate) use self::refused::UNDER_REPAIR;
 pub use self::repair::{Beacon, Surveyed};
+pub use self::replacement::{Claimant, Verdict};
 pub use self::roles::overwrites_role;
 pub use self::routes::OPEN_TO_REVOKED;
 pub use self::stock::{Program, check_stock_version};

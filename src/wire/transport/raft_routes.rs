@@ -43,6 +43,9 @@ pub(super) async fn admit(
 ) -> Response {
     let Ok(local) = transport.attached() else { return next.run(request).await };
     let headers = request.headers().clone();
+    if transport.is_from_old_cluster(&local.replica, &headers).await {
+        return Refused::new(StatusCode::SERVICE_UNAVAILABLE, "not ready").into_response();
+    }
     let is_stock = local.is_stock(&headers);
     let checked = match identity::check(&headers, local.replica.identity().cluster) {
         Ok(()) if is_stock => stock::check_headers(&headers),

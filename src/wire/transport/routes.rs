@@ -21,6 +21,7 @@ use super::members::encode;
 use super::query;
 use super::raft_routes::{admit, message, read, stream};
 use super::refused::Refused;
+use super::replacement;
 use super::snapshot::receive::snapshot;
 use super::transport::Transport;
 use super::version_route::version;
@@ -58,6 +59,7 @@ impl Transport {
             .route("/raft/probing", any(probe))
             .route("/members", get(members))
             .route("/members/hashkv", get(hash))
+            .route(replacement::CLAIM, post(replacement::serve))
             .route("/leases", post(renew))
             .route("/leases/internal", post(time_to_live))
             .route("/version", get(versions))

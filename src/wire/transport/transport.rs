@@ -23,6 +23,7 @@ use super::identity;
 use super::known::{self, Exclusion, Known};
 use super::local::Local;
 use super::metrics::Metrics;
+use super::old_cluster::Callers;
 use super::outgoing::Outgoing;
 use super::peer::{Peer, Tasks};
 use super::posts;
@@ -83,6 +84,7 @@ struct Shared {
     client: Arc<Client>,
     metrics: Arc<Metrics>,
     excluded: watch::Sender<Option<Exclusion>>,
+    callers: Callers,
     tasks: Tasks,
     members: RwLock<Option<Members>>,
     queries: Queries,
@@ -136,6 +138,7 @@ impl Transport {
             client: Arc::new(Client::new(options.tls, options.local)),
             metrics: Arc::new(Metrics::new()),
             excluded: watch::Sender::new(None),
+            callers: Callers::default(),
             tasks,
             members: RwLock::default(),
             queries: Queries::new(),
@@ -411,6 +414,11 @@ impl Transport {
     /// Sends requests to members, before it is attached too.
     pub(super) fn client(&self) -> Arc<Client> {
         Arc::clone(&self.shared.client)
+    }
+
+    /// The watch for calls of an old cluster.
+    pub(super) fn callers(&self) -> &Callers {
+        &self.shared.callers
     }
 
     /// This member, while it is attached.

@@ -1,0 +1,253 @@
+//! The raft leader's decision to replace a member that has lost its raft log.
+//!
+//! That member may have voted, so its id is never used again. Its successor is added as a learner,
+//! then the old member is removed, and only then does the claimant learn the new id. The successor
+//! promotes itself once it has caught up.
+//!
+//! A successor's id names its predecessor, the time of the replacement, and whether it is to vote.
+//! So the member list shows how far each replacement has come, and any leader continues it. The
+//! log has only changes that every release of kat applies.
+
+use std::time::Duration;
+
+use crate::store::Request;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LogIndex, MemberId};
+use kat_proto::kat::log::{MemberAdd, MemberRemove};
+
+/// The low bits of a successor's id: the minute of the replacement, and one bit for the vote. The
+/// others are a hash of the predecessor's id.
+const STAMP_BITS: u32 = 24;
+const MINUTES: u64 = 1 << (STAMP_BITS - 1);
+const MINUTES_PER_DAY: u64 = 24 * 60;
+
+/// Replacements of one member in a day. A disk that needs more is failing.
+const DAILY_MAX: usize = 2;
+
+/// A request to be replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// The name of the member.
+    pub name: String,
+    /// The URLs at which the claimant listens. With `old`, none means those in the member list.
+    pub peer_urls: Vec<String>,
+    /// The id that the claimant had. Without it, the name and a URL identify the member.
+    pub old: Option<MemberId>,
+}
+
+/// The cluster as its raft leader sees it after a linearizable read.
+#[derive(Clone, Copy, Debug)]
+pub struct Cluster<'a> {
+    /// The members.
+    pub members: &'a [Member],
+    /// The ids of former members.
+    pub removed: &'a [MemberId],
+    /// Whether a migration from etcd is unfinished.
+    pub is_compatible: bool,
+    /// The members for which a process answers, the leader included.
+    pub answering: &'a [MemberId],
+    /// The last entry that each member has acknowledged to this leader.
+    pub matched: &'a [(MemberId, LogIndex)],
+    /// The time since 1970.
+    pub now: Duration,
+}
+
+/// The next step of a replacement.
+#[derive(Debug)]
+pub enum Step {
+    /// The leader makes this change of members, and decides again.
+    Change(Request),
+    /// The claimant begins as the learner with this id, with an empty log.
+    Admit(MemberId),
+}
+
+/// The reason why a member is not replaced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Denial {
+    /// Stock etcd may be a member.
+    #[error("the migration from etcd is not finished")]
+    Migration,
+    /// The other voters can never be a quorum.
+    #[error("the other members of a cluster with fewer than three voters are no quorum")]
+    TooFewVoters,
+    /// The claim fits no member.
+    #[error("the cluster has no member with this name and peer URL")]
+    Unknown,
+    /// The claimant's member was removed, or another process has replaced it.
+    #[error("the member was removed from the cluster")]
+    Removed,
+    /// The member has reached the daily limit.
+    #[error("the member was replaced twice in the last 24 hours: its disk may be failing")]
+    Limit,
+    /// The member is not lost.
+    #[error("a process answers as member {0}")]
+    Answers(MemberId),
+    /// Too few of the other voters answer.
+    #[error("the other members are no quorum")]
+    NoQuorum,
+    /// The member with this name is being repaired.
+    #[error("{0} is being repaired, and a cluster repairs one member at a time")]
+    Busy(String),
+}
+
+impl Claim {
+    /// Returns the peer URLs that the successor of a member gets.
+    pub fn urls_after<'a>(&'a self, old: &'a Member) -> &'a [String] {
+        let may_move = self.old.is_some() && !self.peer_urls.is_empty();
+        if may_move { &self.peer_urls } else { &old.peer_ur_ls }
+    }
+}
+
+impl Denial {
+    /// Tells whether the same claim may succeed later.
+    pub fn may_pass(&self) -> bool {
+        matches!(self, Denial::Answers(_) | Denial::NoQuorum | Denial::Busy(_))
+    }
+}
+
+/// Decides on the next step. The claimant may crash after any step, and claim again.
+///
+/// # Errors
+/// The member is not replaced, or not now.
+pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
+    let old = find(claim, cluster)?;
+    let id = MemberId(old.id);
+    if cluster.answering.contains(&id) {
+        return Err(Denial::Answers(id));
+    }
+    if cluster.is_unused(old) {
+        return Ok(Step::Admit(id));
+    }
+    let answers = |voter: &&Member| cluster.answering.contains(&MemberId(voter.id));
+    if cluster.voters().filter(answers).count() <= cluster.voters().count() / 2 {
+        return Err(Denial::NoQuorum);
+    }
+    if cluster.successor_of(id).is_some() {
+        return Ok(Step::Change(Request::MemberRemove(MemberRemove { member: old.id })));
+    }
+    if let Some(other) = cluster.members.iter().find(|it| it.id != old.id && cluster.is_joining(it))
+    {
+        return Err(Denial::Busy(other.name.clone()));
+    }
+    let member = Member {
+        id: cluster.new_id(old).0,
+        name: claim.name.clone(),
+        peer_ur_ls: claim.urls_after(old).to_vec(),
+        client_ur_ls: Vec::new(),
+        is_learner: true,
+    };
+    // The operator's limit is for learners that the operator adds.
+    let add = MemberAdd { member: Some(member), learners_max: u32::MAX, replaces: old.id };
+    Ok(Step::Change(Request::MemberAdd(add)))
+}
+
+/// Finds the member that a claim is about. Any member can make these checks, with its own list.
+///
+/// # Errors
+/// A denial that does not pass.
+pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Denial> {
+    if cluster.is_compatible {
+        return Err(Denial::Migration);
+    }
+    let old = match claim.old {
+        Some(id) if cluster.removed.contains(&id) => {
+            let unused = cluster.successor_of(id).filter(|it| cluster.is_unused(it));
+            return unused.ok_or(Denial::Removed);
+        }
+        Some(id) => cluster.members.iter().find(|member| member.id == id.0),
+        None => cluster.members.iter().find(|member| {
+            let is_there = member.peer_ur_ls.iter().any(|url| claim.peer_urls.contains(url));
+            let mut others = cluster.members.iter();
+            let comes_next = others.any(|it| succeeds(MemberId(member.id), MemberId(it.id)));
+            is_there && member.name == claim.name && !comes_next
+        }),
+    };
+    let old = old.ok_or(Denial::Unknown)?;
+    if !old.is_learner && cluster.voters().count() < 3 {
+        return Err(Denial::TooFewVoters);
+    }
+    if !cluster.is_unused(old) && cluster.replacements_today(MemberId(old.id)) >= DAILY_MAX {
+        return Err(Denial::Limit);
+    }
+    Ok(old)
+}
+
+/// Tells whether one member has replaced another one, or is about to.
+pub fn succeeds(new: MemberId, old: MemberId) -> bool {
+    new.0 >> STAMP_BITS == hash(old)
+}
+
+/// Tells whether a learner has replaced a voter, and so is to be promoted.
+pub fn is_to_vote(learner: MemberId, removed: &[MemberId]) -> bool {
+    learner.0 & 1 == 1 && predecessor(learner, removed).is_some()
+}
+
+/// Tells whether a removed member lives on in one of these, through one replacement or more.
+pub fn is_continued(old: MemberId, members: &[Member], removed: &[MemberId]) -> bool {
+    let earlier = |id: &MemberId| predecessor(*id, removed);
+    members.iter().any(|member| {
+        let chain = std::iter::successors(Some(MemberId(member.id)), earlier);
+        chain.skip(1).take(removed.len()).any(|id| id == old)
+    })
+}
+
+fn predecessor(id: MemberId, removed: &[MemberId]) -> Option<MemberId> {
+    removed.iter().copied().find(|old| succeeds(id, *old))
+}
+
+fn hash(old: MemberId) -> u64 {
+    MemberId::derived(&[old.to_string()], "successor").0 >> STAMP_BITS
+}
+
+impl<'a> Cluster<'a> {
+    fn voters(&self) -> impl Iterator<Item = &'a Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    fn successor_of(&self, old: MemberId) -> Option<&'a Member> {
+        self.members.iter().find(|member| succeeds(MemberId(member.id), old))
+    }
+
+    /// Tells whether a member is a successor that has not taken its predecessor's role yet.
+    fn is_joining(&self, member: &Member) -> bool {
+        member.is_learner
+            && predecessor(MemberId(member.id), self.removed).is_some()
+            && (member.id & 1 == 1 || member.client_ur_ls.is_empty())
+    }
+
+    /// Tells whether a successor can begin with an empty log. It cannot have voted: it publishes
+    /// its client URLs before it promotes itself.
+    fn is_unused(&self, member: &Member) -> bool {
+        let has_entries = |(id, last): &(MemberId, LogIndex)| id.0 == member.id && last.0 > 0;
+        self.is_joining(member)
+            && member.client_ur_ls.is_empty()
+            && !self.matched.iter().any(has_entries)
+    }
+
+    fn minute(&self) -> u64 {
+        self.now.as_secs() / 60 % MINUTES
+    }
+
+    /// Counts the replacements of the last day that led to a member, up to the limit.
+    fn replacements_today(&self, id: MemberId) -> usize {
+        let is_recent = |id: &MemberId| {
+            let age = self.minute().wrapping_sub(id.0 >> 1) % MINUTES;
+            // The clock of an earlier leader may be ahead.
+            age.min(MINUTES - age) < MINUTES_PER_DAY
+        };
+        let earlier = |id: &MemberId| predecessor(*id, self.removed).filter(|_| is_recent(id));
+        std::iter::successors(earlier(&id), earlier).take(DAILY_MAX).count()
+    }
+
+    fn new_id(&self, old: &Member) -> MemberId {
+        let votes = !old.is_learner || is_to_vote(MemberId(old.id), self.removed);
+        let high = hash(MemberId(old.id)) << STAMP_BITS | u64::from(votes);
+        // An operator may have removed an earlier successor in this minute.
+        let minutes = (0..MINUTES).map(|back| self.minute().wrapping_sub(back) % MINUTES);
+        let mut ids = minutes.map(|minute| MemberId(high | minute << 1));
+        ids.find(|id| !self.removed.contains(id)).expect("fewer members were removed")
+    }
+}
+
+#[cfg(test)]
+mod tests;

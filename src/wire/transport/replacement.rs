@@ -1,0 +1,355 @@
+//! The request with which a member that has lost its raft log has itself replaced.
+//!
+//! The raft leader decides (`kat_core::replica::replacement`), and other members name the leader.
+//! The claimant passes the checks of a peer: the TLS of the peer port, and the cluster's id. It
+//! also has to answer at the member's peer URL, so a process elsewhere with a copy of the flags
+//! removes no member. Users and roles do not apply, as for raft messages.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::routing::get;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use http::{Method, StatusCode};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::identity;
+use super::raft_routes::read;
+use super::refused::Refused;
+use super::transport::Transport;
+use crate::net::client::{Answer, request};
+use crate::net::respond::{JSON, respond};
+use kat_core::replica::replacement::{Claim, Cluster, Denial, Step, decide, find};
+use kat_core::replica::{Identity, Replica, repair};
+use kat_core::store::{self, Caller};
+use kat_proto::ids::{ClusterId, LogIndex, MemberId};
+
+/// The route for a claim, and the one that the claimant serves.
+pub(super) const CLAIM: &str = "/kat/replacement";
+const CLAIMANT: &str = "/kat/claimant";
+
+const CLAIM_BYTES_MAX: usize = 16 << 10;
+/// How long the process at a peer URL may take to answer. Then there is none.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// How long the leader works on a claim. The claimant waits a little longer, and claims again.
+const DECIDE_WITHIN: Duration = Duration::from_secs(10);
+
+/// The leader works on one claim at a time. Others wait, each on a connection of the peer port.
+static TURN: Semaphore = Semaphore::const_new(1);
+
+const NO_LEADER: &str = "the other members have no raft leader";
+const OLDER: &str = "the raft leader runs stock etcd, or a release of kat that replaces no member";
+
+/// The answer to a claim.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Verdict {
+    /// The old member is removed. The claimant begins as a learner with these ids.
+    Admitted {
+        /// The id of the cluster.
+        cluster: u64,
+        /// The id of the learner.
+        member: u64,
+    },
+    /// The raft leader may agree later.
+    Wait(String),
+    /// No raft leader with a quorum answers.
+    NoMajority(String),
+    /// The operator has to act.
+    Denied(String),
+    /// The member was replaced too often.
+    Limit(String),
+}
+
+/// A process without a raft log, as the other members see it on its peer port.
+#[derive(Clone, Debug)]
+pub struct Claimant {
+    /// Distinguishes it from any other process.
+    number: u64,
+    is_empty: Arc<AtomicBool>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Introduction {
+    number: u64,
+    is_empty: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Asked {
+    name: String,
+    peer_urls: Vec<String>,
+    old: Option<u64>,
+    number: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Reply {
+    Leader(Verdict),
+    /// The verdict by its own list, which may be outdated, and the peer URL of its leader.
+    Follower(Verdict, Option<String>),
+}
+
+impl From<Denial> for Verdict {
+    fn from(denial: Denial) -> Verdict {
+        match denial {
+            Denial::Limit => Verdict::Limit(denial.to_string()),
+            Denial::NoQuorum => Verdict::NoMajority(denial.to_string()),
+            _ if denial.may_pass() => Verdict::Wait(denial.to_string()),
+            _ => Verdict::Denied(denial.to_string()),
+        }
+    }
+}
+
+impl Default for Claimant {
+    fn default() -> Claimant {
+        let number = getrandom::u64().expect("the system has random numbers");
+        Claimant { number, is_empty: Arc::default() }
+    }
+}
+
+impl Claimant {
+    /// Reports from now on that the data directory of this process has no member.
+    pub fn set_empty(&self) {
+        self.is_empty.store(true, Relaxed);
+    }
+
+    /// The route that the process serves on its peer port while its member is closed.
+    pub fn routes(&self) -> Router {
+        Router::new().route(CLAIMANT, get(introduce)).with_state(self.clone())
+    }
+}
+
+impl Transport {
+    /// Tells whether a process with an empty data directory waits at one of these peer URLs.
+    #[doc(hidden)]
+    pub async fn is_empty_at(&self, urls: &[String]) -> bool {
+        self.claimants_at(urls).await.iter().any(|it| it.is_empty)
+    }
+
+    async fn is_at(&self, urls: &[String], number: u64) -> bool {
+        self.claimants_at(urls).await.iter().any(|it| it.number == number)
+    }
+
+    async fn claimants_at(&self, urls: &[String]) -> Vec<Introduction> {
+        let asked = urls.iter().map(|url| self.read_route(url, CLAIMANT, ANSWER_WITHIN));
+        let bodies = join_all(asked).await.into_iter().flatten().flatten();
+        bodies.filter_map(|body| serde_json::from_slice(&body).ok()).collect()
+    }
+
+    /// Puts a claim to the members at these URLs, once. Without a cluster, any cluster that has the
+    /// member counts.
+    #[doc(hidden)]
+    pub async fn claim(
+        &self,
+        claimant: &Claimant,
+        claim: &Claim,
+        cluster: Option<ClusterId>,
+        urls: &[String],
+    ) -> Verdict {
+        let Claim { name, peer_urls, old } = claim.clone();
+        let asked = Asked { name, peer_urls, old: old.map(|id| id.0), number: claimant.number };
+        let mut replies: FuturesUnordered<_> =
+            urls.iter().map(|url| self.claim_through(url, cluster, &asked)).collect();
+        let (mut of_follower, mut failures, mut has_older) = (None, Vec::new(), false);
+        while let Some(reply) = replies.next().await {
+            match reply {
+                Ok(Some(Reply::Leader(verdict))) => return verdict,
+                // The list of a follower that denies may be outdated.
+                Ok(Some(Reply::Follower(open @ Verdict::NoMajority(_), _))) => {
+                    of_follower = Some(open);
+                }
+                Ok(Some(Reply::Follower(verdict, _))) => {
+                    of_follower = of_follower.or(Some(verdict))
+                }
+                Ok(None) => has_older = true,
+                Err(why) => failures.push(why),
+            }
+        }
+        failures.sort_unstable();
+        of_follower.unwrap_or_else(|| match has_older {
+            true => Verdict::Denied(OLDER.to_owned()),
+            false => {
+                Verdict::NoMajority(format!("no other member answers: {}", failures.join("; ")))
+            }
+        })
+    }
+
+    /// Asks a member, and then the leader that it names. `None` if it has no such route.
+    async fn claim_through(
+        &self,
+        url: &str,
+        cluster: Option<ClusterId>,
+        asked: &Asked,
+    ) -> Result<Option<Reply>, String> {
+        let cluster = match cluster {
+            Some(cluster) => cluster,
+            None => {
+                let found = self.identify(url, ANSWER_WITHIN).await;
+                found.map_err(|why| format!("{url}: {why}"))?.cluster
+            }
+        };
+        let reply = self.post_claim(url, cluster, asked).await?;
+        let Some(Reply::Follower(_, Some(leader))) = &reply else {
+            return Ok(reply);
+        };
+        let of_leader = self.post_claim(leader, cluster, asked).await;
+        Ok(match of_leader {
+            Ok(None) => Some(Reply::Leader(Verdict::Denied(OLDER.to_owned()))),
+            Ok(of_leader) => of_leader,
+            Err(_) => reply,
+        })
+    }
+
+    async fn post_claim(
+        &self,
+        url: &str,
+        cluster: ClusterId,
+        asked: &Asked,
+    ) -> Result<Option<Reply>, String> {
+        let mut head = request(Method::POST);
+        if let Some(headers) = head.headers_mut() {
+            headers.extend(identity::headers(cluster, MemberId::default(), &asked.peer_urls));
+        }
+        let body = Body::from(serde_json::to_vec(asked).expect("a claim is plain data"));
+        let (client, to, limit) = (self.client(), url.to_owned(), DECIDE_WITHIN + ANSWER_WITHIN);
+        // Pooled connections must belong to the runtime of the transport, not to the caller's.
+        let asking = async move { client.ask(&to, CLAIM, head, body, limit).await };
+        let failed = |why: &dyn std::fmt::Display| format!("{url}: {why}");
+        let answer = AbortOnDropHandle::new(self.runtime().spawn(asking)).await;
+        let answer: Answer = answer.map_err(|why| failed(&why))?.map_err(|why| failed(&why))?;
+        match answer.status {
+            StatusCode::OK => serde_json::from_slice(&answer.body).map_err(|why| failed(&why)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(failed(&answer.text())),
+        }
+    }
+
+    /// Takes the steps of a replacement as the raft leader, and returns the new id.
+    async fn judge(
+        &self,
+        replica: &Replica,
+        mut claim: Claim,
+        number: u64,
+    ) -> Result<u64, Verdict> {
+        let Identity { cluster, member: own } = replica.identity();
+        let no_leader = || Verdict::NoMajority(NO_LEADER.to_owned());
+        let _turn = TURN.acquire().await;
+        loop {
+            replica.linearize().await.map_err(|_unavailable| no_leader())?;
+            let matched = replica.matched().await.ok_or_else(no_leader)?;
+            let old = view(replica, &[], &matched, |cluster| find(&claim, cluster).cloned())?;
+            let is_listed_url = self.is_at(&old.peer_ur_ls, number).await;
+            if is_listed_url && claim.old.is_some() {
+                // A member with data ignores the flag with its URLs, so that may be outdated.
+                claim.peer_urls.clear();
+            }
+            let ids = matched.iter().map(|(id, _)| *id);
+            let mut answering: Vec<_> =
+                ids.filter(|id| *id == own || self.active_since(*id).is_some()).collect();
+            let found = old.peer_ur_ls.iter().map(|url| self.identify(url, ANSWER_WITHIN));
+            let found = join_all(found).await.into_iter().flatten();
+            answering.extend(found.filter(|it| it.cluster == cluster).filter_map(|it| it.member));
+            let step = view(replica, &answering, &matched, |cluster| decide(&claim, cluster))?;
+            let urls = claim.urls_after(&old);
+            if !is_listed_url && !self.is_at(urls, number).await {
+                let urls = urls.join(",");
+                let text = format!("the raft leader does not reach this process at {urls}");
+                return Err(Verdict::Wait(text));
+            }
+            let change = match step {
+                Step::Change(change) => change,
+                Step::Admit(id) => return Ok(id.0),
+            };
+            if matches!(change, store::Request::MemberAdd(_)) {
+                self.check_store_repairs(replica, old.id).await?;
+            }
+            let (name, old) = (claim.name.as_str(), MemberId(old.id).to_string());
+            let text = "changing the members for one that has lost its raft log";
+            tracing::warn!(event = "replacing_member", name, old, "{text}");
+            let changed = replica.change_members(&Caller::agent(), change).await;
+            changed.map_err(|why| Verdict::Wait(format!("the members were not changed: {why}")))?;
+        }
+    }
+
+    /// Denies a replacement while another member has the turn to repair its store.
+    async fn check_store_repairs(&self, replica: &Replica, old: u64) -> Result<(), Denial> {
+        let mut others = replica.reader().members();
+        others.retain(|member| member.id != old);
+        let urls: Vec<_> = others.iter().flat_map(|member| member.peer_ur_ls.clone()).collect();
+        let states = self.repair_states(replica.identity(), replica.history(), &urls).await;
+        let has_turn = |state| matches!(state, repair::State::Leaving | repair::State::Fetching);
+        let busy = states.iter().find(|other| has_turn(other.peer.state));
+        busy.map_or(Ok(()), |other| Err(Denial::Busy(format!("member {}", other.peer.id))))
+    }
+}
+
+async fn introduce(State(claimant): State<Claimant>) -> Response {
+    json(&Introduction { number: claimant.number, is_empty: claimant.is_empty.load(Relaxed) })
+}
+
+/// Serves [`CLAIM`].
+pub(super) async fn serve(
+    State(transport): State<Transport>,
+    request: Request,
+) -> Result<Response, Refused> {
+    let replica = transport.attached()?.replica.clone();
+    identity::check(request.headers(), replica.identity().cluster)
+        .map_err(|why| Refused::new(StatusCode::PRECONDITION_FAILED, why))?;
+    let body = read(request.into_body(), CLAIM_BYTES_MAX).await?;
+    let Asked { name, peer_urls, old, number } = serde_json::from_slice(&body)
+        .map_err(|_why| Refused::bad("error unmarshalling request"))?;
+    let claim = Claim { name, peer_urls, old: old.map(MemberId) };
+    let (status, no_leader) = (replica.status(), Verdict::NoMajority(NO_LEADER.to_owned()));
+    if status.is_leader {
+        let judged = timeout(DECIDE_WITHIN, transport.judge(&replica, claim, number)).await;
+        return Ok(json(&Reply::Leader(match judged {
+            Ok(Ok(member)) => Verdict::Admitted { cluster: replica.identity().cluster.0, member },
+            Ok(Err(verdict)) => verdict,
+            Err(_elapsed) => no_leader,
+        })));
+    }
+    let leader = status.leader.and_then(|id| transport.urls_of(id)?.used());
+    let verdict = match view(&replica, &[], &[], |cluster| find(&claim, cluster).map(drop)) {
+        // A new learner has no list yet.
+        Err(denial) if leader.is_none() && !replica.reader().members().is_empty() => denial.into(),
+        _ => no_leader,
+    };
+    Ok(json(&Reply::Follower(verdict, leader)))
+}
+
+/// Calls a function with the cluster as this member sees it now.
+fn view<T>(
+    replica: &Replica,
+    answering: &[MemberId],
+    matched: &[(MemberId, LogIndex)],
+    look: impl FnOnce(&Cluster<'_>) -> T,
+) -> T {
+    let reader = replica.reader();
+    look(&Cluster {
+        members: &reader.members(),
+        removed: &reader.removed_members(),
+        is_compatible: reader.is_compatible(),
+        answering,
+        matched,
+        now: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+    })
+}
+
+fn json(value: &impl Serialize) -> Response {
+    respond(StatusCode::OK, JSON, serde_json::to_vec(value).expect("a reply is plain data"))
+}
