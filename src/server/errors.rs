@@ -105,6 +105,8 @@ impl Kind {
     pub(crate) const FAILING_DISK: Kind = Kind("KAT-E0313", 11);
     /// The member has stopped for a repair, which its next start makes.
     pub const REPAIR_DUE: Kind = Kind("KAT-E0314", 1);
+    /// The member has begun a new cluster on an empty directory, and its old cluster calls it.
+    pub(crate) const OLD_CLUSTER: Kind = Kind("KAT-E0318", 8);
     /// The file is not a snapshot, is corrupt, or has no hash.
     pub const BAD_SNAPSHOT: Kind = Kind("KAT-E0401", 11);
     /// The output file already exists.

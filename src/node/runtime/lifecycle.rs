@@ -211,6 +211,7 @@ async fn open(
         peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
         named_urls: Vec::new(),
         owns_process: true,
+        is_forced: false,
     };
     let repairs = Repairs::new(settings.repair, host);
     if !certificates::are_prepared(config, paths) {

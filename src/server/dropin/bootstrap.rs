@@ -2,7 +2,8 @@
 //! that the flags name, or joins one that exists.
 //!
 //! A founder first asks the others whether it has been a member before. A member that has
-//! lost its data must not vote a second time, so it is refused; etcd refuses only founders.
+//! lost its data must not vote a second time, so it is refused or replaced; etcd refuses only
+//! founders.
 //! If another member runs stock etcd or is compatible, this one becomes compatible too, and gets
 //! its log from the leader even if it is an initial member.
 //! Deliberately not here: members that have data. They ignore these flags, as in etcd.
@@ -11,10 +12,12 @@ use futures::future::join_all;
 
 use super::discovery::Discovery;
 use super::flag_error::FlagError;
+use super::lost;
 use super::parse::Flags;
 use super::srv::Srv;
 use super::url::{are_same, check_url, urls};
 use crate::errors::{Kind, Report};
+use crate::member::repair::{Declined, Lost, Repairs, Sockets};
 use crate::member::{NamedMembers, Origin};
 use kat_core::store::stock::Release;
 use kat_proto::etcdserverpb::Member;
@@ -83,6 +86,45 @@ impl Bootstrap {
             None => flags.text("initial-cluster-token").to_owned(),
         };
         Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery, srv })
+    }
+
+    /// Tells whether the flags name other members.
+    pub(super) fn has_others(&self) -> bool {
+        self.srv.is_some() || self.members.len() > 1
+    }
+
+    /// Does the same as [`Bootstrap::origin`], but has a member replaced that has lost its data. It
+    /// waits for the other members, and answers on the sockets meanwhile.
+    pub(super) async fn origin_or_successor(
+        mut self,
+        transport: &Transport,
+        repairs: &Repairs,
+        sockets: Sockets<'_>,
+    ) -> Result<Origin, Report> {
+        if let Some(srv) = self.srv.take() {
+            self.members = srv.members().await?;
+        }
+        let own = MemberId::derived(&self.members[&self.name], &self.token);
+        repairs.stand_by_empty(sockets, Origin::founded(own, &self.members, &self.token).identity);
+        let Some((list, old)) = lost::find(transport, &self.name, &self.members).await else {
+            return self.origin(transport).await;
+        };
+        let others = list.members.into_iter().filter(|member| member.id != old.0);
+        let lost = Lost {
+            text: "the data directory is empty".to_owned(),
+            cluster: Some(list.cluster),
+            member: None,
+            urls: others.flat_map(|member| member.peer_ur_ls).collect(),
+            waits: true,
+        };
+        repairs.claim(transport, lost).await.map_err(|declined| match declined {
+            Declined::Failed(report) => report,
+            Declined::Because(why) => {
+                let report = already_bootstrapped(old);
+                // Start scripts look at the end of the reason.
+                Report { what: format!("{}; it is not replaced: {why}", report.what), ..report }
+            }
+        })
     }
 
     /// Decides with which ids and members this member begins. The other members are asked,

@@ -11,6 +11,7 @@
 //!
 //! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members
 //!   through another etcd, and `srv.rs` in the records that `dns.rs` looks up.
+//!   `lost.rs` distinguishes a new member from one that has lost its directory.
 //! - `flags.rs` is the table of flags; `value.rs`, `number.rs` and `url.rs` check their values.
 //! - `settings.rs` interprets them, with `advertise.rs`, `tls.rs`, `tokens.rs` and
 //!   `log_output.rs`.
@@ -32,6 +33,7 @@ mod flag_error;
 mod flags;
 mod listeners;
 mod log_output;
+mod lost;
 mod messages;
 mod number;
 mod parse;
@@ -57,6 +59,6 @@ pub use self::parse::Flags;
 pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};
-pub(super) use self::serve::{Stage, run_member};
+pub(super) use self::serve::{Stage, repairs, run_member};
 pub use self::settings::Settings;
 pub use self::value::{boolean as parse_boolean, duration as parse_duration};

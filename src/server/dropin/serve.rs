@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::bootstrap::named_urls;
@@ -25,7 +25,7 @@ use crate::member::{
 use crate::migration::{self, Plan};
 use crate::process::{SecondSignal, Stop, crash_report, notify, restart};
 use kat_core::replica::Identity;
-use kat_wire::api::{Listener, Transport};
+use kat_wire::api::{Listener, Tls, Transport};
 
 /// How long another member may take to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
@@ -91,6 +91,7 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
         peer_urls: settings.urls.advertise_peers.clone(),
         named_urls: if names_members { named_urls(&settings.flags) } else { Vec::new() },
         owns_process,
+        is_forced,
     };
     Repairs::new(if is_forced { Repair::Off } else { settings.upkeep.settings.repair }, host)
 }
@@ -149,7 +150,7 @@ pub(crate) async fn run_member(
     lifecycle.spawn(async move { transport.await_store(&urls).await });
     on_stage(Stage::Opened(member));
     let serve = async {
-        serve_clients(settings, &lifecycle, clients, checks_store).await?;
+        serve_clients(settings, &lifecycle, clients, checks_store, was_initialized).await?;
         on_stage(Stage::Serving);
         std::future::pending::<Result<Infallible, Report>>().await
     };
@@ -198,8 +199,9 @@ async fn serve_clients(
     lifecycle: &Lifecycle,
     listeners: Vec<Listener>,
     checks_store: bool,
+    was_initialized: bool,
 ) -> Result<(), Report> {
-    let member = &lifecycle.member;
+    let (member, began) = (&lifecycle.member, Instant::now());
     if checks_store {
         check_at_start(member.replica(), member.peers()).await.map_err(|why| {
             let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
@@ -212,6 +214,10 @@ async fn serve_clients(
     }
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
     member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
+    if !was_initialized && Repairs::is_called(member, began).await {
+        // The member is being stopped.
+        return std::future::pending().await;
+    }
     maybe_defragment(settings, member).await;
     log_published(settings, member);
     log_ready(&listeners);
@@ -266,7 +272,8 @@ struct Opened {
 /// Opens the member, and creates it before if it does not exist.
 ///
 /// The other members are asked for the cluster before the port for them is bound: founders
-/// that start at the same time would otherwise wait for one another's answers.
+/// that start at the same time would otherwise wait for one another's answers. With the setting
+/// `replace`, the standby answers them.
 async fn open(
     settings: &Settings,
     repairs: &Repairs,
@@ -278,13 +285,19 @@ async fn open(
     let transport = transport(tls.client, settings.local_address)?;
     // An embedded member is opened again with the settings of its first start.
     let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
+    let mut bound = None;
     let origin = match bootstrap {
+        Some(bootstrap) if repairs.setting() == Repair::Replace && bootstrap.has_others() => {
+            wal_dir(settings).map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+            let peers = bound.insert(listen(settings, tls.server.as_ref())?);
+            let sockets = Sockets { peers: peers.as_slice(), ..sockets };
+            Some(bootstrap.origin_or_successor(&transport, repairs, sockets).await?)
+        }
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,
     };
     let takeover = plan_takeover(settings, &transport).await?;
-    let peers = bind_for_peers(settings, tls.server.as_ref())?;
-    make_data_dir(data_dir)?;
+    let peers = bound.map_or_else(|| listen(settings, tls.server.as_ref()), Ok)?;
     let new_lock = Some(data_dir.join(LOCK)).filter(|path| takeover.is_some() && !path.exists());
     let lock = Lock::wait(data_dir).await?;
     let was_initialized = member_exists(data_dir)?;
@@ -312,6 +325,9 @@ async fn open(
         Ok(())
     });
     created.await?;
+    if !was_initialized && repairs.unfinished().is_some() {
+        repairs.finish()?;
+    }
     let open = move || {
         let (settings, transport) = &for_member;
         let (data_dir, wal_dir, api) =
@@ -324,6 +340,13 @@ async fn open(
     };
     let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
     Ok(Opened { lock, member, peers, was_initialized })
+}
+
+/// Binds the listeners for other members, and then creates the data directory.
+fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<Vec<Listener>, Report> {
+    let peers = bind_for_peers(settings, tls)?;
+    make_data_dir(&settings.data_dir)?;
+    Ok(peers)
 }
 
 /// Checks the data directory of a stock etcd and its cluster, and decides whether the member is

@@ -52,7 +52,7 @@ pub(super) struct Pending {
 /// The cluster, as the member last knew it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Known {
+pub struct Known {
     cluster: u64,
     member: u64,
     pub(crate) is_compatible: bool,
@@ -86,7 +86,8 @@ impl Pending {
 }
 
 impl Known {
-    pub(super) fn of(replica: &Replica) -> Known {
+    /// Returns the cluster as a running member knows it.
+    pub fn of(replica: &Replica) -> Known {
         let reader = replica.reader();
         Known::new(replica.identity(), reader.members(), reader.is_compatible())
     }
@@ -99,6 +100,14 @@ impl Known {
         };
         let members = members.into_iter().map(member).collect();
         Known { cluster: identity.cluster.0, member: identity.member.0, is_compatible, members }
+    }
+
+    /// Writes the file of a data directory.
+    ///
+    /// # Errors
+    /// The disk refuses.
+    pub fn write(&self, data_dir: &Path) -> Result<(), Report> {
+        write(&data_dir.join(PEERS), self)
     }
 
     pub(crate) fn identity(&self) -> Identity {

@@ -16,17 +16,23 @@
 //! - `standby.rs`: answers probes, other members and systemd while the member is closed.
 //! - `start.rs`: opens a member, and repairs it first if necessary.
 //! - `rebuild.rs`: fetches a store.
+//! - `replace.rs`: replaces a member that has lost its raft log.
+//! - `called.rs`: stops a member that has begun a new cluster beside its old one.
 //! - `running.rs`: closes a running member for a repair, and reports repairs.
 
+mod called;
 mod files;
 mod kept;
 mod rebuild;
 mod repairs;
+mod replace;
 mod running;
 mod standby;
 mod start;
 
-pub use files::{Finding, PEERS, RECORD};
+pub use files::{Finding, Known, PEERS, RECORD};
 pub use kat_core::replica::repair::Fault;
+pub(crate) use rebuild::Declined;
 pub use repairs::{Host, Repairs};
+pub(crate) use replace::{Lost, WaitLog};
 pub use standby::Sockets;

@@ -8,7 +8,6 @@
 //!   move the damaged store aside, record the repair, remove damage.json
 //! ```
 
-use std::env;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -123,8 +122,6 @@ impl Rebuild<'_> {
     /// Waits until this member has the turn, and returns the sources.
     async fn await_turn(&mut self) -> Result<Vec<Surveyed>, Declined> {
         let (beacon, own) = (&self.repairs.0.beacon, self.log.identity.member);
-        // systemd does not start a node again that has refused to start.
-        let is_service = self.repairs.0.host.owns_process && env::var_os("NOTIFY_SOCKET").is_some();
         let (mut deadline, mut logged) = (Instant::now() + WAIT_MAX, None);
         loop {
             let obstacle = match self.sources().await? {
@@ -138,7 +135,7 @@ impl Rebuild<'_> {
             if !obstacle.keeps_claim(own) {
                 beacon.set(State::Waiting);
             }
-            if is_service || matches!(obstacle, Obstacle::Turn(_)) {
+            if self.repairs.is_service() || matches!(obstacle, Obstacle::Turn(_)) {
                 deadline = Instant::now() + WAIT_MAX;
             }
             if obstacle.is_final() || deadline <= Instant::now() {

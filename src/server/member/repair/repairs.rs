@@ -17,7 +17,7 @@ use crate::member::data_dir::{LOG, MEMBER, STATE};
 use crate::process::{Reaction, on_disk_failure};
 use kat_core::replica::Identity;
 use kat_core::replica::repair::{Fault, State};
-use kat_wire::transport::Beacon;
+use kat_wire::transport::{Beacon, Claimant};
 
 /// The repairs in a day after which a damaged member stays down.
 pub(super) const REPAIRS_MAX: usize = 2;
@@ -37,6 +37,8 @@ pub struct Host {
     pub named_urls: Vec<String>,
     /// Whether the process belongs to the member, with its panic hook and its service manager.
     pub owns_process: bool,
+    /// Whether it is started with `--force-new-cluster`.
+    pub is_forced: bool,
 }
 
 /// The repairs of one member, from its start to its stop. A clone is the same. The default repairs
@@ -49,6 +51,7 @@ pub(super) struct Inner {
     pub(super) host: Host,
     setting: Option<Repair>,
     pub(super) beacon: Beacon,
+    pub(super) claimant: Claimant,
     pub(super) known: Mutex<Option<Known>>,
     pub(super) entries: Mutex<Vec<Entry>>,
     /// Damage of the running member.
@@ -86,6 +89,12 @@ impl Repairs {
             }));
         }
         repairs
+    }
+
+    /// Tells whether the member waits for the others without a limit: systemd does not start a node
+    /// again that has refused to start.
+    pub(super) fn is_service(&self) -> bool {
+        self.0.host.owns_process && std::env::var_os("NOTIFY_SOCKET").is_some()
     }
 
     pub(crate) fn setting(&self) -> Repair {

@@ -28,6 +28,7 @@ impl Repairs {
         let (replica, beacon) = (member.replica().clone(), self.0.beacon.clone());
         beacon.set(State::Serving);
         self.0.serves_peers.cancel();
+        self.watch_calls(member);
         let routes = beacon.routes(&replica, member.peers());
         let noted = self.clone();
         member.observer().add(move |notes: &mut Notes| noted.note(notes));
@@ -36,7 +37,13 @@ impl Repairs {
             let transfers = async {
                 repairs.report(Finding { fault: Fault::Store, text: beacon.found_damage().await });
             };
-            tokio::join!(repairs.record_peers(&replica), repairs.export(&api), transfers);
+            let promotion = repairs.promote(&replica);
+            tokio::join!(
+                repairs.record_peers(&replica),
+                repairs.export(&api),
+                transfers,
+                promotion
+            );
         };
         (routes, task)
     }
@@ -116,6 +123,7 @@ impl Repairs {
         };
         let damage = tokio::select! {
             biased;
+            old = member.peers().old_cluster() => return self.on_called(&old),
             damage = crashed => damage,
             damage = self.leave(member.replica(), member.peers()) => damage,
         };

@@ -47,7 +47,8 @@ impl Repairs {
         let probes = standby_routes(move || metrics.clone());
         serve(sockets.clients, &probes, &inner.serves_clients);
         serve(sockets.metrics, &probes, &inner.serves_peers);
-        serve(sockets.peers, &inner.beacon.closed_routes(identity), &inner.serves_peers);
+        let for_peers = inner.beacon.closed_routes(identity).merge(inner.claimant.routes());
+        serve(sockets.peers, &for_peers, &inner.serves_peers);
         if inner.host.owns_process {
             tokio::spawn(inner.serves_clients.clone().run_until_cancelled_owned(keep_service()));
         }

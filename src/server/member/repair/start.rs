@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::files::{self, Finding, Pending};
 use super::rebuild::{Declined, rebuild};
 use super::repairs::Repairs;
+use super::replace::replace;
 use super::standby::Sockets;
 use crate::errors::{Report, damaged};
 use crate::member::data_dir::LOG;
@@ -23,6 +24,7 @@ impl Repairs {
         transport: &Transport,
         open: impl Fn() -> Result<Member, Report> + Send + Sync + 'static,
     ) -> Result<Member, Report> {
+        Box::pin(self.answer_call(sockets, transport)).await?;
         let open = Arc::new(open);
         // The limit of repairs ends the loop.
         loop {
@@ -35,7 +37,7 @@ impl Repairs {
                 None => {
                     let open = Arc::clone(&open);
                     let refusal = match self.blocking(move || open()).await {
-                        Ok(member) => return Ok(self.on_opened(member)),
+                        Ok(member) => return Ok(self.on_opened(sockets, member)),
                         Err(refusal) => refusal,
                     };
                     let Some(finding) = self.examine(&refusal).await else { return Err(refusal) };
@@ -62,11 +64,15 @@ impl Repairs {
     ) -> Result<(), Declined> {
         match pending.finding.fault {
             Fault::Store => rebuild(self, sockets, transport, pending).await,
-            Fault::Log => Err(Declined::Because("the raft log is damaged".to_owned())),
+            Fault::Log => replace(self, sockets, transport, pending.finding).await,
         }
     }
 
-    fn on_opened(&self, member: Member) -> Member {
+    fn on_opened(&self, sockets: Sockets<'_>, member: Member) -> Member {
+        if self.is_catching_up(member.replica()) {
+            // After a kill, too, probes are answered until the store has arrived.
+            self.stand_by(sockets, Some(member.replica().identity()));
+        }
         if let Err(Report { what, why, .. }) = self.abandon() {
             tracing::warn!(why, "{what}");
         }
