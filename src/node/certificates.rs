@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::context::node::NodeContext;
+use crate::data_dir::copy;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::state_file::{Contents, Record, State, inspect};
 use crate::pki::{NODE_NAME, NodeTls, Pki, Subject, log_failure, remove};
@@ -109,7 +110,11 @@ pub(super) fn publish_facts(local: &NodeContext) {
 
 /// Deletes the keys and certificates of a node that was removed from its cluster.
 pub(super) fn delete_if_removed(paths: &Paths) {
-    let is_removed = |found| matches!(found, Contents::Node(it) if it.state == State::Removed);
+    let is_removed = |found| match found {
+        // Keys outside the data directory may serve the member that has replaced this one.
+        Contents::Node(node) => node.state == State::Removed && !copy::is_of_other(paths, &node),
+        _ => false,
+    };
     if !inspect(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
         return;
     }

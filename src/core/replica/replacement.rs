@@ -184,11 +184,13 @@ pub fn is_to_vote(learner: MemberId, removed: &[MemberId]) -> bool {
 
 /// Tells whether a removed member lives on in one of these, through one replacement or more.
 pub fn is_continued(old: MemberId, members: &[Member], removed: &[MemberId]) -> bool {
-    let earlier = |id: &MemberId| predecessor(*id, removed);
-    members.iter().any(|member| {
-        let chain = std::iter::successors(Some(MemberId(member.id)), earlier);
-        chain.skip(1).take(removed.len()).any(|id| id == old)
-    })
+    members.iter().any(|member| predecessors(MemberId(member.id), removed).any(|id| id == old))
+}
+
+/// Returns the members that one has replaced, directly or not; the latest is first.
+pub fn predecessors(id: MemberId, removed: &[MemberId]) -> impl Iterator<Item = MemberId> {
+    let earlier = move |id: &MemberId| predecessor(*id, removed);
+    std::iter::successors(earlier(&id), earlier).take(removed.len())
 }
 
 fn predecessor(id: MemberId, removed: &[MemberId]) -> Option<MemberId> {

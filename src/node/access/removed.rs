@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use super::others::id;
 use crate::context::node::NodeContext;
 use crate::pki::{KnownNode, Pki, RemovedNode, Saved};
+use kat_core::replica::replacement::is_continued;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
@@ -40,6 +41,13 @@ fn was_removed(local: &NodeContext, id: &str) -> bool {
     u64::from_str_radix(id, 16).is_ok_and(|id| local.replica.reader().was_removed(MemberId(id)))
 }
 
+/// Tells whether a node has replaced its own member, which takes its keys and keeps them.
+fn lives_on(local: &NodeContext, id: &str) -> bool {
+    let reader = local.replica.reader();
+    let continues = |id| is_continued(MemberId(id), &reader.members(), &reader.removed_members());
+    u64::from_str_radix(id, 16).is_ok_and(continues)
+}
+
 /// Revokes the removed members. `joined` has the nodes that tokens have admitted, by member id,
 /// and was read after `now`: no node is missing that had a certificate by then.
 pub(super) fn revoke(
@@ -65,7 +73,8 @@ pub(super) fn revoke(
         let (gone, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
             nodes.into_iter().partition(|(id, _)| was_removed(local, id));
         for (id, node) in gone {
-            if saved.members.remove(&id).is_some() && !node.name.is_empty() {
+            if saved.members.remove(&id).is_some() && !node.name.is_empty() && !lives_on(local, &id)
+            {
                 add_revocation(saved, id, node.name, &staying, now);
             }
         }

@@ -12,6 +12,7 @@ use super::others::id;
 use super::removed;
 use crate::certificates::{self, subject};
 use crate::context::node::NodeContext;
+use crate::data_dir::copy;
 use crate::join;
 use crate::pki::{Ledger, Pki, Step};
 use kat_proto::etcdserverpb::RangeRequest;
@@ -117,9 +118,17 @@ pub(crate) async fn sync(local: &NodeContext) -> Result<(), Report> {
     if !member_ids(local).contains(&own) {
         return recorded;
     }
+    let recorded = recorded.and(copy_record(local));
     let renewed = local.access.renew_if_revoked(&subject(&local.location.config()));
     let followed = follow_rotation(local, &own).await;
     publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
+}
+
+/// Updates the copy of the record. An old directory of a replaced member never hears of a leader.
+fn copy_record(local: &NodeContext) -> Result<(), Report> {
+    let record = local.record().ok().filter(|_| local.replica.status().leader.is_some());
+    let Some(record) = record else { return Ok(()) };
+    local.access.update(|saved| copy::update(saved, record, &local.replica))
 }
 
 async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {

@@ -2,7 +2,8 @@
 //!
 //! With `--init`, as the service unit runs it, the first start of a machine creates the
 //! cluster. A data directory that is empty later is a loss, such as a disk that is not mounted:
-//! then a new cluster would answer in the place of the old one.
+//! then a new cluster would answer in the place of the old one. A node that still has its keys
+//! replaces its member instead.
 //!
 //! With `join.url` or `join.tokenFile` in the configuration, no start creates a cluster. A machine
 //! without a node joins one, and an existing node starts as usual.
@@ -11,6 +12,7 @@ use super::init::{init, init_requested};
 use super::join_unattended::ConfiguredJoin;
 use super::restart::restart;
 use crate::certificates::delete_if_removed;
+use crate::data_dir::copy;
 use crate::data_dir::lineage::replaced_by;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place;
@@ -28,6 +30,7 @@ use kat_server::member::member_exists;
 /// There is no node, the directory belongs to something else, or the node cannot start.
 pub async fn run(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    restore_record(&inputs, &look)?;
     match ConfiguredJoin::is_wanted(&look) {
         true => Box::pin(run_or_join(inputs, &look, on_ready)).await,
         false => run_existing(inputs, &look, on_ready).await,
@@ -61,6 +64,7 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
 /// Those of `init` and `run`, or the data directory is empty and the machine had a node.
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+    restore_record(&inputs, &look)?;
     if ConfiguredJoin::is_wanted(&look) {
         return Box::pin(run_or_join(inputs, &look, on_ready)).await;
     }
@@ -97,6 +101,13 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     }
     run_existing(inputs, look, on_ready).await
+}
+
+/// Gives an emptied data directory its node back, if the keys of that node are still there.
+fn restore_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
+    // The start reports paths that cannot be used.
+    let Ok(paths) = paths_of(inputs, look, Purpose::Look) else { return Ok(()) };
+    Ok(copy::restore(inputs, &paths)?)
 }
 
 /// Returns the paths of the existing node, or else those in which `purpose` would create one.

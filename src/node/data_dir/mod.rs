@@ -5,9 +5,11 @@
 //! - `place.rs`: resolves the data directory of a command.
 //! - `state_file.rs`: reads and writes `kat-state.json`.
 //! - `remember.rs`: merges that file into the configuration.
+//! - `copy.rs`: keeps a copy of that file with the keys, for an emptied directory.
 //! - `lineage.rs`: records which cluster has replaced which.
 //! - `refusals.rs`: the errors for an unusable directory.
 
+pub(super) mod copy;
 pub(super) mod lineage;
 pub(super) mod mounts;
 pub(super) mod paths;

@@ -26,6 +26,9 @@ pub(crate) struct Saved {
     pub(crate) cluster: String,
     /// The members that this node has seen, by id. The store forgets the name of a removed one.
     pub(crate) members: BTreeMap<String, KnownNode>,
+    /// The copy of the node's record (`data_dir/copy.rs`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) node: Option<serde_json::Value>,
 }
 
 /// A member.

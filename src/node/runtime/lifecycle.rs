@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use sd_notify::NotifyState;
 
 use super::web_routes::web_routes;
-use super::{fence, tasks};
+use super::{clients, fence, tasks};
 use crate::context::location::Location;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
@@ -34,7 +34,9 @@ use crate::ports::{Ports, Served};
 use crate::{access, certificates};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
-use kat_server::config::{Config, Difference, Effect, Inputs, Spec, Stored, Tracker, differences};
+use kat_server::config::{
+    Config, Difference, Effect, Inputs, Repair, Spec, Stored, Tracker, differences,
+};
 use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::member::repair::{Fault, Host, Repairs, Sockets};
@@ -143,7 +145,7 @@ impl Node {
             record.state = State::Joined;
             record.write(&paths.data_dir)?;
         }
-        lifecycle.serve_clients(clients);
+        clients::serve(&lifecycle, clients, &record, stop).await;
         let environment = inputs.environment.clone();
         tasks::start(&lifecycle, &local, inputs);
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
@@ -213,7 +215,7 @@ async fn open(
         owns_process: true,
         is_forced: false,
     };
-    let repairs = Repairs::new(settings.repair, host);
+    let mut repairs = Repairs::new(settings.repair, host.clone());
     if !certificates::are_prepared(config, paths) {
         // The member needs them to open, and a refused start changes no file.
         let data_dir = data_dir.clone();
@@ -223,6 +225,10 @@ async fn open(
         }
     }
     let tls = certificates::prepare(config, paths, record);
+    if tls.is_none() {
+        // A node that has lost its keys needs a token for a new member.
+        repairs = Repairs::new(settings.repair.min(Repair::Store), host);
+    }
     let served = ports.secure(tls.as_ref());
     let (options, api) = (replica_options(config, &data_dir), api_options(config));
     let transport = transport(tls.as_ref().map(|tls| tls.others.clone()), None)?;
@@ -262,7 +268,7 @@ impl Serving<'_> {
         tokio::select! {
             joined = self.join_cluster(&*state) => joined?,
             removed = member.removed() => return self.on_removed(removed),
-            report = repairs.due(member) => return Err(report),
+            report = repairs.due(member) => return self.on_repair_due(report),
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
@@ -299,12 +305,23 @@ impl Serving<'_> {
         Err(removed(&self.record, data_dir))
     }
 
+    /// Lets a node whose old cluster has called it during `init` continue as `kat-agent run`.
+    fn on_repair_due(&mut self, report: Report) -> Result<(), Report> {
+        if self.record.state == State::InitInProgress {
+            self.record.state = State::Initialised;
+            self.record.write(&self.paths.data_dir)?;
+        }
+        Err(report)
+    }
+
     /// Publishes the member, and brings the keys of the cluster and the record in line.
     async fn join_cluster(&mut self, state: &dyn StateStore) -> Result<(), Report> {
         let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
         let client_urls = urls(self.config.advertised_client_urls());
         let member = &self.lifecycle.member;
         member.publish(&self.config.node_name, &client_urls).await?;
+        // The record may be that of a new cluster, which the node has left for its old one.
+        let is_new_member = self.record.member_id != member.id().to_string();
         self.record.member_id = member.id().to_string();
         self.record.refused = None;
         let peer_urls = self.location.peer_urls();
@@ -314,7 +331,7 @@ impl Serving<'_> {
         if let Some(held) = self.record.election_key.take() {
             election::remove_stale_key(state, &held).await;
         }
-        if self.record.step < Step::Keys {
+        if self.record.step < Step::Keys || is_new_member {
             let found = keys::create(state, &self.cluster()).await;
             let found = found.map_err(|why| store("store the cluster's keys", &why))?;
             self.record.uid = found.uid;

@@ -1,0 +1,65 @@
+//! The copy of a node's record and of its peers that lies with its keys.
+//!
+//! A node whose data directory is empty, but that still has its keys, gets both files back from the
+//! copy. It then lacks only its member, and has itself replaced like any node without a raft log.
+
+use serde::{Deserialize, Serialize};
+
+use super::paths::Paths;
+use super::remember::recall;
+use super::state_file::{Contents, Record, State, inspect};
+use crate::pki::{Pki, Saved};
+use kat_core::replica::Replica;
+use kat_core::replica::replacement::predecessors;
+use kat_server::config::{Inputs, Purpose, Repair, load};
+use kat_server::errors::Report;
+use kat_server::member::repair::Known;
+use kat_server::member::{Lock, make_private};
+
+#[derive(Serialize, Deserialize)]
+struct NodeCopy {
+    record: Record,
+    peers: Known,
+    /// The ids of the members that this one has replaced.
+    predecessors: Vec<String>,
+}
+
+/// Brings the copy up to date. A node that is alone or joining has none.
+pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
+    let peers = Known::of(replica);
+    let is_member = matches!(record.state, State::Initialised | State::Joined);
+    let is_needed = is_member && replica.reader().members().len() > 1;
+    // Elections would rewrite the file.
+    let record = Record { election_key: None, ..record };
+    let (own, removed) = (replica.identity().member, replica.reader().removed_members());
+    let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
+    let copy = NodeCopy { record, peers, predecessors };
+    saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);
+}
+
+/// Writes the files of the node into an empty data directory, if the node is to replace itself.
+pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<(), Report> {
+    let is_empty = || matches!(inspect(&paths.data_dir), Ok(Contents::Empty));
+    let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {
+        return Ok(());
+    };
+    let config = load(&Inputs { purpose: Purpose::Look, ..recall(inputs.clone(), &record) });
+    let replaces = config.is_ok_and(|it| it.spec.member_settings().repair == Repair::Replace);
+    if !replaces || Pki::open(&paths.pki_dir).is_err() {
+        return Ok(());
+    }
+    make_private(&paths.data_dir)?;
+    let _lock = Lock::take(&paths.data_dir)?;
+    // The directory counts as empty until it has the record.
+    peers.write(&paths.data_dir)?;
+    record.write(&paths.data_dir)
+}
+
+/// Tells whether the keys serve a member that has replaced that of a record.
+pub(crate) fn is_of_other(paths: &Paths, record: &Record) -> bool {
+    read(paths).is_some_and(|copy| copy.predecessors.contains(&record.member_id))
+}
+
+fn read(paths: &Paths) -> Option<NodeCopy> {
+    serde_json::from_value(Saved::read(&paths.pki_dir).ok()?.node?).ok()
+}

@@ -1,0 +1,36 @@
+//! Holds back the clients of a node whose store is not that of its cluster yet.
+//!
+//! A node serves clients before it has a quorum. An empty store would answer their serializable
+//! reads with no keys, and without authentication.
+
+use tokio::time::Instant;
+
+use crate::data_dir::state_file::{Record, State};
+use kat_server::member::Lifecycle;
+use kat_server::member::repair::Repairs;
+use kat_server::process::Stop;
+use kat_wire::api::Listener;
+
+/// Serves clients, unless the node is about to stop.
+pub(super) async fn serve(
+    lifecycle: &Lifecycle,
+    clients: Vec<Listener>,
+    node: &Record,
+    stop: &Stop,
+) {
+    let member = &lifecycle.member;
+    let is_fit = match node.state {
+        State::InitInProgress => !Repairs::is_called(member, Instant::now()).await,
+        // A node that has replaced itself waits for its snapshot.
+        State::Initialised | State::Joined => tokio::select! {
+            biased;
+            _ = member.replica().members_changed(&[]) => true,
+            _ = member.removed() => false,
+            () = stop.token.cancelled() => false,
+        },
+        _ => true,
+    };
+    if is_fit {
+        lifecycle.serve_clients(clients);
+    }
+}
