@@ -92,14 +92,13 @@ impl Transport {
             return false;
         }
         let _turn = callers.turn.lock().await;
+        let mut is_found = callers.found.borrow().is_some();
         for url in urls.iter().take(URLS_MAX) {
-            if callers.found.borrow().is_none()
-                && let Some(old) = self.ask_caller(replica, id, url).await
-            {
+            if !is_found && let Some(old) = self.ask_caller(replica, id, url).await {
                 callers.found.send_replace(Some(old));
+                is_found = true;
             }
         }
-        let is_found = callers.found.borrow().is_some();
         if is_found {
             self.stop().await;
         }

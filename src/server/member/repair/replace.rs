@@ -177,17 +177,17 @@ impl Repairs {
         }
         loop {
             let members = replica.reader().members();
+            let row = members.iter().find(|member| member.id == own.0);
+            if row.is_some_and(|row| !row.is_learner) {
+                break;
+            }
             // The leader hands out an id again until its client URLs are published.
-            let published = members.iter().find(|it| it.id == own.0 && !it.client_ur_ls.is_empty());
-            match published {
-                None if replica.members_changed(&members).await.is_none() => return,
-                None => {}
-                Some(row)
-                    if row.is_learner && is_to_vote(own, &replica.reader().removed_members()) =>
-                {
-                    timeout(PROMOTE_WITHIN, try_promote(replica, own)).await.ok();
-                }
-                Some(_) => break,
+            if row.is_none_or(|row| row.client_ur_ls.is_empty()) {
+                let Some(_changed) = replica.members_changed(&members).await else { return };
+            } else if is_to_vote(own, &replica.reader().removed_members()) {
+                timeout(PROMOTE_WITHIN, try_promote(replica, own)).await.ok();
+            } else {
+                break;
             }
         }
         if beacon.state() == State::Waiting {
@@ -202,7 +202,8 @@ async fn try_promote(replica: &Replica, own: MemberId) {
     if replica.linearize().await.is_ok()
         && replica.change_members(&Caller::agent(), request).await.is_ok()
     {
-        return tracing::info!(event = "member_promoted", "the new member is a voter");
+        tracing::info!(event = "member_promoted", "the new member is a voter");
+        return;
     }
     sleep(ASK_EVERY).await;
 }
