@@ -27,6 +27,7 @@ mod quorum;
 mod rebuilding;
 mod refusals;
 mod replaced;
+mod replacing;
 mod restores;
 mod secured;
 mod service;

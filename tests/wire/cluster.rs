@@ -18,6 +18,7 @@ mod leading;
 mod operating;
 mod rebuilding;
 mod recovery;
+pub(crate) mod replacing;
 mod stalls;
 mod upgrading;
 

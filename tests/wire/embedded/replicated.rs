@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use kat::embed::{Builder, Failure, Server as Embedded, Tls};
+use kat::embed::{Builder, Failure, Repair, Server as Embedded, Tls};
 use kat::state::StateStore as _;
 
 use crate::cluster::READY;
@@ -215,5 +215,36 @@ fn a_damaged_member_is_repaired_behind_the_clients_of_its_host() {
         for server in servers.into_iter().chain([server]) {
             server.stop().await.unwrap();
         }
+    });
+}
+
+#[test]
+fn an_embedded_member_with_an_empty_directory_replaces_itself() {
+    let folder = Folder::new();
+    let members = ["a", "b", "c"].map(|name| (name, member(name, &folder.path(name), "http")));
+    let list = members.clone().map(|(name, (_, url))| (name, url));
+    let builders = members
+        .map(|(_, (builder, _))| builder.initial_cluster(list.clone()).repair(Repair::Replace));
+    block_on(async {
+        // Each start returns although the member waits for the other two.
+        let mut servers = Vec::new();
+        for builder in &builders {
+            servers.push(in_time("the start returns", builder.clone().start()).await.unwrap());
+        }
+        for server in &servers {
+            in_time("the member serves", server.ready()).await.unwrap();
+        }
+        servers[0].state().put("key", b"kept").await.unwrap();
+        let lost = servers.pop().unwrap();
+        let former = lost.member_id();
+        lost.stop().await.unwrap();
+        fs::remove_dir_all(folder.path("c")).unwrap();
+        let new = serving(builders[2].clone()).await;
+        assert_ne!(new.member_id(), former);
+        let found = Box::pin(until_async("the new member votes", async || {
+            let is_learner = new.client().status().await.ok()?.is_learner();
+            new.client().get("key", None).await.ok().filter(|_| !is_learner)
+        }));
+        assert_eq!(found.await.kvs()[0].value(), b"kept");
     });
 }
