@@ -17,6 +17,8 @@ x-member: &member
     ETCD_INITIAL_CLUSTER: kat-0=http://kat-0:2380,kat-1=http://kat-1:2380,kat-2=http://kat-2:2380
     ETCD_INITIAL_CLUSTER_STATE: new
     ETCD_AUTO_COMPACTION_RETENTION: 1h
+    # A member that has lost its volume rejoins under a new member id.
+    KAT_REPAIR: replace
   healthcheck:
     test: [CMD, etcdctl, endpoint, health]
     interval: 5s

@@ -115,6 +115,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: kat-peers.$(NAMESPACE).svc
+            # A pod that has lost its volume rejoins under a new member id. The first start then
+            # waits for all three pods.
+            - name: KAT_REPAIR
+              value: replace
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

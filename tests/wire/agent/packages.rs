@@ -237,6 +237,8 @@ fn manifests_name_three_members_with_flags_that_kat_knows() {
         assert_eq!(members.len(), 3);
         assert_eq!(values("initial-cluster").next(), Some(&members.join(",")));
     }
+    assert!(set.contains("- name: KAT_REPAIR\n              value: replace\n"));
+    assert!(compose.contains("\n    KAT_REPAIR: replace\n"));
     // Without one of these, the members never form a quorum.
     for line in ["replicas: 3", "podManagementPolicy: Parallel", "publishNotReadyAddresses: true"] {
         assert!(set.lines().any(|found| found.trim() == line), "{line}");
