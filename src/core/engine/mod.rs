@@ -29,6 +29,7 @@ mod raft_log;
 mod rocks;
 mod rocks_files;
 mod saved;
+pub(crate) mod scrub;
 pub mod segments;
 pub mod synced;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub use self::generations::{Generations, MemoryGenerations, RocksGenerations};
 pub use self::memory::Memory;
 pub use self::raft_log::{Guarded, RaftLog};
 pub use self::rocks::Rocks;
+pub use self::scrub::{Flaw, Throttle};
 
 /// One of the families named when the engine was opened, by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,6 +143,15 @@ pub trait Engine: Send + Sync {
     /// The text of the first panic that the disk has caused, on any thread.
     fn failure(&self) -> Option<String> {
         None
+    }
+
+    /// Reads all files from the disk and checks them, while reads and writes continue.
+    ///
+    /// # Errors
+    /// [`Flaw`]. Damage causes no panic here.
+    #[doc(hidden)]
+    fn scrub(&self, _throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        Ok(())
     }
 
     /// The damage that was skipped in an engine that is only inspected so far.

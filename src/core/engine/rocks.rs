@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use super::failure::{Failure, free_bytes};
 use super::merge::{self, Table};
+use super::scrub::{Flaw, SLICE_BYTES, Throttle, evict_in, is_about_data};
 use super::wal::{self, Mark, Torn};
 use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit, rocks_files, saved};
 use crate::budget;
@@ -33,6 +34,8 @@ const BLOCK_CACHE_BYTES: usize = 8 << 20;
 const READAHEAD_BYTES: usize = 256 << 10;
 /// Files kept open, if the process may have as many; one holds 64 MiB.
 const OPEN_FILES_MAX: u64 = 256;
+/// The same for a scrub; RocksDB takes no lower limit.
+const SCRUB_FILES_MAX: i32 = 20;
 /// The write-ahead log, which the next start reads. A file of it can go when all
 /// families are written out, and one that changes little never is by itself:
 /// beyond this size RocksDB writes out those that hold the oldest file.
@@ -132,6 +135,35 @@ impl Rocks {
             rows.status().map_err(|why| damage(&self.path.display().to_string(), &why))?;
         }
         Ok(())
+    }
+
+    /// Keeps the files that RocksDB no longer needs, or deletes them again. Calls come in pairs.
+    pub(super) fn keep_files(&self, keeps: bool) {
+        let db = &self.db;
+        self.survive(if keeps { db.disable_file_deletions() } else { db.enable_file_deletions() });
+    }
+
+    /// Reads the files of an engine that is open and keeps them ([`Rocks::keep_files`]). A second,
+    /// read-only instance does that, so that no cache of the first one answers.
+    pub(super) fn scrub_files(
+        path: &Path,
+        options: Options,
+        throttle: &mut Throttle<'_>,
+    ) -> Result<(), Flaw> {
+        // Direct reads leave the page cache as it is. RocksDB makes them of tables only.
+        evict_in(path, |name| name == rocks_files::CURRENT || name.starts_with("MANIFEST-"));
+        let read = read_files(path, options, true, throttle).or_else(|_unconfirmed| {
+            // Some file systems have no direct reads.
+            evict_in(path, |name| name.ends_with(".sst"));
+            read_files(path, options, false, throttle)
+        });
+        match read.map_err(|why| damage(&path.display().to_string(), &why)) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Flaw::stopped()),
+            // A directory that was renamed or unmounted is intact.
+            Err(why) if is_about_data(&why) && path.exists() => Err(Flaw::Damaged(why.to_string())),
+            Err(why) => Err(Flaw::Unread(why.to_string())),
+        }
     }
 
     /// Returns the sequence number up to which all batches are durable.
@@ -378,6 +410,14 @@ impl Engine for Rocks {
         self.sum("rocksdb.total-sst-files-size") + self.sum("rocksdb.cur-size-all-mem-tables")
     }
 
+    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        self.keep_files(true);
+        let options = Options { families: self.families, wal: self.wal };
+        let scrubbed = Rocks::scrub_files(&self.path, options, throttle);
+        self.keep_files(false);
+        scrubbed
+    }
+
     fn failure(&self) -> Option<String> {
         self.failure.get()
     }
@@ -404,6 +444,37 @@ impl Frozen for Still<'_> {
         let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
         self.rocks.walk(rows, from, visit);
     }
+}
+
+/// Reads all rows of the files in a directory. Returns false if the throttle has ended that.
+fn read_files(
+    path: &Path,
+    options: Options,
+    is_direct: bool,
+    throttle: &mut Throttle<'_>,
+) -> Result<bool, Error> {
+    let mut tuning = db_options(options.wal)?;
+    tuning.create_if_missing(false);
+    tuning.set_use_direct_reads(is_direct);
+    tuning.set_max_open_files(SCRUB_FILES_MAX);
+    tuning.set_max_file_opening_threads(1);
+    let db = DB::open_cf_descriptors_read_only(&tuning, path, descriptors(options), false)?;
+    let mut bytes = 0;
+    for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
+        let mut reads = scan_options(None);
+        reads.set_readahead_size(READAHEAD_BYTES);
+        let mut rows = db.raw_iterator_cf_opt(family, reads);
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            bytes += key.len() + value.len();
+            if bytes >= SLICE_BYTES && !throttle(std::mem::take(&mut bytes) as u64) {
+                return Ok(false);
+            }
+            rows.next();
+        }
+        rows.status()?;
+    }
+    Ok(throttle(bytes as u64))
 }
 
 /// A scan does not fill the cache, which reads of single rows need.

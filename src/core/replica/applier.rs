@@ -15,7 +15,7 @@ use super::shared::Shared;
 use crate::budget;
 use crate::consensus::Committed;
 use crate::store::{
-    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, heaviest_command,
+    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark, heaviest_command,
     key_text,
 };
 use kat_proto::etcdserverpb::TxnResponse;
@@ -172,6 +172,9 @@ impl Applier {
         self.count(&applied);
         if took > self.slow_after && !applied.answers.is_empty() {
             self.tell_slow(entry, &applied, took);
+        }
+        if has_mark(&entry.data, &applied) {
+            shared.scrubs.on_mark(&shared.reader);
         }
         if applied.compacted {
             self.compactor.on_compacted(now);

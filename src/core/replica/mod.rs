@@ -69,6 +69,7 @@ pub mod replacement;
 #[expect(clippy::module_inception, reason = "the handle is what the folder is for")]
 mod replica;
 mod runtime;
+mod scrub;
 mod shared;
 mod snapshots;
 mod stall;
@@ -107,6 +108,7 @@ pub use self::runtime::start_with_limits;
 pub use self::runtime::{Running, start};
 #[cfg(any(test, feature = "testing"))]
 pub use self::snapshots::import_etcd;
+pub use self::scrub::Scrubbed;
 pub use self::stall::Part;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};

@@ -25,6 +25,7 @@ use super::proposals::pending::Pending;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
 use super::replica::Replica;
+use super::scrub::Scrubs;
 use super::shared::{OnlyMember, Shared};
 use super::status::Status;
 use super::tokens::Tokens;
@@ -328,6 +329,7 @@ pub(super) fn open_with_limits(
         progress: Progress::new(place.0, place.1),
         read_groups: ReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
+        scrubs: Scrubs::new(&engines.log),
         tokens: Tokens::new(),
         watchers: Watchers::new(reader.clone()),
         counters: Counters::new(),

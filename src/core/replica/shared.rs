@@ -19,6 +19,7 @@ use super::proposals::admission::Admission;
 use super::proposals::pending::Pending;
 use super::queue::Queue;
 use super::reads::groups::ReadGroups;
+use super::scrub::Scrubs;
 use super::status::Status;
 use super::tokens::Tokens;
 use super::watchers::Watchers;
@@ -54,6 +55,7 @@ pub(super) struct Shared {
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,
     pub(super) lessor: Lessor,
+    pub(super) scrubs: Scrubs,
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,
     pub(super) counters: Counters,

@@ -14,7 +14,8 @@ use crate::engine::failure::{Failure, free_bytes};
 use crate::engine::segments::{self, Found, Segments};
 use crate::engine::synced::sync_directory;
 use crate::engine::{
-    Batch, Change, Damage, Engine, Family, Frozen, Gap, Options, Rocks, Visit, memory,
+    Batch, Change, Damage, Engine, Family, Flaw, Frozen, Gap, Options, Rocks, Throttle, Visit,
+    memory,
 };
 
 /// A file that exists only while the segments are an unfinished copy.
@@ -244,6 +245,24 @@ impl Engine for RaftLog {
         match &*self.backend.read_recursive() {
             Backend::Rocks(rocks) => rocks.failure().or_else(|| self.failure.get()),
             Backend::Segments(_) | Backend::Found(_) => self.failure.get(),
+        }
+    }
+
+    fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        match &*self.backend.read_recursive() {
+            Backend::Segments(segments) => return segments.scrub(throttle),
+            Backend::Found(_) => return Ok(()),
+            Backend::Rocks(rocks) => rocks.keep_files(true),
+        }
+        // Without the lock: the move to segments waits for it, and writes wait for the move.
+        let scrubbed = Rocks::scrub_files(&self.path, self.options, throttle);
+        match &*self.backend.read_recursive() {
+            Backend::Rocks(rocks) => {
+                rocks.keep_files(false);
+                scrubbed
+            }
+            Backend::Segments(segments) => segments.scrub(throttle),
+            Backend::Found(_) => Ok(()),
         }
     }
 

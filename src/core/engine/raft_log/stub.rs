@@ -8,6 +8,7 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
+pub(super) use crate::engine::scrub::is_about_data;
 use crate::engine::{Batch, Damage, Engine as _, Family, Options, Rocks, rocks_files};
 
 pub(super) const ENTRIES: Family = Family(0);
@@ -28,16 +29,6 @@ pub(super) fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
         tracing::warn!(event = "log_damage_skipped", %damage, "{text}");
     }
     Rocks::open_locked(path, options, None)
-}
-
-/// Tells whether a database has lost data. RocksDB reports a missing or unreadable file as an error
-/// of the file system.
-pub(super) fn is_about_data(damage: &Damage) -> bool {
-    match damage {
-        Damage::Corrupt(_) => true,
-        Damage::Io(text) => text.contains("No such file") || text.contains("Input/output error"),
-        Damage::Locked(_) => false,
-    }
 }
 
 /// Makes sure that the database has both rows.

@@ -11,9 +11,10 @@ use super::names::{self, SEALED};
 use super::record::{self, PREAMBLE_BYTES, Record};
 use super::rows::Rows;
 use super::scan::scan;
+use super::scrub;
 use crate::engine::durable::Position;
 use crate::engine::rocks_files::is_shorter;
-use crate::engine::{Batch, Change, Family, Visit};
+use crate::engine::{Batch, Change, Family, Flaw, Throttle, Visit};
 
 /// The size of a segment, unless one batch is larger. Space is given back in these units, and each
 /// new segment costs two syncs.
@@ -154,6 +155,39 @@ impl Segments {
             "another program has deleted or emptied a file of the raft log; flushing the store";
         tracing::error!(event = "log_file_lost", file, "{text}");
         Ok(true)
+    }
+
+    /// Reads all synced records from the disk, the newest segment first, and ends at the first
+    /// damage: a discard that deletes that segment deletes the earlier ones too. If it is in the
+    /// last segment, the log continues in a new one.
+    pub(in crate::engine) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        let (newest, mut end) = {
+            let last = self.last.lock();
+            (last.preamble.number, last.marks.synced)
+        };
+        let is_needed = |number: &u64| *number >= self.last.lock().marks.oldest;
+        for number in (0..=newest).rev().take_while(is_needed) {
+            match scrub::check(&self.directory, (number, end), number == newest, throttle) {
+                Ok(preamble) => end = usize::try_from(preamble.previous_end).unwrap_or(usize::MAX),
+                // It was released meanwhile.
+                Err(_) if !is_needed(&number) => break,
+                Err(Flaw::Damaged(why)) => return Err(self.isolate(number, why)),
+                Err(flaw) => return Err(flaw),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes sure that a damaged segment takes no more records.
+    fn isolate(&self, number: u64, why: String) -> Flaw {
+        let mut last = self.last.lock();
+        let is_last = last.preamble.number == number;
+        let sealed = if is_last { self.begin_segment(&mut last) } else { Ok(()) };
+        // It may hold no rows.
+        if let Err(error) = sealed.and_then(|()| self.release(&mut last)) {
+            return Flaw::Damaged(format!("{why}; {error}"));
+        }
+        Flaw::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
     }
 
     /// Returns the size of all files.

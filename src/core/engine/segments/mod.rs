@@ -10,6 +10,7 @@
 //! first record of each segment, its head, repeats them (`rows.rs`). So the oldest segment can be
 //! deleted as soon as it holds no row of the first family. `files.rs` appends and reads.
 //! `found.rs` opens the segments: `recovery.rs` after a stop or a crash, `salvage.rs` after damage.
+//! `scrub.rs` checks the files of a running log.
 //!
 //! - A segment gets its name when its preamble and head are durable, and after the previous one is.
 //!   Only the last segment can have a torn write.
@@ -28,6 +29,7 @@ mod recovery;
 mod rows;
 mod salvage;
 mod scan;
+mod scrub;
 #[cfg(test)]
 mod tests;
 

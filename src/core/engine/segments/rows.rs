@@ -97,6 +97,12 @@ impl Rows {
         self.large.back().map(|place| u64::from_be_bytes(place.key))
     }
 
+    /// Returns the last key of the first family in a segment or an earlier one.
+    pub(super) fn last_key_in(&self, segment: u64) -> Option<u64> {
+        let place = self.large.iter().rfind(|place| place.segment <= segment)?;
+        Some(u64::from_be_bytes(place.key))
+    }
+
     /// Returns all rows of the other families.
     pub(super) fn all_small(&self) -> Vec<SmallRow> {
         let rows = self.small.iter().map(|((family, key), value)| SmallRow {

@@ -112,18 +112,23 @@ impl HashWalk {
 
     /// Takes the next rows, at most so many; whether there may be more.
     pub(crate) fn slice(&mut self, rows_max: usize) -> bool {
+        self.slice_within(rows_max, usize::MAX).is_some()
+    }
+
+    /// Does the same with a limit in bytes too. Returns the bytes taken if there may be more.
+    pub(crate) fn slice_within(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
         let HashWalk { rows, hasher, next } = self;
         let shared = rows.shared();
         let (compacted, at) = (hasher.compacted, hasher.revision);
         let end = revision_start(at.saturating_add(1));
-        let mut count = 0;
+        let (mut count, mut bytes) = (0, 0);
         let from = std::mem::take(next);
         shared.engine.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
-            if count == rows_max {
+            if count == rows_max || bytes >= bytes_max {
                 next.extend_from_slice(key);
                 return ControlFlow::Break(());
             }
-            count += 1;
+            (count, bytes) = (count + 1, bytes + key.len() + row.len());
             let (version, body) = parse(key, row);
             let state = shared.state.read();
             let index = state.keyspace.get(body.key);
@@ -136,7 +141,7 @@ impl HashWalk {
             }
             ControlFlow::Continue(())
         });
-        !next.is_empty()
+        (!next.is_empty()).then_some(bytes)
     }
 
     /// The hash of what it took.

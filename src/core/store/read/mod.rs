@@ -7,6 +7,7 @@
 pub(super) mod cursor;
 mod effort;
 mod footprint;
+pub(super) mod digest;
 pub(super) mod hash;
 pub(super) mod history;
 pub(super) mod range;

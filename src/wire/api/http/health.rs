@@ -45,6 +45,9 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     if let Some(alarm) = raised {
         return Some(format!("ALARM {alarm}"));
     }
+    if member.replica.known_damage().is_some() && !query.has("exclude", "DAMAGE") {
+        return Some("DAMAGE".to_owned());
+    }
     let is_serializable = query.first("serializable") == Some("true");
     if !is_serializable && member.replica.status().leader.is_none() {
         return Some("RAFT NO LEADER".to_owned());
@@ -99,6 +102,9 @@ impl Check {
         let reason = |error: Status| error.message().to_owned();
         match self {
             Check::DataCorruption => {
+                if member.replica.known_damage().is_some() {
+                    return Err("a scrub has found damage".to_owned());
+                }
                 let mut alarms = member.reader().alarms().into_iter();
                 let is_corrupt = alarms.any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }

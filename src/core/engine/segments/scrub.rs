@@ -1,0 +1,61 @@
+//! Reads one segment of a running log from the disk, and checks all of its records.
+
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use rustix::io::Errno;
+
+use super::names;
+use super::record::Preamble;
+use super::recovery;
+use crate::engine::scrub::{Flaw, SLICE_BYTES, Throttle, evict};
+
+/// Checks that the records of a segment end at `end`, and returns its preamble. Only the last
+/// segment may have bytes after that.
+pub(super) fn check(
+    directory: &Path,
+    (number, end): (u64, usize),
+    is_last: bool,
+    throttle: &mut Throttle<'_>,
+) -> Result<Preamble, Flaw> {
+    let extension = if is_last { names::OPEN } else { names::SEALED };
+    let path = names::path(directory, number, extension);
+    let text = |why: &str| format!("{}: {why}", path.display());
+    let is_lost = |why: &io::Error| {
+        let is_missing = why.kind() == io::ErrorKind::NotFound && directory.exists();
+        is_missing || Errno::from_io_error(why) == Some(Errno::IO)
+    };
+    let mut bytes = match contents(directory, number, throttle) {
+        Ok(bytes) => bytes.ok_or_else(Flaw::stopped)?,
+        Err(why) if is_lost(&why) => return Err(Flaw::Damaged(text(&why.to_string()))),
+        Err(why) => return Err(Flaw::Unread(text(&why.to_string()))),
+    };
+    if is_last {
+        bytes.truncate(end);
+    }
+    match recovery::read(&bytes, number, &mut |_| ()) {
+        Ok(read) if read.end == end && !read.is_torn => Ok(read.preamble),
+        Ok(read) => Err(format!("synced data is damaged at byte {}", read.end)),
+        Err(why) => Err(why),
+    }
+    .map_err(|why| Flaw::Damaged(text(&why)))
+}
+
+/// Reads a segment past the page cache; `None` if the throttle has ended that.
+fn contents(
+    directory: &Path,
+    number: u64,
+    throttle: &mut Throttle<'_>,
+) -> io::Result<Option<Vec<u8>>> {
+    let (file, mut bytes) = (names::open(directory, number)?, Vec::new());
+    evict(&file);
+    loop {
+        let length = (&file).take(SLICE_BYTES as u64).read_to_end(&mut bytes)?;
+        if !throttle(length as u64) {
+            return Ok(None);
+        }
+        if length < SLICE_BYTES {
+            return Ok(Some(bytes));
+        }
+    }
+}

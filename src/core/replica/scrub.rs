@@ -1,0 +1,183 @@
+//! The part of a scrub that works on one member: reads its files, drops damaged segments, hashes
+//! its keys at a mark, and remembers damage.
+//!
+//! ```text
+//!   tables ──▶ segments ──▶ keys
+//! ```
+//!
+//! Each step needs the tables to be intact: a dropped segment leaves the store as the only copy of
+//! its entries, and the hash would panic at a damaged block.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::failure::Failure;
+use super::inbox::Input;
+use super::replica::Replica;
+use crate::engine::{Engine, Flaw, Throttle};
+use crate::store::{Caller, Digest, Mark, Reader, mark_request};
+use kat_proto::ids::LogIndex;
+
+/// How often, and with which pause, the log is asked to drop a damaged segment.
+const DROP_ATTEMPTS: usize = 40;
+const DROP_PAUSE: Duration = Duration::from_millis(250);
+
+/// The state of a member that its scrubs use.
+pub(super) struct Scrubs {
+    /// Weak, so that a handle of a stopped member does not keep the log locked.
+    log: Weak<dyn Engine>,
+    /// Whether a task takes the marks. A mark that stayed would stop all purges.
+    has_taker: AtomicBool,
+    /// The newest mark, until it is taken.
+    mark: Mutex<Option<Mark>>,
+    marked: Notify,
+    last_mark: AtomicU64,
+    /// The known damage, and the generation of the store that had it.
+    damage: Mutex<Option<(u64, String)>>,
+}
+
+impl Scrubs {
+    pub(super) fn new(log: &Arc<dyn Engine>) -> Scrubs {
+        Scrubs {
+            log: Arc::downgrade(log),
+            has_taker: AtomicBool::new(false),
+            mark: Mutex::default(),
+            marked: Notify::new(),
+            last_mark: AtomicU64::new(0),
+            damage: Mutex::default(),
+        }
+    }
+
+    /// Takes a mark of the entry that the store has just applied.
+    pub(super) fn on_mark(&self, reader: &Reader) {
+        if self.has_taker.load(Ordering::SeqCst) {
+            let mark = reader.mark();
+            self.last_mark.store(mark.index.0, Ordering::SeqCst);
+            *self.mark.lock() = Some(mark);
+            self.marked.notify_one();
+        }
+    }
+}
+
+/// The result of reading a member.
+#[derive(Debug, Default)]
+pub struct Scrubbed {
+    /// The flaw of the store. Nothing else was read then.
+    pub store: Option<Flaw>,
+    /// The flaw of the log that remains.
+    pub log: Option<Flaw>,
+    /// The damage of a segment that was dropped.
+    pub dropped: Option<String>,
+    /// The checksums at the mark.
+    pub digest: Option<Digest>,
+}
+
+impl Replica {
+    /// Proposes a mark, and waits until it is applied. The cluster has finished any migration.
+    #[doc(hidden)]
+    pub async fn propose_mark(&self) -> Result<(), Failure> {
+        match self.propose(&Caller::default(), mark_request()).await {
+            // A rejected command marks its entry too.
+            Ok(_) | Err(Failure::Rejected(_)) => Ok(()),
+            Err(why) => Err(why),
+        }
+    }
+
+    /// Makes the member keep its newest mark from now on. The caller must keep taking them.
+    #[doc(hidden)]
+    pub fn expect_marks(&self) {
+        self.shared().scrubs.has_taker.store(true, Ordering::SeqCst);
+    }
+
+    /// Waits for a mark, and takes it. Cancelling loses none.
+    #[doc(hidden)]
+    pub async fn next_mark(&self) -> Mark {
+        let scrubs = &self.shared().scrubs;
+        loop {
+            if let Some(mark) = scrubs.mark.lock().take() {
+                return mark;
+            }
+            scrubs.marked.notified().await;
+        }
+    }
+
+    /// Returns the entry of the newest mark that this member has kept.
+    #[doc(hidden)]
+    pub fn last_mark(&self) -> LogIndex {
+        LogIndex(self.shared().scrubs.last_mark.load(Ordering::SeqCst))
+    }
+
+    /// Returns a number that changes when another store replaces that of the member.
+    #[doc(hidden)]
+    pub fn store_generation(&self) -> u64 {
+        self.shared().generation.load(Ordering::SeqCst)
+    }
+
+    /// Sets the damage that is known of a generation of the store, or of its log.
+    #[doc(hidden)]
+    pub fn set_known_damage(&self, generation: u64, damage: Option<String>) {
+        *self.shared().scrubs.damage.lock() = damage.map(|text| (generation, text));
+    }
+
+    /// Returns the known damage. A snapshot ends it, because it replaces the store and the log.
+    #[doc(hidden)]
+    pub fn known_damage(&self) -> Option<String> {
+        let (generation, text) = self.shared().scrubs.damage.lock().clone()?;
+        (generation == self.store_generation()).then_some(text)
+    }
+
+    /// Estimates the bytes that [`Replica::scrub`] reads.
+    #[doc(hidden)]
+    pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
+        let log = self.shared().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
+        let keys = if has_mark { self.reader().sizes().in_use.unsigned_abs() } else { 0 };
+        self.reader().disk_bytes() + log + keys
+    }
+
+    /// Reads the member from its disk, and hashes its keys at a mark. This blocks. Returns `None`
+    /// if the member has crashed.
+    #[doc(hidden)]
+    pub fn scrub(&self, mut mark: Option<Mark>, throttle: &mut Throttle<'_>) -> Option<Scrubbed> {
+        self.contain(|| {
+            let mut scrubbed = self.scrub_files(&mut |bytes| {
+                drop(mark.take_if(|mark| mark.delays_purge()));
+                throttle(bytes)
+            });
+            if scrubbed.store.is_none() {
+                scrubbed.digest = mark.and_then(|mark| mark.digest(throttle));
+            }
+            scrubbed
+        })
+    }
+
+    fn scrub_files(&self, throttle: &mut Throttle<'_>) -> Scrubbed {
+        let mut scrubbed = Scrubbed { store: self.reader().scrub(throttle).err(), ..<_>::default() };
+        let log = self.shared().scrubs.log.upgrade();
+        let Some(log) = log.filter(|_| scrubbed.store.is_none()) else { return scrubbed };
+        scrubbed.log = log.scrub(throttle).err();
+        for _ in 0..DROP_ATTEMPTS {
+            let Some(Flaw::Segment(why, last)) = scrubbed.log else { break };
+            self.cut_log_after(LogIndex(last));
+            std::thread::sleep(DROP_PAUSE);
+            scrubbed.log = log.scrub(throttle).err();
+            scrubbed.dropped = scrubbed.log.is_none().then_some(why);
+        }
+        scrubbed
+    }
+
+    /// Has the log cut at the applied entry, if that is at least `last`.
+    fn cut_log_after(&self, last: LogIndex) {
+        let shared = self.shared();
+        let applied = shared.progress.applied();
+        if applied >= last {
+            shared.reader.flush();
+            // A log without free space keeps nothing for other members. It is cut at the durable
+            // index before the newest one, so that index is reported twice.
+            (0..2).for_each(|_| shared.inbox.push(Input::Durable(applied, 0)));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! [`Digest`]: the checksums by which members compare their stores, all at the same entry.
+//!
+//! Leases, users and members have no history, so the log has to say when they are compared. An
+//! entry with a mark does that. The mark is a checkpoint of lease 0, which cannot exist: every
+//! release applies it, and it changes nothing.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crc32c::crc32c_append;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+use super::hash::HashWalk;
+use crate::engine::scrub::SLICE_BYTES;
+use crate::engine::{Flaw, Throttle};
+use crate::store::auth::Accounts;
+use crate::store::command::{Request, operation, read_entry};
+use crate::store::lease::TTL_MAX;
+use crate::store::outcome::Applied;
+use crate::store::reader::Reader;
+use crate::store::stock::is_etcd_entry;
+use crate::store::view::Shared;
+use kat_proto::authpb::Permission;
+use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, Member};
+use kat_proto::ids::LogIndex;
+
+/// The rows that are hashed between two calls of the throttle, unless they are large.
+const SLICE_ROWS_MAX: usize = 500;
+
+/// The checksums of a store. Members of later releases compute the same ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Digest {
+    /// The revision of the keyspace.
+    pub revision: i64,
+    /// The revision of the last compaction.
+    pub compact_revision: i64,
+    /// HashKV at the revision.
+    pub keys: u32,
+    /// The ids and granted TTLs of leases. Checkpoints differ between members.
+    pub leases: u32,
+    /// Users, roles and permissions, and whether they are enforced.
+    pub users: u32,
+    /// The hashes of passwords.
+    pub passwords: u32,
+    /// The ids, names, URLs and votes of members.
+    pub members: u32,
+}
+
+/// A store at an entry with a mark, whose keys are not yet hashed. The purge of a later compaction
+/// waits while it exists.
+pub struct Mark {
+    /// The entry.
+    pub index: LogIndex,
+    /// The members of the cluster.
+    pub members: Vec<Member>,
+    digest: Digest,
+    keys: HashWalk,
+    store: Arc<Shared>,
+}
+
+/// Returns the command that marks its entry.
+pub(crate) fn mark_request() -> Request {
+    let checkpoints = vec![LeaseCheckpoint::default()];
+    Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
+}
+
+/// Tells whether an entry has a mark. Only an entry with a checkpoint is decoded again.
+pub(crate) fn has_mark(data: &Bytes, applied: &Applied) -> bool {
+    let name = operation(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
+    applied.answers.iter().any(|answer| answer.operation == name)
+        && !is_etcd_entry(data)
+        && read_entry(data).into_iter().filter_map(|it| it.1).any(|it| it.1 == mark_request())
+}
+
+impl Reader {
+    /// Takes a mark. Only the applier may call this, between two entries; it reads no file.
+    pub(crate) fn mark(&self) -> Mark {
+        let store = Arc::clone(&self.shared());
+        let keys = HashWalk::new(&store, 0).expect("the newest revision is readable");
+        let state = store.state.read();
+        let members: Vec<Member> = state.members.all().cloned().collect();
+        // A snapshot limits TTLs in the same way.
+        let leases = state.leases.all().into_iter().map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_MAX)]);
+        let add = |sum, pair: [i64; 2]| crc32c_append(sum, pair.map(i64::to_be_bytes).as_flattened());
+        let (users, passwords) = sum_accounts(&state.accounts);
+        let digest = Digest {
+            revision: state.published.revision,
+            compact_revision: state.published.compacted,
+            keys: 0,
+            leases: leases.fold(0, add),
+            users,
+            passwords,
+            members: members.iter().cloned().fold(0, add_member),
+        };
+        let index = state.published.applied;
+        drop(state);
+        Mark { index, members, digest, keys, store }
+    }
+
+    /// Reads the files of the store from the disk.
+    pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        // Held, so that the store may be replaced meanwhile.
+        Arc::clone(&self.shared()).engine.scrub(throttle)
+    }
+
+    /// Returns the size of the files of the store.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.shared().engine.disk_bytes()
+    }
+}
+
+impl Mark {
+    /// Returns the revision of the keyspace.
+    pub fn revision(&self) -> i64 {
+        self.digest.revision
+    }
+
+    /// Tells whether a compaction waits for this mark, and the store needs its space.
+    pub(crate) fn delays_purge(&self) -> bool {
+        let compacted = self.store.state.read().published.compacted;
+        compacted > self.digest.compact_revision && self.store.is_space_short()
+    }
+
+    /// Hashes the keys; `None` if the throttle or a compaction has ended that.
+    pub(crate) fn digest(mut self, throttle: &mut Throttle<'_>) -> Option<Digest> {
+        while let Some(bytes) = self.keys.slice_within(SLICE_ROWS_MAX, SLICE_BYTES) {
+            if !throttle(bytes as u64) || self.delays_purge() {
+                return None;
+            }
+        }
+        Some(Digest { keys: self.keys.finish().hash, ..self.digest })
+    }
+}
+
+/// Adds a field with its length.
+fn add(sum: u32, field: &[u8]) -> u32 {
+    crc32c_append(crc32c_append(sum, &(field.len() as u64).to_be_bytes()), field)
+}
+
+fn add_member(sum: u32, mut member: Member) -> u32 {
+    member.peer_ur_ls.sort();
+    member.client_ur_ls.sort();
+    add(sum, &member.encode_to_vec())
+}
+
+/// Returns the checksum of users and roles, and that of passwords.
+fn sum_accounts(accounts: &Accounts) -> (u32, u32) {
+    let (mut sum, mut passwords) = (add(0, &[u8::from(accounts.is_on())]), 0);
+    for name in accounts.users() {
+        let Ok(user) = accounts.user(&name) else { continue };
+        let has_none = user.options.is_some_and(|options| options.no_password);
+        sum = add(add(sum, name.as_bytes()), &[u8::from(has_none)]);
+        sum = user.roles.iter().fold(sum, |sum, role| add(sum, role.as_bytes()));
+        passwords = add(passwords, &user.password);
+    }
+    for name in accounts.roles() {
+        let permissions = accounts.permissions(&name).unwrap_or_default();
+        // Those with the same key stand in any order in the database of stock etcd.
+        let mut permissions: Vec<_> = permissions.iter().map(Permission::encode_to_vec).collect();
+        permissions.sort();
+        sum = permissions.iter().fold(add(sum, name.as_bytes()), |sum, it| add(sum, it));
+    }
+    (sum, passwords)
+}
