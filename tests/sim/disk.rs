@@ -5,13 +5,16 @@
 //! torn write is removed when the log is opened (`core/engine/segments/recovery.rs`),
 //! with all that follows it. The caller of that sync gets no answer.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kat_core::consensus::{self, Fetch, Fetched, LogWrite, Persisted, persist};
-use kat_core::engine::{Memory, MemoryGenerations, Options};
+use kat_core::engine::{Batch, Family, Generations as _, Memory, MemoryGenerations, Options};
 use kat_core::replica::Engines;
+use kat_core::replica::repair::{self, Fault};
 use kat_core::store;
+use kat_proto::ids::LogIndex;
 
 use crate::rng::Rng;
 
@@ -58,6 +61,34 @@ impl Disk {
     /// Whether everything that was handed over is on the disk.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.syncing.is_none()
+    }
+
+    /// Returns the entry after which an intact log begins.
+    pub fn cut(&self) -> LogIndex {
+        repair::intact(&self.engines().log).expect("the log is intact").cut
+    }
+
+    /// Damages the store or the log of a member that is down, so that it does not start.
+    pub fn damage(&mut self, fault: Fault, rng: &mut Rng) {
+        let generation = consensus::generation(&*self.log).expect("the log is intact");
+        let (engine, families) = match fault {
+            Fault::Store if rng.chance(300) => return self.states.remove(generation),
+            Fault::Store => (self.states.open(generation).expect("it exists"), store::ENGINE.families),
+            Fault::Log => (self.engines().log, consensus::FAMILIES),
+        };
+        // The entries or the revisions, and else the single numbers.
+        let families = [0, families.len() - 1].map(|at| Family(u8::try_from(at).expect("few")));
+        let mut batch = Batch::default();
+        for family in &families[rng.place(2)..] {
+            if batch.is_empty() {
+                engine.scan(*family, &[], None, &mut |key, _| {
+                    batch.put(*family, key, &[0xff]);
+                    ControlFlow::Continue(())
+                });
+            }
+        }
+        engine.write(batch);
+        engine.flush();
     }
 
     /// The power goes.

@@ -5,6 +5,7 @@
 //! | a property that must always hold | add a checker to `checkers/`, and call it in `record.rs` |
 //! | a fault of disk, network or process | `world.rs` (`maybe_fault`); how often: `plan.rs` |
 //! | a member that stands still | `world/stalls.rs` |
+//! | a damaged disk, and its repair | `world/repairs.rs` |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | a change of members | `operator.rs` |
 //! | a seed that once failed | add it to `REGRESSIONS` below |
@@ -64,6 +65,8 @@ const SEEDS: u64 = 1_000;
 const SEEDS_SLOW: u64 = 200_000;
 /// The stalls run with one seed for so many of those.
 const STALL_SHARE: u64 = 16;
+/// The same for repairs: the long run has ten thousand.
+const REPAIR_SHARE: u64 = 20;
 
 /// Seeds that once found something, and what.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -168,6 +171,19 @@ fn a_healthy_majority_serves_whatever_the_others_do() {
 }
 
 #[test]
+fn damaged_members_repair_themselves_and_lose_nothing() {
+    if let Ok(seed) = std::env::var("SEED") {
+        return explain(seed.parse().expect("SEED is a number"), Scenario::Repairs);
+    }
+    let Range { start, end } = chosen_seeds();
+    let seeds = (end - start).div_ceil(REPAIR_SHARE);
+    let all = try_seeds(start..start + seeds, Scenario::Repairs);
+    println!("{seeds} seeds: {all:?}");
+    assert!(all.rebuilt as u64 > 2 * seeds && all.replaced as u64 > seeds / 2, "{all:?}");
+    assert!(all.interrupted as u64 > 2 * seeds && all.answers > 100 * seeds, "{all:?}");
+}
+
+#[test]
 fn the_check_of_stalls_fails_without_the_watchdog() {
     let failure = (1..10).find_map(|seed| try_seed(seed, Scenario::StallsWithoutWatchdog).err());
     assert!(failure.is_some_and(|why| why.contains("has granted and renewed no lease")));
@@ -184,8 +200,9 @@ fn no_regression_comes_back() {
 
 #[test]
 fn a_seed_determines_the_whole_run() {
-    for seed in [3, 14, 15] {
-        let [first, second] = [(); 2].map(|()| run(seed, Scenario::Faults, Trace::kept()).0);
+    let faults = [3, 14, 15].map(|seed| (seed, Scenario::Faults));
+    for (seed, scenario) in faults.into_iter().chain([(1, Scenario::Repairs)]) {
+        let [first, second] = [(); 2].map(|()| run(seed, scenario, Trace::kept()).0);
         let differ = first.lines().iter().zip(second.lines()).find(|(a, b)| a != b);
         assert_eq!(differ, None, "SEED={seed}");
         assert_eq!(first.lines().len(), second.lines().len(), "SEED={seed}");

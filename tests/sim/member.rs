@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kat_core::consensus::{Committed, Fetch, Identity};
 use kat_core::replica::stock::in_memory::{self, EtcdFiles};
-use kat_core::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings};
+use kat_core::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings, Unusable};
 use kat_core::store::{Genesis, Reader};
 use kat_proto::etcdserverpb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
@@ -68,6 +68,8 @@ pub enum Hang {
 pub struct Member {
     id: MemberId,
     rate: u64,
+    /// The ticks that it waits longer than the least before it campaigns.
+    ticks: usize,
     clock: Arc<SetClock>,
     disk: Disk,
     rng: Rng,
@@ -113,6 +115,10 @@ impl Member {
         Member {
             id,
             rate: rng.between(1000 - plan.skew, 1000 + plan.skew),
+            // Other ticks for each member, because raft's own random number is fixed; close
+            // enough that two can campaign at the same time. Two voters with equal ticks could
+            // do so for ever, and a long run gives more than twenty ids.
+            ticks: usize::try_from(id.0 % 31).expect("a small number"),
             clock: Arc::default(),
             disk,
             rng,
@@ -134,27 +140,42 @@ impl Member {
         true
     }
 
+    /// Returns the learner that takes its place, with a new id and an empty disk.
+    pub fn successor(&mut self, id: MemberId) -> Member {
+        Member { ticks: self.ticks, ..Member::new(id, &[], &self.plan, self.rng.fork()) }
+    }
+
+    /// Its disk.
+    pub fn disk(&mut self) -> &mut Disk {
+        &mut self.disk
+    }
+
+    /// The entry after which the log on its disk begins.
+    pub fn disk_cut(&self) -> LogIndex {
+        self.disk.cut()
+    }
+
     /// Opens what is on its disk.
-    pub fn start(&mut self) {
+    pub fn open(&self) -> Result<Parts, Unusable> {
         assert!(self.running.is_none(), "{} runs", self.id);
-        // Other ticks for each member, because raft's own random number is fixed; close
-        // enough that two can campaign at the same time. Two voters with equal ticks could
-        // do so for ever, and a long run gives more than twenty ids.
-        let own = usize::try_from(self.id.0 % 31).expect("a small number");
         let options = replica::Options {
             timings: TIMINGS,
             request_bytes_max: 1 << 20,
             store: kat_core::store::Options::default(),
             slow_apply: Duration::from_secs(1),
             compaction_pause: None,
-            election_ticks_exact: Some(TIMINGS.election_ticks + own),
+            election_ticks_exact: Some(TIMINGS.election_ticks + self.ticks),
             advances_election: false,
             force_new_cluster: false,
             retention: self.plan.retention,
         };
-        let parts = replica::open(self.disk.engines(), self.clock.clone(), &options);
+        replica::open(self.disk.engines(), self.clock.clone(), &options)
+    }
+
+    /// Runs on what is on its disk.
+    pub fn start(&mut self) {
         let mut parts =
-            parts.unwrap_or_else(|why| panic!("member {} does not start: {why}", self.id));
+            self.open().unwrap_or_else(|why| panic!("member {} does not start: {why}", self.id));
         if !self.plan.acts_on_stalls {
             parts.driver.ignore_stalls();
         }

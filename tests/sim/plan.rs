@@ -26,6 +26,8 @@ pub enum Scenario {
     Stalls,
     /// The same, and members do not act on their stalls.
     StallsWithoutWatchdog,
+    /// Faults of all kinds, and damaged disks that no operator replaces (`world/repairs.rs`).
+    Repairs,
 }
 
 /// The parameters of one run; chances are in thousandths.
@@ -35,6 +37,8 @@ pub struct Plan {
     pub members: usize,
     /// The longest time between two changes of the members; none if there are none.
     pub change_every: Option<Duration>,
+    /// The longest time between two damaged disks; none if there are none.
+    pub damage_every: Option<Duration>,
     /// When members cut their logs, and how much of them they keep.
     pub retention: Retention,
     /// Whether the disks of the logs are full, so that hardly any entries are kept for members
@@ -90,6 +94,7 @@ impl Plan {
         Plan {
             members,
             change_every: millis(change_every),
+            damage_every: None,
             retention,
             // Another draw would change what all seeds do.
             is_disk_full: retention.cut_after.is_multiple_of(4),
@@ -121,6 +126,13 @@ impl Plan {
             Scenario::StallsWithoutWatchdog => {
                 Plan { acts_on_stalls: false, ..self.of(Scenario::Stalls, seed) }
             }
+            Scenario::Repairs => Plan {
+                members: self.members.max(3),
+                change_every: None,
+                damage_every: Some(Duration::from_secs(1 << (seed % 4))),
+                migrates: false,
+                ..self
+            },
             Scenario::Stalls => Plan {
                 members: [3, 5, 3, 7][usize::try_from(seed % 4).expect("a small number")],
                 change_every: None,

@@ -4,6 +4,7 @@
 //! members must agree, and no acknowledged write may be lost. At the end all members lose
 //! their power at the same time.
 
+mod repairs;
 mod stalls;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use kat_core::store::{Membership, Reader};
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::peer::{Message, MessageType};
 
+use self::repairs::Repairs;
 use crate::audience::Audience;
 use crate::member::Member;
 use crate::network::{self, Network};
@@ -53,6 +55,12 @@ pub struct Sum {
     pub swaps: usize,
     /// Migrations that were finished.
     pub finished: usize,
+    /// Stores that were rebuilt.
+    pub rebuilt: usize,
+    /// Members that were replaced without an operator.
+    pub replaced: usize,
+    /// Crashes within a repair.
+    pub interrupted: usize,
 }
 
 impl Sum {
@@ -67,6 +75,9 @@ impl Sum {
         self.snapshots += other.snapshots;
         self.swaps += other.swaps;
         self.finished += other.finished;
+        self.rebuilt += other.rebuilt;
+        self.replaced += other.replaced;
+        self.interrupted += other.interrupted;
     }
 }
 
@@ -92,6 +103,9 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
         snapshots: world.snapshots,
         swaps: world.swaps,
         finished: is_finished.into(),
+        rebuilt: world.repairs.rebuilt,
+        replaced: world.repairs.replaced,
+        interrupted: world.repairs.interrupted,
     };
     (record.trace, outcome.map(|()| sum))
 }
@@ -114,6 +128,7 @@ struct World {
     next_fault: Option<Duration>,
     workload: Workload,
     operator: Operator,
+    repairs: Repairs,
     audience: Audience,
     record: Record,
     crashes: usize,
@@ -149,6 +164,7 @@ impl World {
             network: Network::new(rng.fork(), &plan),
             workload: Workload::new(rng.fork(), &plan),
             operator: Operator::new(rng.fork(), &plan),
+            repairs: Repairs::default(),
             audience: Audience::new(rng.fork()),
             fates: vec![Fate::default(); members.len()],
             membership: Default::default(),
@@ -173,6 +189,7 @@ impl World {
             self.step()?;
         }
         self.heal();
+        self.until("a repair has no end", &|world| world.repairs.is_idle())?;
         let due = self.workload.answered_least() + ANSWERS;
         self.until("a client gets no answer", &|world| world.workload.answered_least() >= due)?;
         self.operator.end();
@@ -192,6 +209,9 @@ impl World {
             self.record.leases.check_over(member.id(), reader)?;
         }
         self.check()?;
+        if self.plan.damage_every.is_some() {
+            self.check_repaired()?;
+        }
         for at in self.places() {
             self.crash(at);
         }
@@ -242,6 +262,7 @@ impl World {
         for turn in 0..self.members.len() {
             self.step_member((first + turn) % self.members.len())?;
         }
+        self.step_repairs()?;
         self.workload.step(self.now, &self.members, &mut self.record)?;
         let (_, membership) = &self.membership;
         let (members, lost) = (&self.members, &self.lost);
@@ -359,7 +380,7 @@ impl World {
 
     /// Sends a message of a member; true if the member crashes behind it.
     fn send(&mut self, at: usize, message: &Message) -> bool {
-        if message.to >= NEVER_STARTS || self.place_of(message.to).is_none() {
+        if self.place_of(message.to).is_none() {
             self.members[at].lose(message);
             return false;
         }
@@ -491,6 +512,7 @@ impl World {
         self.record.trace.note(self.now, || format!("{id} crashes"));
         self.workload.on_crash(at);
         self.operator.on_crash(at);
+        self.repairs.on_crash(at);
         self.audience.on_crash(at);
         self.record.leases.on_crash(id);
         for sender in self.members[at].crash() {
@@ -512,12 +534,15 @@ impl World {
     }
 
     fn start(&mut self, at: usize) {
+        self.fates[at].restarts = None;
+        if self.starts_with_repair(at) {
+            return;
+        }
         if self.plan.migrates && self.rng.chance(500) && self.members[at].swap() {
             self.swaps += 1;
             self.record.trace.note(self.now, || format!("{} is swapped", self.members[at].id()));
         }
         self.members[at].start();
-        self.fates[at].restarts = None;
         let member = &self.members[at];
         let applied = member.reader().expect("it runs").applied();
         self.record.trace.note(self.now, || format!("{} starts at {applied}", member.id()));
