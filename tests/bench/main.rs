@@ -35,6 +35,7 @@ mod kubernetes;
 mod light;
 mod load;
 mod migration;
+mod repair;
 mod report;
 mod rows;
 mod servers;

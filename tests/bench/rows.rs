@@ -124,6 +124,8 @@ pub(crate) enum Metric {
     StartGrowth,
     CpuGrowth,
     PerKey,
+    OfJoin,
+    P99Slowdown,
     Named,
     Du,
     DuMemory,
@@ -163,6 +165,8 @@ impl Metric {
             Metric::ListCpu => "server CPU of the list, ms",
             Metric::StartGrowth => "start : that of a tenth",
             Metric::CpuGrowth => "CPU per key : of a tenth",
+            Metric::OfJoin => "time : that of a new member",
+            Metric::P99Slowdown => "p99 : p99 without",
             Metric::PerKey => "memory per key, bytes",
             Metric::Named => "until top names it, ms",
             Metric::Du => "slowest du, ms",
@@ -220,6 +224,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(shapes(bench));
     rows.extend(stalls::rows(bench));
     rows.extend(cluster::rows(bench));
+    rows.extend(crate::repair::rows(bench));
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.push(crate::du::row(bench));

@@ -296,6 +296,20 @@ impl Member {
         self.await_start(true)
     }
 
+    /// The value of one of its flags.
+    pub(crate) fn flag(&self, name: &str) -> Result<&str> {
+        let pair = self.arguments.windows(2).find(|pair| pair[0] == name);
+        Ok(&pair.with_context(|| format!("it has no {name}"))?[1])
+    }
+
+    /// Ends a member that was removed, and lets its next start join with an empty directory.
+    pub(crate) fn forget_data(&mut self) -> Result<()> {
+        self.signal(Signal::KILL)?;
+        self.await_end()?;
+        self.arguments.push("--initial-cluster-state=existing".to_owned());
+        Ok(fs::remove_dir_all(self.flag("--data-dir")?)?)
+    }
+
     /// Waits until the process serves, and says so if it can.
     pub(crate) fn await_start(&mut self, health: bool) -> Result<()> {
         wait("the start", PATIENCE, || self.serves(health))
@@ -388,6 +402,7 @@ pub(crate) fn pid(child: &Child) -> Result<Pid> {
 }
 
 /// The program of a side, and its first arguments.
+pub(crate) /// The program of a side, and its first arguments.
 pub(crate) fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
     Ok(match side {
         Side::Kat => {
