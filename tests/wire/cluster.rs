@@ -19,6 +19,7 @@ mod operating;
 mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;
+mod scrubbing;
 mod stalls;
 mod upgrading;
 

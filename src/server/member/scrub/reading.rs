@@ -1,0 +1,85 @@
+//! Runs the reads of a scrub on a thread, at a pace that clients do not notice.
+//!
+//! The thread keeps its priority: it takes the store's lock for each row, and the applier would
+//! wait for a thread that does not get the processor.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use kat_core::replica::{Replica, Scrubbed};
+use kat_core::store::Mark;
+
+/// The most that a scrub reads in a second.
+const BYTES_PER_SECOND: u64 = 64 << 20;
+/// A pause is so many times as long as the reads before it, so a busy disk or processor slows the
+/// scrub down.
+const PAUSE_FACTOR: u32 = 7;
+/// The limit of that, so that a scrub ends on any machine.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// How long the stop of the member waits for the thread, whose disk may hang.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Ends the thread when it is dropped, and waits for it: it keeps the engines open.
+struct Stop {
+    running: Option<Sender<()>>,
+    ended: Receiver<()>,
+}
+
+impl Drop for Stop {
+    fn drop(&mut self) {
+        self.running = None;
+        self.ended.recv_timeout(STOP_TIMEOUT).ok();
+    }
+}
+
+/// Reads a member, and counts the bytes in `done`.
+///
+/// # Errors
+/// The reason why there is no result.
+pub(super) async fn read(
+    replica: Replica,
+    mark: Option<Mark>,
+    done: Arc<AtomicU64>,
+) -> Result<Scrubbed, String> {
+    let ((running, stopped), (ending, ended)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+    let (respond, response) = oneshot::channel();
+    let thread = Builder::new().name("kat-scrub".to_owned()).spawn(move || {
+        let mut resumed = Instant::now();
+        let scrubbed = replica.scrub(mark, &mut |bytes| {
+            done.fetch_add(bytes, Ordering::Relaxed);
+            let waited = stopped.recv_timeout(pause(bytes, resumed.elapsed()));
+            resumed = Instant::now();
+            waited == Err(RecvTimeoutError::Timeout)
+        });
+        drop(replica);
+        drop(ending);
+        respond.send(scrubbed).ok();
+    });
+    thread.map_err(|why| format!("cannot start a thread: {why}"))?;
+    let _stop = Stop { running: Some(running), ended };
+    response.await.ok().flatten().ok_or_else(|| "the member has crashed".to_owned())
+}
+
+/// Returns the pause after reading so many bytes in so much time.
+fn pause(bytes: u64, took: Duration) -> Duration {
+    let least = Duration::from_micros(bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
+    least.saturating_sub(took).max((took * PAUSE_FACTOR).min(PAUSE_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_limits_the_rate_and_the_share_of_time() {
+        let millis = Duration::from_millis;
+        assert_eq!(pause(BYTES_PER_SECOND, millis(1)), millis(999));
+        assert_eq!(pause(1, millis(2)), millis(14));
+        assert_eq!(pause(1, millis(500)), PAUSE_MAX);
+    }
+}

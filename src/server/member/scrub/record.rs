@@ -1,0 +1,189 @@
+//! [`Outcome`]: the result of a scrub, and the file that keeps the last one across restarts.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::member::data_dir::MEMBER;
+use kat_core::engine::synced;
+use kat_core::replica::Identity;
+use kat_proto::small_file;
+
+/// The file, below [`MEMBER`]. Earlier releases ignore it.
+pub(crate) const NAME: &str = "scrub.json";
+/// A larger file is no record.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The time between two scrubs.
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The same after one that could not finish.
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The result of a scrub on one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Outcome {
+    /// The time of its beginning.
+    pub began: Timestamp,
+    /// The time of its end.
+    pub ended: Timestamp,
+    /// The bytes that it has read.
+    pub bytes: u64,
+    /// The names of the peers whose stores were compared with this one.
+    pub compared_with: Vec<String>,
+    /// Everything that was not as it should be.
+    pub findings: Vec<Finding>,
+}
+
+/// One thing that a scrub has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The kind.
+    pub kind: FindingKind,
+    /// The details, in words.
+    pub text: String,
+}
+
+/// The kinds of [`Finding`], the gravest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum FindingKind {
+    /// A file of the store is damaged.
+    DamagedStore,
+    /// A file of the raft log is damaged, and could not be dropped.
+    DamagedLog,
+    /// The store differs from that of an agreeing majority.
+    Differs,
+    /// Stores differ, and no repair follows: there is no majority, or the member that differs does
+    /// not scrub.
+    Disputed,
+    /// Files were not read, or the keys were not hashed.
+    Incomplete,
+    /// A damaged segment was dropped, because the store holds its entries.
+    DroppedSegment,
+    /// A peer was left out of the comparison. Kinds of later releases count as this one.
+    #[serde(other)]
+    NotCompared,
+}
+
+impl FindingKind {
+    /// Tells whether the data of this member is known to be wrong.
+    pub fn is_damage(self) -> bool {
+        self <= FindingKind::Differs
+    }
+
+    /// Returns a few words for a table.
+    pub fn label(self) -> &'static str {
+        match self {
+            FindingKind::DamagedStore => "damaged store",
+            FindingKind::DamagedLog => "damaged log",
+            FindingKind::Differs => "differs from the majority",
+            FindingKind::Disputed => "stores differ",
+            FindingKind::Incomplete => "incomplete",
+            FindingKind::DroppedSegment => "dropped a damaged segment",
+            FindingKind::NotCompared => "ok, not compared with all",
+        }
+    }
+
+    pub(super) fn with(self, text: impl Into<String>) -> Finding {
+        Finding { kind: self, text: text.into() }
+    }
+}
+
+impl Outcome {
+    /// Returns the gravest finding.
+    pub fn gravest(&self) -> Option<&Finding> {
+        self.findings.iter().min_by_key(|finding| finding.kind)
+    }
+
+    /// Returns a few words for the gravest finding.
+    pub fn label(&self) -> &'static str {
+        self.gravest().map_or("ok", |finding| finding.kind.label())
+    }
+
+    /// Returns the gravest finding if it is damage.
+    pub fn damage(&self) -> Option<&Finding> {
+        self.gravest().filter(|finding| finding.kind.is_damage())
+    }
+
+    pub(super) fn has(&self, kind: FindingKind) -> bool {
+        self.findings.iter().any(|finding| finding.kind == kind)
+    }
+
+    /// Returns the time until the next scrub. It is due if the clock was set back before this one.
+    pub(super) fn next_in(&self, now: Timestamp) -> Duration {
+        let interval = if self.has(FindingKind::Incomplete) { HOUR } else { DAY };
+        let since = Duration::try_from(now.duration_since(self.began)).unwrap_or(interval);
+        interval.saturating_sub(since)
+    }
+}
+
+/// The last outcome of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The ids of the cluster and the member: a restore may leave the file of an earlier one.
+    pub(super) owner: (u64, u64),
+    /// The generation of the store that was read.
+    pub(super) generation: u64,
+    pub(super) outcome: Outcome,
+}
+
+impl Record {
+    /// Reads the record of a member. A file that is not one counts as none.
+    pub(super) fn read(data_dir: &Path, identity: Identity) -> Option<Record> {
+        let bytes = small_file::read(path(data_dir), BYTES_MAX).ok()?;
+        serde_json::from_slice(&bytes).ok().filter(|it: &Record| it.owner == owner(identity))
+    }
+
+    /// Replaces the file. This blocks.
+    pub(super) fn write(&self, data_dir: &Path) {
+        let (path, json) = (path(data_dir), serde_json::json!(self).to_string());
+        let written = synced::replace(&path, &path.with_extension("new"), json.as_bytes(), 0o600);
+        if let Err(error) = written {
+            tracing::warn!(event = "scrub_not_recorded", %error, "cannot write {}", path.display());
+        }
+    }
+}
+
+pub(super) fn owner(identity: Identity) -> (u64, u64) {
+    (identity.cluster.0, identity.member.0)
+}
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER).join(NAME)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::ids::{ClusterId, MemberId};
+
+    #[test]
+    fn the_next_scrub_is_due_after_a_day_or_an_hour() {
+        let began = Timestamp::from_second(1_000_000).unwrap();
+        let mut outcome = Outcome { began, ..Outcome::default() };
+        assert_eq!(outcome.next_in(began + HOUR), DAY - HOUR);
+        assert_eq!(outcome.next_in(began + 3 * DAY), Duration::ZERO);
+        assert_eq!(outcome.next_in(began - DAY), Duration::ZERO, "the clock was set back");
+        outcome.findings.push(FindingKind::Incomplete.with("too many open files"));
+        assert_eq!(outcome.next_in(began), HOUR);
+    }
+
+    #[test]
+    fn a_record_counts_only_for_its_member() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join(MEMBER)).unwrap();
+        let identity = |member| Identity { cluster: ClusterId(u64::MAX), member: MemberId(member) };
+        let findings = vec![FindingKind::NotCompared.with("b"), FindingKind::Differs.with("keys")];
+        let outcome = Outcome { findings, ..Outcome::default() };
+        assert_eq!(outcome.damage().unwrap().text, "keys");
+        let record = Record { owner: owner(identity(1)), generation: 3, outcome };
+        record.write(folder.path());
+        assert_eq!(Record::read(folder.path(), identity(1)), Some(record));
+        assert_eq!(Record::read(folder.path(), identity(2)), None);
+        std::fs::write(path(folder.path()), [0; 100]).unwrap();
+        assert_eq!(Record::read(folder.path(), identity(1)), None);
+    }
+}

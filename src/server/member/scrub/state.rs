@@ -1,0 +1,223 @@
+//! [`State`]: the progress and the last outcome of a member's scrubs, for queries, the status and
+//! the metrics.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::peers::Response;
+use super::record::{Finding, FindingKind, Outcome, Record};
+use crate::member::status::{Health, Notes};
+use crate::units::duration;
+use kat_core::replica::Replica;
+use kat_core::store::Digest;
+use kat_proto::ids::LogIndex;
+use kat_wire::api::Api;
+
+/// The query that starts and follows a scrub: [`Arguments`] to [`Standing`].
+pub const QUERY: &str = "scrub";
+
+/// Digests that are kept for slower peers. A further one replaces the oldest.
+const DIGESTS_MAX: usize = 8;
+
+/// The arguments of [`QUERY`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// A time of each member's own clock, by its id in hex. The member scrubs unless it has begun
+    /// to since then, so a repeated query starts nothing more.
+    pub since: BTreeMap<String, Timestamp>,
+}
+
+/// The scrubs of one member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Standing {
+    /// The member's clock.
+    pub now: Timestamp,
+    /// The scrub that runs.
+    pub running: Option<Running>,
+    /// The last one that has ended.
+    pub last: Option<Outcome>,
+    /// Whether the damage that it has found is still there.
+    pub is_damaged: bool,
+}
+
+/// The progress of a scrub.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Running {
+    /// The time of its beginning.
+    pub began: Timestamp,
+    /// The bytes that it has read.
+    pub done_bytes: u64,
+    /// An estimate of all that it reads.
+    pub total_bytes: u64,
+}
+
+/// The state that the task shares with its observers.
+pub(super) struct State {
+    pub(super) replica: Replica,
+    /// The bytes that the running scrub has read.
+    pub(super) done: Arc<AtomicU64>,
+    /// Notified of a request.
+    pub(super) requested: Notify,
+    /// Notified of each query.
+    pub(super) observed: Notify,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    running: Option<Running>,
+    last: Option<Record>,
+    is_requested: bool,
+    /// The digests of the last marks that were taken, the oldest first.
+    digests: VecDeque<(LogIndex, Option<Digest>)>,
+}
+
+impl State {
+    pub(super) fn new(replica: Replica) -> State {
+        let (requested, observed) = (Notify::new(), Notify::new());
+        State { replica, done: Arc::default(), requested, observed, inner: Mutex::default() }
+    }
+
+    pub(super) fn last(&self) -> Option<Record> {
+        self.inner.lock().last.clone()
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        self.inner.lock().is_requested
+    }
+
+    pub(super) fn on_begin(&self, began: Timestamp, total_bytes: u64) {
+        self.done.store(0, Ordering::Relaxed);
+        let mut inner = self.inner.lock();
+        inner.running = Some(Running { began, done_bytes: 0, total_bytes });
+        inner.is_requested = false;
+    }
+
+    pub(super) fn on_digest(&self, mark: LogIndex, digest: Option<Digest>) {
+        let digests = &mut self.inner.lock().digests;
+        if digests.len() == DIGESTS_MAX {
+            digests.pop_front();
+        }
+        digests.push_back((mark, digest));
+    }
+
+    /// Takes the record of a scrub, which may be that of an earlier run of the member.
+    pub(super) fn on_end(&self, record: Record) {
+        let damage = record.outcome.damage().map(|finding| finding.text.clone());
+        self.replica.set_known_damage(record.generation, damage);
+        let mut inner = self.inner.lock();
+        (inner.running, inner.last) = (None, Some(record));
+    }
+
+    /// Answers [`QUERY`].
+    pub(super) fn query(&self, arguments: &Arguments) -> Standing {
+        if let Some(since) = arguments.since.get(&self.replica.identity().member.to_string()) {
+            let mut inner = self.inner.lock();
+            let last = inner.last.as_ref().map(|last| last.outcome.began);
+            if inner.running.map(|running| running.began).or(last) < Some(*since) {
+                inner.is_requested = true;
+                self.requested.notify_one();
+            }
+        }
+        self.observed.notify_waiters();
+        self.standing()
+    }
+
+    /// Answers a peer that asks for the digest at a mark.
+    pub(super) fn digest(&self, mark: LogIndex) -> Response {
+        // In this order: the applier keeps a mark before its entry counts as applied.
+        let (applied, last_mark) = (self.replica.status().applied, self.replica.last_mark());
+        match self.inner.lock().digests.iter().find(|(index, _)| *index >= mark) {
+            Some((index, Some(digest))) if *index == mark => Response::Digest(*digest),
+            None if mark <= last_mark => Response::Pending,
+            None if applied < mark => Response::Behind,
+            Some(_) | None => Response::Missing,
+        }
+    }
+
+    fn standing(&self) -> Standing {
+        let (inner, done_bytes) = (self.inner.lock(), self.done.load(Ordering::Relaxed));
+        Standing {
+            now: Timestamp::now(),
+            running: inner.running.map(|running| Running { done_bytes, ..running }),
+            last: inner.last.as_ref().map(|last| last.outcome.clone()),
+            is_damaged: self.replica.known_damage().is_some(),
+        }
+    }
+
+    /// Adds the last scrub and its problems to the status.
+    pub(super) fn describe(&self, notes: &mut Notes) {
+        let (standing, name) = (self.standing(), notes.name());
+        notes.fact("scrub", &standing);
+        if let Some(line) = standing.line() {
+            notes.line("Scrub", line);
+        }
+        for Finding { kind, text } in standing.problems() {
+            let fix = if kind.is_damage() {
+                "check its disk; unless a repair begins, replace the member"
+            } else {
+                "run kat-agent scrub while all members are up; replace a member that differs"
+            };
+            let text = format!("Scrub of {name}: {}: {text}", kind.label());
+            notes.problem(Health::Degraded, text, fix);
+        }
+    }
+
+    /// Sets the metrics.
+    pub(super) fn export(&self, api: &Api) {
+        let standing = self.standing();
+        let problems = i64::try_from(standing.problems().count()).unwrap_or(i64::MAX);
+        let has_dropped = |last: &Outcome| last.has(FindingKind::DroppedSegment);
+        for (name, help, value) in [
+            ("kat_scrub_running", "Whether a scrub runs.", standing.running.is_some().into()),
+            (
+                "kat_scrub_last_end_timestamp_seconds",
+                "When the last scrub ended; 0 before the first one.",
+                standing.last.as_ref().map_or(0, |last| last.ended.as_second()),
+            ),
+            ("kat_scrub_problems", "Findings of the last scrub that are not repaired.", problems),
+            (
+                "kat_scrub_damaged",
+                "Whether this member is known to be damaged.",
+                standing.is_damaged.into(),
+            ),
+            (
+                "kat_scrub_dropped_segment",
+                "Whether the last scrub has dropped a damaged segment.",
+                standing.last.as_ref().is_some_and(has_dropped).into(),
+            ),
+        ] {
+            api.export(name, help, value);
+        }
+    }
+}
+
+impl Standing {
+    /// Returns the findings that need a repair or the operator.
+    fn problems(&self) -> impl Iterator<Item = &Finding> {
+        self.last.iter().flat_map(|last| &last.findings).filter(|finding| match finding.kind {
+            FindingKind::Disputed => true,
+            kind => kind.is_damage() && self.is_damaged,
+        })
+    }
+
+    /// Returns the text for the status; none before the first scrub.
+    fn line(&self) -> Option<String> {
+        if let Some(Running { done_bytes, total_bytes, .. }) = self.running {
+            return Some(format!("running ({}%)", (done_bytes * 100 / total_bytes.max(1)).min(99)));
+        }
+        let last = self.last.as_ref()?;
+        let age = duration((self.now.as_second() - last.ended.as_second()).max(0).unsigned_abs());
+        let repaired = if last.damage().is_some() && !self.is_damaged { ", repaired" } else { "" };
+        Some(format!("{age} ago ({}{repaired})", last.label()))
+    }
+}

@@ -1,0 +1,140 @@
+//! Compares the digests of members, and decides whose store is wrong.
+
+use super::record::{Finding, FindingKind};
+use kat_core::store::Digest;
+
+/// The digest of a member.
+#[derive(Clone, Debug)]
+pub(super) struct Witness {
+    pub(super) name: String,
+    pub(super) is_voter: bool,
+    pub(super) digest: Digest,
+    /// False if it has only sent HashKV.
+    pub(super) scrubs: bool,
+}
+
+/// The result of a comparison.
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    pub(super) findings: Vec<Finding>,
+    /// Whether a majority of the voters has the store of this member, as far as they can compare.
+    pub(super) is_confirmed: bool,
+}
+
+const KEYS: &str = "keys";
+/// Each member of etcd 3.4 salts passwords by itself, so clusters that began there have no majority
+/// for their hashes.
+const PASSWORDS: &str = "passwords";
+const PARTS: [&str; 5] = [KEYS, "leases", "users", PASSWORDS, "members"];
+
+impl Witness {
+    /// Returns its checksum of each of [`PARTS`].
+    fn sums(&self) -> [Option<(i64, i64, u32)>; PARTS.len()] {
+        let Digest { revision, compact_revision, keys, leases, users, passwords, members } =
+            self.digest;
+        let sum = |sum| self.scrubs.then_some((0, 0, sum));
+        let keys = Some((revision, compact_revision, keys));
+        [keys, sum(leases), sum(users), sum(passwords), sum(members)]
+    }
+}
+
+/// Judges this member, in a cluster of so many voters.
+pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict {
+    let mut verdict = Verdict::default();
+    for (at, part) in PARTS.into_iter().enumerate() {
+        let sum = |witness: &Witness| witness.sums()[at];
+        let all: Vec<_> = peers.iter().chain([own]).filter(|it| sum(it).is_some()).collect();
+        let votes = |of: &Witness| all.iter().filter(|it| it.is_voter && sum(it) == sum(of)).count();
+        let majority = all.iter().find(|it| votes(it) > voters / 2).map(|it| sum(it));
+        let names = |selects: &dyn Fn(&Witness) -> bool| {
+            let names: Vec<_> = all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
+            Some(names.join(", ")).filter(|_| !names.is_empty())
+        };
+        verdict.is_confirmed |= part == KEYS && majority == Some(sum(own));
+        verdict.findings.extend(match majority {
+            Some(right) if right != sum(own) => names(&|it| sum(it) == right).map(|names| {
+                FindingKind::Differs.with(format!("its {part} differ from those of {names}"))
+            }),
+            // A peer that scrubs comes to this verdict itself.
+            Some(right) => names(&|it| !it.scrubs && sum(it) != right).map(|names| {
+                let text = format!("the {part} of {names} differ from those of the majority");
+                FindingKind::Disputed.with(text)
+            }),
+            None if part == PASSWORDS => None,
+            None => names(&|it| sum(it) != sum(own)).map(|names| {
+                let text = format!("its {part} differ from those of {names}; no majority agrees");
+                FindingKind::Disputed.with(text)
+            }),
+        });
+    }
+    verdict.is_confirmed &= verdict.findings.iter().all(|it| it.kind != FindingKind::Differs);
+    verdict
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn voter(name: &str, change: fn(&mut Digest)) -> Witness {
+        let mut digest = Digest::default();
+        change(&mut digest);
+        Witness { name: name.to_owned(), is_voter: true, digest, scrubs: true }
+    }
+
+    fn same(name: &str) -> Witness {
+        voter(name, |_| ())
+    }
+
+    fn check(own: &Witness, peers: &[Witness], voters: usize) -> String {
+        let Verdict { findings, is_confirmed } = judge(own, peers, voters);
+        let texts = findings.iter().map(|it| format!("{:?}: {}", it.kind, it.text));
+        texts.chain(is_confirmed.then(|| "confirmed".to_owned())).collect::<Vec<_>>().join("; ")
+    }
+
+    #[test]
+    fn only_the_member_outside_a_majority_differs() {
+        let changes: [fn(&mut Digest); 5] = [
+            |it| it.keys = 1,
+            |it| it.leases = 1,
+            |it| it.users = 1,
+            |it| it.passwords = 1,
+            |it| it.members = 1,
+        ];
+        for (part, change) in PARTS.into_iter().zip(changes) {
+            let expected = format!("Differs: its {part} differ from those of b, c");
+            assert_eq!(check(&voter("a", change), &[same("b"), same("c")], 3), expected);
+            assert_eq!(check(&same("b"), &[voter("a", change), same("c")], 3), "confirmed");
+        }
+        let behind = voter("a", |it| it.revision = -1);
+        assert!(check(&behind, &[same("b"), same("c")], 3).starts_with("Differs: its keys"));
+    }
+
+    #[test]
+    fn without_a_majority_of_all_voters_no_member_is_blamed() {
+        let own = voter("a", |it| it.keys = 1);
+        let learner = Witness { is_voter: false, ..same("c") };
+        for (peers, voters) in [
+            (vec![same("b")], 2),
+            (vec![same("b")], 3),
+            (vec![same("b"), same("c")], 4),
+            (vec![same("b"), learner], 2),
+            (vec![same("b"), voter("c", |it| it.keys = 2)], 3),
+        ] {
+            let verdict = check(&own, &peers, voters);
+            assert!(verdict.starts_with("Disputed") && verdict.ends_with("agrees"), "{verdict}");
+        }
+        assert_eq!(check(&own, &[], 3), "");
+        let salted = [voter("b", |it| it.passwords = 1), voter("c", |it| it.passwords = 2)];
+        assert_eq!(check(&same("a"), &salted, 3), "confirmed");
+    }
+
+    #[test]
+    fn a_peer_that_does_not_scrub_counts_for_keys_only() {
+        let older = |name, change| Witness { scrubs: false, ..voter(name, change) };
+        let peers = [older("b", |_| ()), older("c", |_| ())];
+        assert_eq!(check(&voter("a", |it| it.leases = 1), &peers, 3), "confirmed");
+        assert!(check(&voter("a", |it| it.keys = 1), &peers, 3).starts_with("Differs"));
+        let verdict = check(&same("a"), &[same("b"), older("c", |it| it.keys = 1)], 3);
+        assert_eq!(verdict, "Disputed: the keys of c differ from those of the majority; confirmed");
+    }
+}

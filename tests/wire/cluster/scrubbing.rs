@@ -1,0 +1,232 @@
+//! `kat-agent scrub` on members whose files are intact, damaged or different.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use etcd_client::{AlarmAction, AlarmType, PutOptions};
+use kat::engine::{Batch, Engine as _, Family, Rocks};
+use serde_json::{Value, json};
+
+use super::{Cluster, founders};
+use crate::process::Folder;
+use crate::server::{Program, Server, connect, value};
+use crate::wait::{block_on, until};
+
+fn start(repair: &str) -> Cluster {
+    let founders = founders(Program::Kat, 3, &[]).into_iter();
+    let founders = founders.map(|it| it.variables(&[("KAT_REPAIR", repair)]).print_log_on_failure());
+    Cluster::found(Program::Kat, &founders.collect::<Vec<_>>())
+}
+
+/// Runs a command through a member, and returns its exit code and its output.
+fn command(through: &Server, words: &[&str]) -> (i32, String) {
+    let folder = Folder::new();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    let output = command.args(words).args(["--endpoints", &through.endpoint()]).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(!text.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+    (output.status.code().unwrap(), text)
+}
+
+/// Scrubs, checks the exit code, and returns the outcome of each member.
+fn scrub(through: &Server, exit: i32) -> Vec<Value> {
+    let (code, text) = command(through, &["scrub", "-o", "json"]);
+    assert_eq!(code, exit, "{text}");
+    let mut result: Value = serde_json::from_str(&text).unwrap();
+    result["members"].as_array_mut().unwrap().iter_mut().map(|it| it["outcome"].take()).collect()
+}
+
+fn metric(member: &Server, name: &str) -> Option<i64> {
+    let page = member.http_get("/metrics")?;
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+fn passes(member: &Server, path: &str) -> bool {
+    member.http_get(path).is_some_and(|response| response.starts_with("HTTP/1.1 200"))
+}
+
+fn put(member: &Server, keys: usize, bytes: usize) {
+    block_on(async {
+        let mut client = connect(&member.endpoint()).await;
+        for number in 0..keys {
+            client.put(format!("key{number}"), "v".repeat(bytes), None).await.unwrap();
+        }
+    });
+}
+
+/// Returns the files with an extension below `member/`, the largest last.
+fn files(member: &Server, directory: &str, extension: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(member.path("data/member").join(directory)).unwrap().flatten();
+    let paths = entries.map(|it| it.path()).filter(|it| it.extension() == Some(extension.as_ref()));
+    let mut paths: Vec<_> = paths.collect();
+    paths.sort_by_key(|path| path.metadata().map_or(0, |it| it.len()));
+    paths
+}
+
+fn flip(path: &Path, at: u64) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+/// Returns a table of a running member that holds values, and that no read has a reason to touch.
+fn table(member: &mut Server) -> PathBuf {
+    put(member, 20, 10_000);
+    member.terminate();
+    member.start_again();
+    files(member, "state", "sst").pop().unwrap()
+}
+
+#[test]
+fn members_agree_while_keys_leases_and_users_change() {
+    let (mut cluster, is_over) = (start("store"), AtomicBool::new(false));
+    let churn = async {
+        let mut client = connect(&cluster[1].endpoint()).await;
+        for number in (0..5000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            let lease = client.lease_grant(600, None).await.unwrap().id();
+            let put = client.put("key", "value", Some(PutOptions::new().with_lease(lease))).await;
+            client.role_add(format!("role{number}")).await.unwrap();
+            client.compact(put.unwrap().header().unwrap().revision(), None).await.unwrap();
+        }
+    };
+    let outcomes = std::thread::scope(|scope| {
+        let scrubs = scope.spawn(|| {
+            let outcomes = [0, 2].map(|through| command(&cluster[through], &["scrub"]));
+            is_over.store(true, Ordering::Relaxed);
+            outcomes
+        });
+        block_on(churn);
+        scrubs.join().unwrap()
+    });
+    assert!(outcomes.iter().all(|(code, _)| *code == 0), "{outcomes:?}");
+    let outcomes = scrub(&cluster[0], 0);
+    assert_eq!(outcomes[0]["comparedWith"], json!(["m1", "m2"]), "{outcomes:?}");
+    assert!(outcomes.iter().all(|it| it["findings"] == json!([])), "{outcomes:?}");
+
+    let ended = |member: &Server| metric(member, "kat_scrub_last_end_timestamp_seconds").unwrap();
+    let before = ended(&cluster[2]);
+    cluster[2].start_again();
+    assert!(before > 0 && ended(&cluster[2]) >= before);
+    let (_, status) = command(&cluster[2], &["status"]);
+    assert!(status.lines().any(|it| it.starts_with("Scrub") && it.contains("m2 ")), "{status}");
+
+    // Without a quorum, a member still reads its files.
+    cluster[0].kill();
+    cluster[1].kill();
+    assert_eq!(scrub(&cluster[2], 10)[2]["findings"][0]["kind"], "notCompared");
+}
+
+#[test]
+fn without_repairs_a_flipped_bit_is_reported_until_it_is_gone() {
+    let mut cluster = start("off");
+    let table = table(&mut cluster[1]);
+    flip(&table, 50_000);
+    let finding = scrub(&cluster[0], 11)[1]["findings"][0].take();
+    assert_eq!(finding["kind"], "damagedStore");
+    assert!(finding["text"].as_str().unwrap().contains(table.file_name().unwrap().to_str().unwrap()));
+    let probes = |member: &Server| ["/livez", "/readyz", "/health"].map(|it| passes(member, it));
+    assert_eq!(probes(&cluster[1]), [true, false, false]);
+    assert_eq!(probes(&cluster[0]), [true; 3]);
+    assert_eq!(metric(&cluster[1], "kat_scrub_problems"), Some(1));
+    assert_eq!(command(&cluster[0], &["status", "--check"]).0, 20);
+    flip(&table, 50_000);
+    scrub(&cluster[1], 0);
+    assert_eq!(probes(&cluster[1]), [true; 3]);
+}
+
+#[test]
+fn a_flipped_bit_is_found_and_repaired() {
+    let mut cluster = start("store");
+    flip(&table(&mut cluster[1]), 50_000);
+    assert_eq!(scrub(&cluster[1], 11)[1]["findings"][0]["kind"], "damagedStore");
+    until("the member is repaired", || passes(&cluster[1], "/readyz").then_some(()));
+    assert_eq!(scrub(&cluster[0], 0)[1]["comparedWith"], json!(["m0", "m2"]));
+}
+
+/// Writes a row with valid checksums into the store of a member, and starts it again.
+fn forge(member: &mut Server, family: &str, key: &[u8], row: &[u8]) {
+    member.terminate();
+    let store = Rocks::open(&member.path("data/member/state"), kat::store::ENGINE).unwrap();
+    let at = kat::store::ENGINE.families.iter().position(|name| *name == family).unwrap();
+    let mut batch = Batch::default();
+    batch.put(Family(at.try_into().unwrap()), key, row);
+    store.write(batch);
+    store.flush();
+    drop(store);
+    member.start_again();
+}
+
+const LEASE: [u8; 16] = [0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+#[test]
+fn a_store_that_differs_from_the_majority_is_rebuilt_without_an_alarm() {
+    let mut cluster = start("store");
+    put(&cluster[2], 1, 5);
+    // The key is at revision 2. The value is field 5.
+    let row = b"\x0a\x04key0\x10\x02\x18\x02\x20\x01\x2a\x05wrong";
+    forge(&mut cluster[2], "revisions", &(2_u128 << 64).to_be_bytes(), row);
+    let outcomes = scrub(&cluster[0], 11);
+    assert_eq!(outcomes[2]["findings"][0]["text"], "its keys differ from those of m0, m1");
+    assert_eq!([&outcomes[0]["findings"], &outcomes[1]["findings"]], [&json!([]); 2]);
+    until("the member is repaired", || passes(&cluster[2], "/readyz").then_some(()));
+    block_on(async {
+        let mut client = connect(&cluster[2].endpoint()).await;
+        assert_eq!(value(&mut client, "key0").await, "vvvvv");
+        let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
+        assert!(alarms.alarms().is_empty());
+    });
+    scrub(&cluster[0], 0);
+}
+
+#[test]
+fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
+    let mut cluster = start("off");
+    forge(&mut cluster[2], "leases", &7_i64.to_be_bytes(), &LEASE);
+    forge(&mut cluster[2], "auth", b"role/forged", b"\x0a\x06forged");
+    let findings = scrub(&cluster[0], 11)[2]["findings"].take();
+    assert_eq!(findings[0]["text"], "its leases differ from those of m0, m1");
+    assert_eq!(findings[1]["text"], "its users differ from those of m0, m1");
+    cluster[2].spawn_again_with(&[]);
+    until("the member serves", || passes(&cluster[2], "/readyz/linearizable_read").then_some(()));
+    assert!(!passes(&cluster[2], "/readyz"));
+}
+
+#[test]
+fn damaged_segments_that_the_store_covers_are_dropped() {
+    let mut cluster = start("off");
+    until("the log is in segments", || {
+        cluster.iter().all(|it| it.whole_log().contains("log_upgraded")).then_some(())
+    });
+    put(&cluster[0], 10, 1_000_000);
+    let leader = cluster.leader();
+    let follower = (leader + 1) % 3;
+    let sealed = until("a segment is sealed", || files(&cluster[leader], "log", "sealed").pop());
+    let open = until("the follower has all entries", || {
+        files(&cluster[follower], "log", "sealed").pop()?;
+        files(&cluster[follower], "log", "log").pop().filter(|it| it.metadata().is_ok())
+    });
+    flip(&sealed, 3_000_000);
+    flip(&open, 40);
+    let outcomes = scrub(&cluster[0], 0);
+    for (at, path) in [(leader, sealed), (follower, open)] {
+        assert_eq!(outcomes[at]["findings"][0]["kind"], "droppedSegment", "{outcomes:?}");
+        assert!(!path.exists() && !path.with_extension("sealed").exists());
+        cluster[at].start_again();
+        assert!(!cluster[at].whole_log().contains("log_damage_skipped"));
+    }
+    assert!(scrub(&cluster[0], 0).iter().all(|it| it["findings"] == json!([])));
+}
+
+#[test]
+fn stock_members_are_asked_nothing() {
+    let mut cluster = Cluster::start(Program::Etcd, 3, &[]);
+    put(&cluster[0], 1, 5);
+    cluster[0].await_versions();
+    cluster[0].terminate();
+    cluster[0].start_again_as(Program::Kat);
+    let outcomes = scrub(&cluster[0], 0);
+    assert_eq!(outcomes[0]["findings"][0]["kind"], "notCompared");
+    assert!(outcomes[1].is_null() && outcomes[2].is_null());
+}
