@@ -142,6 +142,31 @@ groups:
           description: "After NOSPACE, `kat-agent status` or the log event store_full shows what
             takes the space. After CORRUPT, replace the member {{ $labels.server_id }}."
 
+      # A repair that begins at once ends the condition before the alert fires.
+      - alert: KatScrubProblem
+        expr: kat_scrub_problems > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A scrub of {{ $labels.instance }} has found damage, or stores that differ"
+          description: "`kat-agent status` shows the finding and the fix. No repair has ended it."
+
+      - alert: KatScrubDroppedSegment
+        expr: kat_scrub_dropped_segment == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped a damaged segment of its raft log"
+          description: "Nothing is lost. Check its kernel log and its disk."
+
+      - alert: KatNoScrub
+        expr: |
+          time() - kat_scrub_last_end_timestamp_seconds > 2 * 86400 or kat_scrub_incomplete == 1
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not complete its daily scrub"
+          description: "Run `kat-agent scrub`: it shows what is in the way."
+
       - alert: KatRepaired
         expr: kat_repairs_last_day > 0
         labels: {severity: warning}

@@ -101,6 +101,12 @@ impl Kind {
     pub const IO: Kind = Kind("KAT-E0309", 1);
     /// A newer version of kat wrote the store or the snapshot.
     pub(super) const NEWER: Kind = Kind("KAT-E0310", 11);
+    /// A scrub has found a damaged file, or stores that differ.
+    #[doc(hidden)]
+    pub const SCRUB_DAMAGE: Kind = Kind("KAT-E0311", 11);
+    /// A member did not answer, or could not finish its scrub.
+    #[doc(hidden)]
+    pub const SCRUB_INCOMPLETE: Kind = Kind("KAT-E0312", 10);
     /// The member is damaged again after two repairs in a day, and stays down.
     pub(crate) const FAILING_DISK: Kind = Kind("KAT-E0313", 11);
     /// The member has stopped for a repair, which its next start makes.

@@ -73,7 +73,9 @@ impl Disk {
         let generation = consensus::generation(&*self.log).expect("the log is intact");
         let (engine, families) = match fault {
             Fault::Store if rng.chance(300) => return self.states.remove(generation),
-            Fault::Store => (self.states.open(generation).expect("it exists"), store::ENGINE.families),
+            Fault::Store => {
+                (self.states.open(generation).expect("it exists"), store::ENGINE.families)
+            }
             Fault::Log => (self.engines().log, consensus::FAMILIES),
         };
         // The entries or the revisions, and else the single numbers.

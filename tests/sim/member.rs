@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use kat_core::consensus::{Committed, Fetch, Identity};
 use kat_core::replica::stock::in_memory::{self, EtcdFiles};
-use kat_core::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings, Unusable};
+use kat_core::replica::{
+    self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings, Unusable,
+};
 use kat_core::store::{Genesis, Reader};
 use kat_proto::etcdserverpb;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};

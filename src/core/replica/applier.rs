@@ -15,8 +15,8 @@ use super::shared::Shared;
 use crate::budget;
 use crate::consensus::Committed;
 use crate::store::{
-    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark, heaviest_command,
-    key_text,
+    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark,
+    heaviest_command, key_text,
 };
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;

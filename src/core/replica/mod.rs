@@ -106,9 +106,9 @@ pub use self::received::{Received, Restored};
 pub use self::replica::Replica;
 pub use self::runtime::start_with_limits;
 pub use self::runtime::{Running, start};
+pub use self::scrub::Scrubbed;
 #[cfg(any(test, feature = "testing"))]
 pub use self::snapshots::import_etcd;
-pub use self::scrub::Scrubbed;
 pub use self::stall::Part;
 pub use self::status::Status;
 pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};

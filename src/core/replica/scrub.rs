@@ -155,7 +155,8 @@ impl Replica {
     }
 
     fn scrub_files(&self, throttle: &mut Throttle<'_>) -> Scrubbed {
-        let mut scrubbed = Scrubbed { store: self.reader().scrub(throttle).err(), ..<_>::default() };
+        let mut scrubbed =
+            Scrubbed { store: self.reader().scrub(throttle).err(), ..<_>::default() };
         let log = self.shared().scrubs.log.upgrade();
         let Some(log) = log.filter(|_| scrubbed.store.is_none()) else { return scrubbed };
         scrubbed.log = log.scrub(throttle).err();

@@ -20,6 +20,7 @@ use super::migrate::{self, MigrateArgs};
 use super::reconnect::{self, ReconnectArgs};
 use super::recover::{self, RecoverArgs};
 use super::run::{self, RunArgs};
+use super::scrub::{self, ScrubArgs};
 use super::snapshot::{self, SnapshotArgs};
 use super::status::{self, StatusArgs};
 use super::token::{self, TokenArgs};
@@ -77,6 +78,8 @@ enum Command {
     Du(Box<DuArgs>),
     /// Show which prefixes, clients, keys and watches load the cluster
     Top(Box<TopArgs>),
+    /// Read the files of all members, and compare their stores
+    Scrub(Box<ScrubArgs>),
     /// Give this node the new address of another one, after all addresses have changed
     Reconnect(ReconnectArgs),
     /// Force a single-member cluster after a permanent loss of quorum
@@ -139,6 +142,7 @@ pub fn main() -> ExitCode {
         },
         Command::Dashboard(args) => dashboard::run(&args, &global),
         Command::Du(args) => du::run(&args, &global),
+        Command::Scrub(args) => scrub::run(&args, &global),
         Command::Top(args) => top::run(&args, &global),
         Command::Reconnect(args) => reconnect::run(&args, &global),
         Command::Recover(args) => recover::run(&args, &global),

@@ -38,6 +38,7 @@ mod recover;
 mod reference;
 mod rotate_ca;
 mod run;
+mod scrub;
 mod snapshot;
 mod status;
 mod table;

@@ -85,7 +85,8 @@ impl Round {
         let standings = answers.into_iter().filter_map(|it| Some((it.member, it.answer.ok()?)));
         let mut standings: BTreeMap<_, _> = standings.collect();
         for member in &mut self.members {
-            let (since, seen) = (self.arguments.since.get(&member.id), self.seen.get_mut(&member.id));
+            let (since, seen) =
+                (self.arguments.since.get(&member.id), self.seen.get_mut(&member.id));
             let (Some(since), Some((at, done, total))) = (since, seen) else { continue };
             if let Some(Standing { running, last, .. }) = standings.remove(&member.id) {
                 *at = Instant::now();

@@ -19,7 +19,9 @@ use super::corruption::{self, Checks};
 use super::lock::Lock;
 use super::member::Member;
 use super::repair::Repairs;
-use super::{closed_prefixes, du, memory, queries, status, stock_release, top, usage, versions};
+use super::{
+    closed_prefixes, du, memory, queries, scrub, status, stock_release, top, usage, versions,
+};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use kat_core::replica::Part;
@@ -130,6 +132,7 @@ impl Lifecycle {
         let repairs = upkeep.repairs.clone();
         let (repair_routes, repair_task) = repairs.attach(&member);
         tasks.spawn(repair_task);
+        tasks.spawn(scrub::start(&member, repairs.clone(), upkeep.data_dir.clone()));
         for listener in peers {
             let (api, stop) = (api.clone(), stop_others.clone());
             let more = routes.peers.clone().merge(status::for_members(observer));

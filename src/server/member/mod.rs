@@ -27,6 +27,7 @@
 //! - `usage.rs`: logs what fills a store at its quota.
 //! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
 //! - `top.rs`: merges the load of all members.
+//! - `scrub/`: reads all files, and compares the stores, once a day.
 //! - `repair/`: repairs a damaged member from the others.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads the store of a member whose raft log is damaged.
@@ -53,6 +54,7 @@ mod queries;
 pub mod repair;
 mod salvage;
 mod samples;
+pub mod scrub;
 mod snapshots;
 mod staging;
 pub mod status;

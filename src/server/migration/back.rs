@@ -16,7 +16,7 @@ use super::quota::{self, Excess};
 use super::takeover;
 use crate::errors::{Failure, Kind, Report, damaged, disk};
 use crate::member::{
-    DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files,
+    DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, scrub, wal_files,
     with_engines,
 };
 use kat_core::replica::Identity;
@@ -126,7 +126,8 @@ pub(super) fn resume(files: &Files) -> Result<(), Report> {
             entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));
         stores.try_for_each(|store| remove(&store.path()))?;
         remove(&files.path(LOG))?;
-        [WAL_DIR, QUOTA, REVISION_TIMES].iter().try_for_each(|name| remove(&files.path(name)))?;
+        let side_files = [WAL_DIR, QUOTA, REVISION_TIMES, scrub::RECORD];
+        side_files.iter().try_for_each(|name| remove(&files.path(name)))?;
         files.remove_old()?;
     } else {
         // The command may have seen the directory under another path than the member does.

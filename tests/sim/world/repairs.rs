@@ -223,7 +223,8 @@ impl World {
         }
         let closed = others().filter(|other| !is_open(other)).chain([at]);
         let cut = closed.map(|it| self.members[it].disk_cut()).max().unwrap_or_default();
-        let source = intact.find_map(|it| self.members[it].reader().filter(|it| it.applied() >= cut));
+        let source =
+            intact.find_map(|it| self.members[it].reader().filter(|it| it.applied() >= cut));
         source.inspect(|source| source.flush()).is_some()
     }
 
@@ -273,7 +274,10 @@ impl World {
         if let Some(fault) = case.fault {
             let found = member.open().is_err().then(|| repair::diagnose(&member.disk().engines()));
             if found != Some(fault) {
-                return Err(format!("{} has the fault {fault:?}, and finds {found:?}", member.id()));
+                return Err(format!(
+                    "{} has the fault {fault:?}, and finds {found:?}",
+                    member.id()
+                ));
             }
         }
         Ok(if case.is_replacement() { Step::Applying } else { Step::Waiting })
@@ -377,7 +381,9 @@ impl World {
                 let leaders = peers.filter(|(_, it)| it.leader == Some(it.id)).map(|it| it.0);
                 let leader = leaders.max_by_key(|_| self.rng.next_u64());
                 let asked = leader.and_then(|it| Some((it, self.members[it].replica()?.clone())));
-                asked.map_or(Step::Applying, |(it, replica)| Step::Asking(it, confirm(replica).boxed_local()))
+                asked.map_or(Step::Applying, |(it, replica)| {
+                    Step::Asking(it, confirm(replica).boxed_local())
+                })
             }
         }))
     }

@@ -219,3 +219,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="KatRepairStuck"}', value: 1}
           - {labels: '{alertname="KatRepaired"}', value: 1}
+
+  # The scrub of one member has found damage, and that of another never completes.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_scrub_problems{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_scrub_dropped_segment{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_scrub_incomplete{job="kat", instance="b"}', values: '1x200'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 190m
+        exp_samples:
+          - {labels: '{alertname="KatNoScrub"}', value: 1}
+          - {labels: '{alertname="KatScrubDroppedSegment"}', value: 1}
+          - {labels: '{alertname="KatScrubProblem"}', value: 1}

@@ -16,7 +16,8 @@ use crate::wait::{block_on, until};
 
 fn start(repair: &str) -> Cluster {
     let founders = founders(Program::Kat, 3, &[]).into_iter();
-    let founders = founders.map(|it| it.variables(&[("KAT_REPAIR", repair)]).print_log_on_failure());
+    let founders =
+        founders.map(|it| it.variables(&[("KAT_REPAIR", repair)]).print_log_on_failure());
     Cluster::found(Program::Kat, &founders.collect::<Vec<_>>())
 }
 
@@ -125,7 +126,9 @@ fn without_repairs_a_flipped_bit_is_reported_until_it_is_gone() {
     flip(&table, 50_000);
     let finding = scrub(&cluster[0], 11)[1]["findings"][0].take();
     assert_eq!(finding["kind"], "damagedStore");
-    assert!(finding["text"].as_str().unwrap().contains(table.file_name().unwrap().to_str().unwrap()));
+    assert!(
+        finding["text"].as_str().unwrap().contains(table.file_name().unwrap().to_str().unwrap())
+    );
     let probes = |member: &Server| ["/livez", "/readyz", "/health"].map(|it| passes(member, it));
     assert_eq!(probes(&cluster[1]), [true, false, false]);
     assert_eq!(probes(&cluster[0]), [true; 3]);

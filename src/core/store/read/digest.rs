@@ -82,8 +82,10 @@ impl Reader {
         let state = store.state.read();
         let members: Vec<Member> = state.members.all().cloned().collect();
         // A snapshot limits TTLs in the same way.
-        let leases = state.leases.all().into_iter().map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_MAX)]);
-        let add = |sum, pair: [i64; 2]| crc32c_append(sum, pair.map(i64::to_be_bytes).as_flattened());
+        let leases =
+            state.leases.all().into_iter().map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_MAX)]);
+        let add =
+            |sum, pair: [i64; 2]| crc32c_append(sum, pair.map(i64::to_be_bytes).as_flattened());
         let (users, passwords) = sum_accounts(&state.accounts);
         let digest = Digest {
             revision: state.published.revision,

@@ -2,12 +2,12 @@
 //!
 //! `range.rs` answers a Range, `range_rows.rs` a long one while it is sent, and `range_stream.rs`
 //! a RangeStream. `weight.rs` estimates the memory of a response, and `footprint.rs` measures it.
-//! `history.rs` reads past events, and `hash.rs` computes HashKV.
+//! `history.rs` reads past events, `hash.rs` computes HashKV, and `digest.rs` the checksums of a scrub.
 
 pub(super) mod cursor;
+pub(super) mod digest;
 mod effort;
 mod footprint;
-pub(super) mod digest;
 pub(super) mod hash;
 pub(super) mod history;
 pub(super) mod range;

@@ -56,7 +56,8 @@ pub(super) async fn witness(
     peer: &Member,
     place: Place,
 ) -> Result<Witness, String> {
-    let of = |digest, scrubs| Witness { name: name(peer), is_voter: !peer.is_learner, digest, scrubs };
+    let of =
+        |digest, scrubs| Witness { name: name(peer), is_voter: !peer.is_learner, digest, scrubs };
     let (mut seen, mut pause) = (Instant::now(), PAUSE_MIN);
     loop {
         let response = transport.query(MemberId(peer.id), QUERY, &place.index.0, ABSENCE_MAX).await;

@@ -176,7 +176,7 @@ impl State {
     pub(super) fn export(&self, api: &Api) {
         let standing = self.standing();
         let problems = i64::try_from(standing.problems().count()).unwrap_or(i64::MAX);
-        let has_dropped = |last: &Outcome| last.has(FindingKind::DroppedSegment);
+        let has = |kind| i64::from(standing.last.as_ref().is_some_and(|last| last.has(kind)));
         for (name, help, value) in [
             ("kat_scrub_running", "Whether a scrub runs.", standing.running.is_some().into()),
             (
@@ -193,7 +193,12 @@ impl State {
             (
                 "kat_scrub_dropped_segment",
                 "Whether the last scrub has dropped a damaged segment.",
-                standing.last.as_ref().is_some_and(has_dropped).into(),
+                has(FindingKind::DroppedSegment),
+            ),
+            (
+                "kat_scrub_incomplete",
+                "Whether the last scrub has left data unread.",
+                has(FindingKind::Incomplete),
             ),
         ] {
             api.export(name, help, value);

@@ -121,7 +121,11 @@ impl Task {
         if let Ok(mark) = timeout(TURN * turns, replica.next_mark()).await {
             return Ok(Some(mark));
         }
-        let proposed = async { replica.ready().await?; replica.propose_mark().await }.await;
+        let proposed = async {
+            replica.ready().await?;
+            replica.propose_mark().await
+        }
+        .await;
         let mark = timeout(Duration::ZERO, replica.next_mark()).await.ok();
         mark.map(Some).ok_or_else(|| match proposed {
             Ok(()) => "the member has received a snapshot".to_owned(),
@@ -144,8 +148,8 @@ impl Task {
         tracing::info!(event = "scrub_started", "reading all files of the member");
         let comparison = mark.as_ref().map(|mark| self.ask_peers(mark));
         let read = reading::read(replica.clone(), mark, Arc::clone(&state.done)).await;
-        let scrubbed =
-            read.unwrap_or_else(|why| Scrubbed { store: Some(Flaw::Unread(why)), ..<_>::default() });
+        let scrubbed = read
+            .unwrap_or_else(|why| Scrubbed { store: Some(Flaw::Unread(why)), ..<_>::default() });
         outcome.findings.extend(findings(&scrubbed, comparison.is_some()));
         if let Some(comparison) = comparison {
             state.on_digest(comparison.index, scrubbed.digest);
@@ -160,13 +164,15 @@ impl Task {
         }
         (outcome.ended, outcome.bytes) = (Timestamp::now(), state.done.load(Ordering::Relaxed));
         outcome.findings.sort_by_key(|finding| finding.kind);
-        self.conclude(Record { owner: record::owner(replica.identity()), generation, outcome }).await;
+        self.conclude(Record { owner: record::owner(replica.identity()), generation, outcome })
+            .await;
     }
 
     /// Begins to ask the peers. One that only has HashKV must be asked before the next compaction.
     fn ask_peers(&self, mark: &Mark) -> Comparison {
         let identity = self.state.replica.identity();
-        let place = Place { cluster: identity.cluster, index: mark.index, revision: mark.revision() };
+        let place =
+            Place { cluster: identity.cluster, index: mark.index, revision: mark.revision() };
         let ask = |peer: &pb::Member| {
             let (name, transport, peer) = (peers::name(peer), self.transport.clone(), peer.clone());
             let task = tokio::spawn(async move { peers::witness(&transport, &peer, place).await });
@@ -187,7 +193,9 @@ impl Task {
         let mut witnesses = Vec::new();
         for (name, witness) in comparison.witnesses {
             let why = match timeout_at(deadline, witness).await {
-                Ok(Ok(Ok(it))) if it.scrubs || it.digest.compact_revision == digest.compact_revision => {
+                Ok(Ok(Ok(it)))
+                    if it.scrubs || it.digest.compact_revision == digest.compact_revision =>
+                {
                     witnesses.push(it);
                     outcome.compared_with.push(name);
                     continue;

@@ -44,7 +44,8 @@ pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict 
     for (at, part) in PARTS.into_iter().enumerate() {
         let sum = |witness: &Witness| witness.sums()[at];
         let all: Vec<_> = peers.iter().chain([own]).filter(|it| sum(it).is_some()).collect();
-        let votes = |of: &Witness| all.iter().filter(|it| it.is_voter && sum(it) == sum(of)).count();
+        let votes =
+            |of: &Witness| all.iter().filter(|it| it.is_voter && sum(it) == sum(of)).count();
         let majority = all.iter().find(|it| votes(it) > voters / 2).map(|it| sum(it));
         let names = |selects: &dyn Fn(&Witness) -> bool| {
             let names: Vec<_> = all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();

@@ -45,10 +45,11 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     if let Some(alarm) = raised {
         return Some(format!("ALARM {alarm}"));
     }
-    if member.replica.known_damage().is_some() && !query.has("exclude", "DAMAGE") {
+    let is_serializable = query.first("serializable") == Some("true");
+    // The serializable form is a liveness probe, and the quorum may need a damaged member.
+    if !is_serializable && member.replica.known_damage().is_some() {
         return Some("DAMAGE".to_owned());
     }
-    let is_serializable = query.first("serializable") == Some("true");
     if !is_serializable && member.replica.status().leader.is_none() {
         return Some("RAFT NO LEADER".to_owned());
     }
