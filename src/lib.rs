@@ -92,7 +92,7 @@
 //! | the peer protocol | `wire/transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `core/replica/` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
-//! | the scrub | `server/member/scrub/`, `core/replica/scrub.rs`, `core/store/read/digest.rs` |
+//! | the scrub | `server/member/scrub/`, `core/replica/scrub.rs` |
 //! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard.rs`, `salvage.rs`) |
 //! | a command or its help | `node/cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |

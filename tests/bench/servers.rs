@@ -402,7 +402,6 @@ pub(crate) fn pid(child: &Child) -> Result<Pid> {
 }
 
 /// The program of a side, and its first arguments.
-pub(crate) /// The program of a side, and its first arguments.
 pub(crate) fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
     Ok(match side {
         Side::Kat => {

@@ -55,6 +55,7 @@ mod in_memory;
 mod inbox;
 mod lag;
 mod leases;
+mod marks;
 mod migration;
 mod open;
 mod options;

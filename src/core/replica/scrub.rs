@@ -8,60 +8,19 @@
 //! Each step needs the tables to be intact: a dropped segment leaves the store as the only copy of
 //! its entries, and the hash would panic at a damaged block.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use super::failure::Failure;
 use super::inbox::Input;
 use super::replica::Replica;
-use crate::engine::{Engine, Flaw, Throttle};
-use crate::store::{Caller, Digest, Mark, Reader, mark_request};
+use crate::engine::{Flaw, Throttle};
+use crate::store::{Caller, Digest, Mark, mark_request};
 use kat_proto::ids::LogIndex;
 
 /// How often, and with which pause, the log is asked to drop a damaged segment.
 const DROP_ATTEMPTS: usize = 40;
 const DROP_PAUSE: Duration = Duration::from_millis(250);
-
-/// The state of a member that its scrubs use.
-pub(super) struct Scrubs {
-    /// Weak, so that a handle of a stopped member does not keep the log locked.
-    log: Weak<dyn Engine>,
-    /// Whether a task takes the marks. A mark that stayed would stop all purges.
-    has_taker: AtomicBool,
-    /// The newest mark, until it is taken.
-    mark: Mutex<Option<Mark>>,
-    marked: Notify,
-    last_mark: AtomicU64,
-    /// The known damage, and the generation of the store that had it.
-    damage: Mutex<Option<(u64, String)>>,
-}
-
-impl Scrubs {
-    pub(super) fn new(log: &Arc<dyn Engine>) -> Scrubs {
-        Scrubs {
-            log: Arc::downgrade(log),
-            has_taker: AtomicBool::new(false),
-            mark: Mutex::default(),
-            marked: Notify::new(),
-            last_mark: AtomicU64::new(0),
-            damage: Mutex::default(),
-        }
-    }
-
-    /// Takes a mark of the entry that the store has just applied.
-    pub(super) fn on_mark(&self, reader: &Reader) {
-        if self.has_taker.load(Ordering::SeqCst) {
-            let mark = reader.mark();
-            self.last_mark.store(mark.index.0, Ordering::SeqCst);
-            *self.mark.lock() = Some(mark);
-            self.marked.notify_one();
-        }
-    }
-}
 
 /// The result of reading a member.
 #[derive(Debug, Default)]

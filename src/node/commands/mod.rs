@@ -15,6 +15,7 @@ pub(super) mod members;
 pub(super) mod recover;
 pub(super) mod restart;
 pub(super) mod run;
+#[cfg(feature = "program")]
 pub(super) mod scrub;
 pub(super) mod snapshot_list;
 pub(super) mod snapshot_restore;

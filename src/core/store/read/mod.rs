@@ -1,8 +1,9 @@
 //! Reads of keys and of their history, each at one revision and in slices (`cursor.rs`).
 //!
-//! `range.rs` answers a Range, `range_rows.rs` a long one while it is sent, and `range_stream.rs`
-//! a RangeStream. `weight.rs` estimates the memory of a response, and `footprint.rs` measures it.
-//! `history.rs` reads past events, `hash.rs` computes HashKV, and `digest.rs` the checksums of a scrub.
+//! `range.rs` answers a Range, `range_rows.rs` a long one while it is sent, and `range_stream.rs` a
+//! RangeStream. `weight.rs` estimates the memory of a response, and `footprint.rs` measures it.
+//! `history.rs` reads past events, `hash.rs` computes HashKV, and `digest.rs` the checksums of a
+//! scrub.
 
 pub(super) mod cursor;
 pub(super) mod digest;
