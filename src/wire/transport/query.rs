@@ -71,7 +71,7 @@ impl Transport {
         limit: Duration,
     ) -> Result<A, Status> {
         let arguments = encode(arguments)?;
-        let answer = timeout(limit, self.exchange(to, name, arguments, limit)).await;
+        let answer = timeout(limit, self.send_query(to, name, arguments, limit)).await;
         let answer = answer.map_err(|_elapsed| Status::unavailable("timed out"))??;
         serde_json::from_slice(&answer)
             .map_err(|why| Status::internal(format!("unexpected answer: {why}")))
@@ -101,7 +101,7 @@ impl Transport {
         answered.collect()
     }
 
-    async fn exchange(
+    async fn send_query(
         &self,
         to: MemberId,
         name: &str,

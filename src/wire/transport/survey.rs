@@ -46,15 +46,15 @@ impl Transport {
                 if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         }
-        let id = |name| text(&headers, name).and_then(member_id);
-        let Some(cluster) = id(&CLUSTER) else {
+        let id = |name| text(&headers, &name).and_then(member_id);
+        let Some(cluster) = id(CLUSTER) else {
             let text = format!("the server there is not a member ({status})");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         };
         let applied = text(&headers, &APPLIED).and_then(|index| index.parse().ok());
         Ok(Responder {
             cluster: ClusterId(cluster.0),
-            member: id(&FROM),
+            member: id(FROM),
             applied: LogIndex(applied.unwrap_or_default()),
             release: text(&headers, &KAT).map(str::to_owned),
         })

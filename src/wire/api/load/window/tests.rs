@@ -37,7 +37,7 @@ fn few_clients_are_counted_exactly_on_all_threads() {
     std::thread::scope(|threads| {
         for number in 0..20 {
             let load = &load;
-            let put = move |at| call(load, at / 10, number, "put", "/app/x", CALL_WORK);
+            let put = move |at: u64| call(load, at / 10, number, "put", "/app/x", CALL_WORK);
             threads.spawn(move || (0..500).for_each(put));
         }
     });
