@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use jiff::Timestamp;
-use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -19,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::state_file::HeldKey;
 use kat_core::replica::Replica;
-use kat_server::process::notify;
 use kat_wire::state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
 
 /// The pause before a node campaigns again after it lost leadership. A random part of up to
@@ -83,7 +81,6 @@ impl Election {
     /// Resigns or withdraws, and closes the connection to the store. This is the first step
     /// when a node stops, so that the site gets another leader.
     pub(super) async fn shut_down(mut self) {
-        notify(&[NotifyState::Stopping]);
         let step = "1/4";
         if matches!(*self.role.borrow(), Role::Leader(_)) {
             tracing::info!(event = "shutdown", step, "Shutting down: resigning as KAT Leader");

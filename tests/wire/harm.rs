@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::slow::is_slow;
+
 /// The text that [`flip_marked`] looks for: a part of a value.
 pub(crate) const MARK: &str = "this value is damaged on the disk";
 
@@ -29,6 +31,16 @@ impl Harm {
         }
         fs::write(path, bytes).unwrap();
     }
+}
+
+/// Each kind of a store's files with each harm, and whether the member leads. Without `KAT_SLOW=1`,
+/// one of so many cases. The step is odd, so that both roles occur.
+pub(crate) fn cases(step: usize) -> impl Iterator<Item = (&'static str, Harm, bool)> {
+    let kinds = [".sst", "MANIFEST-", "CURRENT", "OPTIONS-", "IDENTITY", ".log"];
+    let harms = kinds.into_iter().flat_map(|kind| Harm::ALL.map(|harm| (kind, harm)));
+    let all = harms.flat_map(|(kind, harm)| [false, true].map(|leads| (kind, harm, leads)));
+    // The first three kinds hold the data.
+    all.take(if is_slow() { usize::MAX } else { 24 }).step_by(if is_slow() { 1 } else { step })
 }
 
 fn below(directory: &Path, prefix: &str) -> Vec<PathBuf> {

@@ -21,6 +21,8 @@ pub(super) struct Scrubs {
     pub(super) last_mark: AtomicU64,
     /// The known damage, and the generation of the store that had it.
     pub(super) damage: Mutex<Option<(u64, String)>>,
+    /// The generation of a store that is disputed.
+    pub(super) disputed: Mutex<Option<u64>>,
 }
 
 impl Scrubs {
@@ -32,6 +34,7 @@ impl Scrubs {
             marked: Notify::new(),
             last_mark: AtomicU64::new(0),
             damage: Mutex::default(),
+            disputed: Mutex::default(),
         }
     }
 

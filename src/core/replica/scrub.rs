@@ -89,6 +89,21 @@ impl Replica {
         (generation == self.store_generation()).then_some(text)
     }
 
+    /// Sets whether a generation of the store differs from another one without a majority for
+    /// either, or is being compared.
+    #[doc(hidden)]
+    pub fn set_disputed(&self, generation: u64, is_disputed: bool) {
+        *self.shared().scrubs.disputed.lock() = is_disputed.then_some(generation);
+    }
+
+    /// Tells whether the store is damaged or disputed. No repair may copy it: two equal wrong
+    /// stores would outvote the right one.
+    #[doc(hidden)]
+    pub fn is_suspect(&self) -> bool {
+        let disputed = *self.shared().scrubs.disputed.lock();
+        disputed == Some(self.store_generation()) || self.known_damage().is_some()
+    }
+
     /// Estimates the bytes that [`Replica::scrub`] reads.
     #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {

@@ -299,6 +299,7 @@ async fn take_part(
         });
         stop.token.cancelled().await;
     }
+    notify(&[NotifyState::Stopping]);
     election.shut_down().await;
     Ok(())
 }

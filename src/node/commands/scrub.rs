@@ -115,7 +115,7 @@ pub(crate) fn judge(members: &[MemberScrub]) -> Result<(), Report> {
         let names: Vec<_> = members.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
         Some(names.join(", ")).filter(|_| !names.is_empty())
     };
-    if let Some(names) = names(&|member| has(member, FindingKind::Disputed)) {
+    if let Some(names) = names(&|member| has(member, FindingKind::PeerDiffers)) {
         let what = format!("the scrub has found damage or differences on {names}");
         let fix = "kat-agent status shows whether a repair follows, or else what to do";
         return Err(Kind::SCRUB_DAMAGE.report(what, fix));

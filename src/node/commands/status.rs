@@ -30,6 +30,7 @@ use crate::status::voters::UNLESS_REPLACED;
 use kat_proto::ids::{LogIndex, Term};
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, damaged, disk};
+use kat_server::member::repair::Repairs;
 use kat_server::member::{Lock, MEMBER, StoppedMember};
 use kat_server::units::size;
 
@@ -151,9 +152,12 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
         warning: (record.members > 1).then(|| UNLESS_REPLACED.to_owned()),
     };
     if let Err(held) = Lock::check_free(data_dir) {
-        let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
+        let fix = "if it is starting, try again; if not, read its log, and restart it unless it \
+                   reports a repair"
+            .to_owned();
         let why = Some("that process does not answer".to_owned());
-        status.cause = Some(Report { fix, why, ..held });
+        let silent = Report { fix, why, ..held };
+        status.cause = Some(Repairs::under_way(data_dir).unwrap_or(silent));
         return Ok(status);
     }
     if record.state == State::InitRequested {

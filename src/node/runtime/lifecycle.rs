@@ -281,6 +281,10 @@ impl Serving<'_> {
             report = repairs.due(member) => Err(report),
             () = token.cancelled() => Ok(()),
         };
+        // systemd would kill a process that goes on for a repair.
+        if !outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
+            notify(&[NotifyState::Stopping]);
+        }
         election.shut_down().await;
         // A disk that hangs would hold up the stop. The next start removes a stale key.
         if self.record.election_key.take().is_some() && member.replica().stall().is_none() {

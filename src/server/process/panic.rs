@@ -12,7 +12,7 @@ use std::thread;
 
 use parking_lot::Mutex;
 
-use super::restart::restart;
+use super::restart::restart_after_panic;
 use crate::errors::{Kind, REPAIR, Report};
 use crate::log::{self, FATAL};
 
@@ -151,7 +151,7 @@ pub fn exit_on_panic() {
         match failure {
             Some(DiskFailure { event, .. }) if reaction == Reaction::Restart => {
                 tracing::error!(event, "{text}");
-                restart();
+                restart_after_panic();
                 log::flush();
                 signal_hook::low_level::exit(1);
             }

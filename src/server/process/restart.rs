@@ -9,8 +9,9 @@ use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Barrier, OnceLock};
+use std::thread;
 
 use crate::log;
 
@@ -19,10 +20,30 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+/// The thread that restarts after a panic meets the panicking one here, before and after its attempt.
+static RESTARTER: OnceLock<&Barrier> = OnceLock::new();
 
 /// Sets the arguments that start the member of this process again. Without them, it never restarts.
 pub fn allow_restart(arguments: Vec<OsString>) {
-    ARGUMENTS.get_or_init(|| arguments);
+    static BARRIER: Barrier = Barrier::new(2);
+    let stand_by = || {
+        BARRIER.wait();
+        restart();
+        BARRIER.wait();
+    };
+    let thread = thread::Builder::new().name("kat-restart".to_owned());
+    if ARGUMENTS.set(arguments).is_ok() && thread.spawn(stand_by).is_ok() {
+        RESTARTER.get_or_init(|| &BARRIER);
+    }
+}
+
+/// Restarts the process from another thread. The new process inherits the priority of the thread
+/// that starts it, and backups, which read the whole store, have a low one.
+pub(super) fn restart_after_panic() {
+    if let Some(barrier) = RESTARTER.get() {
+        barrier.wait();
+        barrier.wait();
+    }
 }
 
 /// Keeps damage that the stop finds from undoing a signal.

@@ -21,7 +21,7 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,8 +62,8 @@ pub struct Beacon(Arc<Inner>);
 struct Inner {
     state: Mutex<State>,
     secret: String,
-    /// The damage that a transfer has found in the store.
-    damage: watch::Sender<Option<String>>,
+    /// Notified when a transfer has found damage in the store.
+    damage: Notify,
     /// One transfer runs at a time.
     transfers: Arc<Semaphore>,
 }
@@ -117,7 +117,7 @@ impl Default for Beacon {
         Beacon(Arc::new(Inner {
             state: Mutex::default(),
             secret: hex::encode(secret),
-            damage: watch::Sender::new(None),
+            damage: Notify::new(),
             transfers: Arc::new(Semaphore::new(1)),
         }))
     }
@@ -135,10 +135,8 @@ impl Beacon {
     }
 
     /// Waits until a transfer to another member has found this member's store damaged.
-    pub async fn found_damage(&self) -> String {
-        let mut damage = self.0.damage.subscribe();
-        let found = damage.wait_for(Option::is_some).await.ok().and_then(|text| text.clone());
-        found.expect("the beacon has the sender")
+    pub async fn found_damage(&self) {
+        self.0.damage.notified().await;
     }
 
     /// Returns the peer routes of a closed member.
@@ -158,6 +156,15 @@ impl Beacon {
             .route(STATE_PATH, get(serve_state))
             .route(STORE_PATH, post(serve_store))
             .with_state(Source { beacon: self.clone(), replica, transport })
+    }
+
+    /// Returns the state of a running member.
+    fn state_of(&self, replica: &Replica) -> State {
+        match self.state() {
+            _ if replica.reader().is_compatible() => State::Migrating,
+            State::Serving if replica.is_suspect() => State::Damaged,
+            state => state,
+        }
     }
 
     fn announce(&self, Identity { cluster, member }: Identity) -> Announcement {
@@ -183,7 +190,7 @@ async fn serve_state(Shared(Source { beacon, replica, .. }): Shared<Source>) -> 
     let (reader, status) = (replica.reader(), replica.status());
     json(&Announcement {
         history: replica.history().map(|it| [it.revision, it.checksum, it.run]),
-        state: if reader.is_compatible() { State::Migrating } else { beacon.state() },
+        state: beacon.state_of(&replica),
         applied: status.applied.0,
         leader: status.leader.map(|leader| leader.0),
         store_bytes: reader.sizes().in_use.unsigned_abs(),
@@ -209,21 +216,21 @@ async fn serve_store(
         let why = "the caller does not answer at the peer URL of that member";
         return Err(Refused::new(StatusCode::FORBIDDEN, why));
     }
-    let is_fit = beacon.state() == State::Serving && !replica.reader().is_compatible();
+    let is_fit = beacon.state_of(&replica) == State::Serving;
     let turn = Arc::clone(&beacon.0.transfers).try_acquire_owned().ok().filter(|_| is_fit);
     let why = "this member cannot send its store now";
     let turn = turn.ok_or(Refused::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let peer = member.to_string();
     tracing::info!(event = "store_sending", peer, "sending the store for a repair");
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
-    let (reader, hold) = (replica.reader().clone(), replica.hold_log());
+    let (generation, hold) = (replica.store_generation(), replica.hold_log());
     let writing = tokio::task::spawn_blocking(move || {
         let mut splitter = Splitter { out, piece: BytesMut::new(), bytes: 0 };
         // A crash of this member could cost the quorum. The receiver refuses an incomplete stream.
-        let failure = tolerate(|| reader.write_stream(&mut splitter)).err();
+        let failure = tolerate(|| replica.reader().write_stream(&mut splitter)).err();
         if let Some(damage) = failure.filter(|text| !text.starts_with("no file descriptor")) {
-            beacon.set(State::Damaged);
-            beacon.0.damage.send_replace(Some(damage));
+            replica.set_known_damage(generation, Some(damage));
+            beacon.0.damage.notify_one();
         }
         drop(turn);
     });

@@ -1,18 +1,83 @@
 //! Nodes whose stores are damaged repair themselves.
 
+use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
+
+use rustix::process::{Pid, getpriority_process};
 
 use super::access::{etcdctl, must};
 use super::joining::{B, C, members, node};
 use super::{Host, Process, until};
-use crate::harm::{Harm, MARK, flip_marked, flip_table, store_files};
+use crate::cluster::replacing::{await_whole, id, set_role, writing};
+use crate::harm::{Harm, MARK, cases, flip_marked, flip_table, store_files};
 
 const REPAIRED: &str = "repair_finished";
 
 fn has_marked_key(endpoint: &str) -> Option<()> {
     let found = etcdctl(endpoint, &["get", "marked"]);
     String::from_utf8_lossy(&found.stdout).contains(MARK).then_some(())
+}
+
+#[test]
+fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
+    let host = Host::for_nodes("home");
+    let (b, c) = (node(&host, B), node(&host, C));
+    let mut nodes = [host.init(), b.join(), c.join()];
+    let all = [host.endpoint(), b.endpoint(), c.endpoint()];
+    let directories = [host.data_dir(), b.data_dir(), c.data_dir()];
+    let ids = all.each_ref().map(|endpoint| id(endpoint));
+    for (number, (kind, harm, leads)) in cases(5).enumerate() {
+        let (at, data) = (number % 3, &directories[number % 3]);
+        set_role(&all, at, leads);
+        let keys = writing(&all[(at + 1) % 3], &number.to_string(), || {
+            nodes[at].stop();
+            harm.apply(&store_files(data, kind)[0]);
+            fs::remove_file(data.join("repairs.json")).ok();
+            let run = ["run", "--data-dir", data.to_str().unwrap()];
+            nodes[at] = host.start(&format!("{number}.log"), &run);
+            nodes[at].wait_for("Successfully initialized etcd");
+        });
+        assert!(kind != "CURRENT" || nodes[at].log().contains(REPAIRED), "{harm:?}");
+        await_whole(&all, 0, &keys);
+        assert_eq!(id(&all[at]), ids[at]);
+    }
+    must(&host.output(&["scrub"]));
+}
+
+#[test]
+fn a_repair_does_not_stop_the_service_or_leave_it_at_a_low_priority() {
+    let host = Host::for_nodes("home");
+    let mut first = host.init();
+    must(&etcdctl(&host.endpoint(), &["put", "marked", MARK]));
+    let _others = (node(&host, B).join(), node(&host, C).join());
+    first.stop();
+    let systemd = UnixDatagram::bind(host.path("notify")).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let mut run = host.command(&["run"]);
+    let mut first = host.start_command("run.log", run.env("NOTIFY_SOCKET", host.path("notify")));
+    let (mut messages, mut message) = (String::new(), [0; 256]);
+    let mut await_ready = |times| {
+        until("the node is ready", || {
+            let bytes = systemd.recv(&mut message).ok()?;
+            messages += &String::from_utf8_lossy(&message[..bytes]);
+            assert!(!messages.contains("STOPPING"), "{messages}");
+            (messages.matches("READY=1").count() == times).then_some(())
+        });
+    };
+    let priority = |node: &Process| getpriority_process(Pid::from_raw(node.id().cast_signed()));
+    await_ready(1);
+    let before = priority(&first).unwrap();
+    for (finder, times) in [(&["scrub"][..], 2), (&["snapshot", "save", "home.db"], 3)] {
+        until("the value is in a table", || flip_marked(&host.data_dir()));
+        host.output(finder);
+        await_ready(times);
+        assert_eq!(first.log().matches(REPAIRED).count(), times - 1, "{}", first.log());
+        assert_eq!(priority(&first).unwrap(), before, "{finder:?}");
+    }
+    first.stop();
+    let bytes = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..bytes], b"STOPPING=1\n");
 }
 
 #[test]

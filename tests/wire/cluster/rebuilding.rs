@@ -2,15 +2,17 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use rustix::process::Signal;
 
 use super::founding::{Written, check_all, followers, write_while};
+use super::replacing::set_role;
 use super::{Cluster, READY, found_on};
-use crate::disk::CrashingDisk;
-use crate::harm::{Harm, MARK, flip_marked, flip_table, kept, store_files};
+use crate::disk::{CrashingDisk, SmallDisk};
+use crate::harm::{MARK, cases, flip_marked, flip_table, kept, store_files};
 use crate::migration;
-use crate::process::Folder;
+use crate::process::{Folder, free_ports};
 use crate::server::{PEER, Program, Server, connect, value};
 use crate::slow::{is_slow, runs_slow_test};
 use crate::wait::{block_on, until};
@@ -19,6 +21,10 @@ const REPAIRED: &str = "repair_finished";
 
 /// Three members with a marked key in their stores. They flush after a few entries.
 fn start() -> Cluster {
+    start_with("--snapshot-count=20")
+}
+
+fn start_with(flag: &str) -> Cluster {
     let folder = Folder::new();
     let member = |at: usize| {
         let builder = Server::builder(Program::Kat).folder(&folder).peer_tls();
@@ -31,7 +37,7 @@ fn start() -> Cluster {
         "--peer-key-file=server.key",
         "--peer-trusted-ca-file=ca.pem",
         "--peer-client-cert-auth",
-        "--snapshot-count=20",
+        flag,
     ];
     let cluster = Cluster::found(Program::Kat, &found_on(members, &flags));
     block_on(async {
@@ -100,25 +106,20 @@ fn check_healthy(cluster: &Cluster, ids: &[u64], written: &[Written]) {
 fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
     let mut cluster = start();
     let ids = cluster.ids();
-    let kinds = [".sst", "MANIFEST-", "CURRENT", "OPTIONS-", "IDENTITY", ".log"];
-    let cases = kinds.iter().flat_map(|kind| Harm::ALL.map(|harm| (*kind, harm)));
-    for (number, (kind, harm)) in cases.enumerate().filter(|(at, _)| *at < 12 || is_slow()) {
-        let roles = if is_slow() { vec![0, 1] } else { vec![(number + number / 4) % 2] };
-        for after_leader in roles {
-            let at = (cluster.leader() + after_leader) % 3;
-            let data = data_dir(&cluster[at]);
-            let written = write_while(&followers(&cluster, at), || {
-                stop(&mut cluster[at]);
-                harm.apply(&store_files(&data, kind)[0]);
-                fs::remove_file(data.join("repairs.json")).ok();
-                cluster[at].start_again();
-            });
-            // The start needs no other file, and a shorter manifest may name an older store.
-            let is_needed = [".sst", "CURRENT"].contains(&kind);
-            assert!(!is_needed || cluster[at].log().contains(REPAIRED), "{kind} {harm:?}");
-            assert!(written.iter().all(|client| client.failures.is_empty()), "{kind} {harm:?}");
-            check_healthy(&cluster, &ids, &written);
-        }
+    for (kind, harm, leads) in cases(3) {
+        let at = (cluster.leader() + usize::from(!leads)) % 3;
+        let data = data_dir(&cluster[at]);
+        let written = write_while(&followers(&cluster, at), || {
+            stop(&mut cluster[at]);
+            harm.apply(&store_files(&data, kind)[0]);
+            fs::remove_file(data.join("repairs.json")).ok();
+            cluster[at].start_again();
+        });
+        // The start needs no other file, and a shorter manifest may name an older store.
+        let is_needed = [".sst", "CURRENT"].contains(&kind);
+        assert!(!is_needed || cluster[at].log().contains(REPAIRED), "{kind} {harm:?}");
+        assert!(written.iter().all(|client| client.failures.is_empty()), "{kind} {harm:?}");
+        check_healthy(&cluster, &ids, &written);
     }
 }
 
@@ -168,15 +169,20 @@ fn two_damaged_members_of_three_are_repaired_one_after_the_other() {
 
 #[test]
 fn a_source_that_finds_damage_keeps_the_quorum_and_is_repaired_next() {
-    let mut cluster = start();
-    let (ids, leader) = (cluster.ids(), cluster.leader());
-    let (first, data) = ((leader + 1) % 3, data_dir(&cluster[leader]));
+    // Without flushes, no merge of tables reads the damage first.
+    let mut cluster = start_with("--snapshot-count=100000");
+    let (ids, leader, first) = (cluster.ids(), 0, 1);
+    stop(&mut cluster[leader]);
+    cluster[leader].start_again();
+    set_role(&cluster.iter().map(Server::endpoint).collect::<Vec<_>>(), leader, true);
     stop_and_damage(&mut cluster[first]);
-    until("the value is in a table", || flip_marked(&data));
+    flip_marked(&data_dir(&cluster[leader])).unwrap();
     cluster[first].start_again();
     assert!(cluster[first].log().contains("repair_retry"), "the leader is the first source");
     let log = cluster[leader].wait_for(REPAIRED);
-    assert!(!log.contains("damaged_data"), "it has crashed: {log}");
+    let (serving, _) = log.split_once("closing etcd server").unwrap();
+    assert!(!serving.contains("damaged_data"), "it has crashed: {log}");
+    assert!(serving.contains(r#""is_leader":false"#), "it has not handed over: {log}");
     let time = |at: usize, event| cluster[at].line(event)["ts"].as_str().unwrap().to_owned();
     assert!(time(first, REPAIRED) <= time(leader, "closing etcd server"));
     check_healthy(&cluster, &ids, &[]);
@@ -257,6 +263,43 @@ fn a_repair_that_is_killed_at_any_step_resumes_and_counts_once() {
         }
     }
     check_healthy(&cluster, &ids, &written);
+}
+
+#[test]
+fn a_service_outlasts_failed_transfers() {
+    let mut cluster = start();
+    stop_and_damage(&mut cluster[0]);
+    // The sources refuse a caller that does not answer at its peer URL.
+    let elsewhere = format!("--listen-peer-urls=https://127.0.0.1:{}", free_ports::<1>()[0]);
+    let socket = cluster[0].path("notify").display().to_string();
+    let setup = cluster[0].setup().clone().flags(&[&elsewhere]);
+    let mut service = setup.variables(&[("NOTIFY_SOCKET", &socket)]).spawn();
+    until("six transfers have failed", || {
+        assert!(!service.has_ended(), "{}", service.log());
+        (service.log().matches("repair_retry").count() >= 6).then_some(())
+    });
+}
+
+#[test]
+fn without_room_the_damaged_store_goes_only_while_two_others_are_intact() {
+    let mut cluster = start();
+    let Some(disk) = SmallDisk::mount(cluster[0].path("disk")) else { return };
+    let (ids, data) = (cluster.ids(), data_dir(&cluster[0]));
+    stop_and_damage(&mut cluster[0]);
+    let copy = Command::new("cp").arg("-a").args([&data, &disk.path("m0")]).status();
+    assert!(copy.unwrap().success());
+    fs::remove_dir_all(&data).unwrap();
+    std::os::unix::fs::symlink(disk.path("m0"), &data).unwrap();
+    fs::write(data.join("member/state/ballast"), vec![1; 100 << 20]).unwrap();
+    disk.fill_up_to(40 << 10);
+    cluster[2].terminate();
+    let (exit, log) = cluster[0].setup().refused();
+    assert!(exit == 14 && log.contains("no room to repair the store"), "{log}");
+    assert!(data.join("member/state/ballast").exists());
+    cluster[2].start_again();
+    cluster[0].start_again();
+    assert!(cluster[0].log().contains("damaged_store_deleted") && kept(&data).is_empty());
+    check_healthy(&cluster, &ids, &[]);
 }
 
 #[test]

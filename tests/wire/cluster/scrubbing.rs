@@ -1,18 +1,23 @@
 //! `kat-agent scrub` on members whose files are intact, damaged or different.
 
 use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use etcd_client::{AlarmAction, AlarmType, PutOptions};
 use kat::engine::{Batch, Engine as _, Family, Rocks};
 use serde_json::{Value, json};
 
 use super::{Cluster, founders};
-use crate::process::Folder;
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until};
+use crate::harm::{MARK, flip_marked, kept};
+use crate::process::{Folder, free_ports};
+use crate::server::{PEER, Program, Server, connect, value};
+use crate::slow::runs_slow_test;
+use crate::wait::{block_on, in_time, until, until_async, within};
 
 fn start(repair: &str) -> Cluster {
     let founders = founders(Program::Kat, 3, &[]).into_iter();
@@ -161,15 +166,20 @@ fn forge(member: &mut Server, family: &str, key: &[u8], row: &[u8]) {
     member.start_again();
 }
 
+/// Writes the first key of a cluster, and gives it another value on one member.
+fn forge_key(member: &mut Server) {
+    put(member, 1, 5);
+    // The key is at revision 2. The value is field 5.
+    let row = b"\x0a\x04key0\x10\x02\x18\x02\x20\x01\x2a\x05wrong";
+    forge(member, "revisions", &(2_u128 << 64).to_be_bytes(), row);
+}
+
 const LEASE: [u8; 16] = [0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[test]
 fn a_store_that_differs_from_the_majority_is_rebuilt_without_an_alarm() {
     let mut cluster = start("store");
-    put(&cluster[2], 1, 5);
-    // The key is at revision 2. The value is field 5.
-    let row = b"\x0a\x04key0\x10\x02\x18\x02\x20\x01\x2a\x05wrong";
-    forge(&mut cluster[2], "revisions", &(2_u128 << 64).to_be_bytes(), row);
+    forge_key(&mut cluster[2]);
     let outcomes = scrub(&cluster[0], 11);
     assert_eq!(outcomes[2]["findings"][0]["text"], "its keys differ from those of m0, m1");
     assert_eq!([&outcomes[0]["findings"], &outcomes[1]["findings"]], [&json!([]); 2]);
@@ -184,6 +194,106 @@ fn a_store_that_differs_from_the_majority_is_rebuilt_without_an_alarm() {
 }
 
 #[test]
+fn an_embedded_member_scrubs_and_is_repaired() {
+    let folder = Folder::new();
+    let urls = ["a", "b", "c"]
+        .map(|name| (name, free_ports::<2>().map(|port| format!("http://127.0.0.1:{port}"))));
+    let peers = urls.clone().map(|(name, [_, peer])| (name, peer));
+    let start = async |at: usize| {
+        let (name, [client, peer]) = &urls[at];
+        let builder = kat::embed::Server::builder(*name, folder.path(name)).client_urls([client]);
+        let server =
+            builder.peer_urls([peer]).initial_cluster(peers.clone()).start().await.unwrap();
+        in_time("the member serves", server.ready()).await.unwrap();
+        server
+    };
+    let scrub = async || {
+        let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.args(["scrub", "--endpoints", &urls[1].1[0]]);
+        let output = tokio::task::spawn_blocking(move || command.output()).await;
+        output.unwrap().unwrap().status.code()
+    };
+    block_on(Box::pin(async {
+        let mut servers = futures::future::join_all((0..3).map(&start)).await;
+        servers[0].client().put("marked", MARK, None).await.unwrap();
+        servers.remove(0).stop().await.unwrap();
+        let server = start(0).await;
+        flip_marked(&folder.path("a")).unwrap();
+        assert_eq!(scrub().await, Some(11));
+        let serves = async || {
+            kept(&folder.path("a")).pop()?;
+            server.client().get("marked", None).await.ok()
+        };
+        Box::pin(until_async("the member serves again", serves)).await;
+        assert_eq!(scrub().await, Some(0));
+        for server in servers.into_iter().chain([server]) {
+            server.stop().await.unwrap();
+        }
+    }));
+}
+
+#[test]
+fn a_disputed_store_is_not_copied_until_the_operator_chooses_one() {
+    let mut cluster = start("store");
+    forge_key(&mut cluster[2]);
+    flip(&table(&mut cluster[1]), 50_000);
+    let kinds = scrub(&cluster[0], 11).into_iter().map(|mut it| it["findings"][0]["kind"].take());
+    assert_eq!(kinds.collect::<Vec<_>>(), ["disputed", "damagedStore", "disputed"]);
+    cluster[1].wait_for("has an intact, undisputed store");
+    assert!(!cluster[1].log().contains("repair_started"));
+    cluster[0].terminate();
+    fs::remove_file(cluster[0].path("data/member/scrub.json")).unwrap();
+    cluster[0].start_again();
+    cluster[1].wait_for("repair_finished");
+    until("the member serves", || passes(&cluster[1], "/readyz").then_some(()));
+    let finding = scrub(&cluster[0], 11)[2]["findings"][0].take();
+    assert_eq!(finding["text"], "its keys differ from those of m0, m1");
+}
+
+#[test]
+fn a_damaged_member_that_is_alone_stays_ready_and_reports_it() {
+    let mut cluster = Cluster::start(Program::Kat, 1, &[]);
+    flip(&table(&mut cluster[0]), 50_000);
+    assert_eq!(scrub(&cluster[0], 11)[0]["findings"][0]["kind"], "damagedStore");
+    assert!(passes(&cluster[0], "/readyz") && passes(&cluster[0], "/health?serializable=false"));
+    assert_eq!(metric(&cluster[0], "kat_scrub_damaged"), Some(1));
+    assert_eq!(command(&cluster[0], &["status", "--check"]).0, 20);
+}
+
+#[test]
+fn an_overdue_scrub_begins_by_itself_on_all_members() {
+    if !runs_slow_test() {
+        return;
+    }
+    let mut cluster = start("store");
+    scrub(&cluster[0], 0);
+    cluster[1].terminate();
+    let path = cluster[1].path("data/member/scrub.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    record["outcome"]["began"] = "2020-01-01T00:00:00Z".into();
+    fs::write(path, record.to_string()).unwrap();
+    cluster[1].start_again();
+    within(Duration::from_secs(120), "all members scrub again", || {
+        cluster.iter().all(|it| it.whole_log().matches("scrub_ended").count() == 2).then_some(())
+    });
+}
+
+#[test]
+fn members_of_the_last_release_are_compared_by_their_keys() {
+    if !runs_slow_test() || std::env::var_os("KAT_PREVIOUS").is_none() {
+        return;
+    }
+    let mut cluster = start("store");
+    forge_key(&mut cluster[2]);
+    cluster[1].start_again_as(Program::Previous);
+    let outcomes = scrub(&cluster[0], 11);
+    assert_eq!(outcomes[2]["findings"][0]["text"], "its keys differ from those of m0, m1");
+    cluster[2].wait_for("repair_finished");
+    until("the member serves", || passes(&cluster[2], "/readyz").then_some(()));
+    assert_eq!(scrub(&cluster[0], 0)[0]["comparedWith"], json!(["m1", "m2"]));
+}
+
+#[test]
 fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
     let mut cluster = start("off");
     forge(&mut cluster[2], "leases", &7_i64.to_be_bytes(), &LEASE);
@@ -194,6 +304,10 @@ fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
     cluster[2].spawn_again_with(&[]);
     until("the member serves", || passes(&cluster[2], "/readyz/linearizable_read").then_some(()));
     assert!(!passes(&cluster[2], "/readyz"));
+    let mut peer = TcpStream::connect(("127.0.0.1", cluster[2].port(PEER))).unwrap();
+    peer.write_all(b"GET /kat/repair HTTP/1.0\r\n\r\n").unwrap();
+    let announced = std::io::read_to_string(peer).unwrap();
+    assert!(announced.contains(r#""state":"damaged""#), "it is a source: {announced}");
 }
 
 #[test]

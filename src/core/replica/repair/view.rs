@@ -23,7 +23,7 @@ pub enum State {
     Older,
     /// It runs stock etcd, or its cluster may have such members.
     Migrating,
-    /// It knows of damage, and still votes.
+    /// Its store is damaged or disputed, and it still votes.
     Damaged,
     /// The same, and it claims the turn to close.
     Leaving,
@@ -80,8 +80,11 @@ pub enum Obstacle {
     /// Another member is being repaired, or claims the turn.
     #[error("member {0} is repaired first")]
     Turn(MemberId),
+    /// Another member is closed for a repair. It may be waiting for this one to drop its claim.
+    #[error("member {0} is repaired first")]
+    Closed(MemberId),
     /// No member that answers can send a store that fits the log.
-    #[error("no member that answers has an intact store that is recent enough")]
+    #[error("no member that answers has an intact, undisputed store that is recent enough")]
     NoSource,
     /// No other member can send its store at all.
     #[error("the other members run a release that cannot send its store")]
@@ -107,7 +110,10 @@ impl View<'_> {
     /// # Errors
     /// The member must go on voting.
     pub fn may_leave(&self, applied: LogIndex) -> Result<(), Obstacle> {
-        self.check(&[State::Leaving, State::Waiting, State::Fetching])?;
+        self.check(&[State::Leaving, State::Fetching])?;
+        if let Some(closed) = self.peers.iter().find(|peer| peer.state == State::Waiting) {
+            return Err(Obstacle::Closed(closed.id));
+        }
         let works = |peer: &&Peer| {
             applied <= peer.applied && (peer.leader.is_some() || peer.state == State::Older)
         };
@@ -220,9 +226,10 @@ mod tests {
     fn repairs_take_turns() {
         let turn = Obstacle::Turn(MemberId(2));
         assert_eq!(decide(3, &[(Fetching, 0), (Serving, 10)]), neither(turn));
-        for state in [Leaving, Waiting] {
-            assert_eq!(decide(3, &[(state, 10), (Serving, 10)]), (Err(turn), Ok(vec![3])));
-        }
+        assert_eq!(decide(3, &[(Leaving, 10), (Serving, 10)]), (Err(turn), Ok(vec![3])));
+        let closed = Obstacle::Closed(MemberId(2));
+        assert_eq!(decide(3, &[(Waiting, 0), (Serving, 10)]), (Err(closed), Ok(vec![3])));
+        assert!(!closed.keeps_claim(MemberId(1)), "a claim would block a replacement for good");
         assert!(turn.keeps_claim(MemberId(1)) && !turn.keeps_claim(MemberId(3)));
     }
 

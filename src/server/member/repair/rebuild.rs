@@ -29,9 +29,11 @@ use kat_wire::transport::Surveyed;
 /// How long the member waits for a majority and a source before it refuses to start.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// Transfers that may fail, and the pause after each.
+/// Transfers that may fail before it refuses to start.
 const FAILURES_MAX: usize = 6;
-const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after the first of them, and the limit up to which it doubles.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The reason why a member is not repaired.
 pub(crate) enum Declined {
@@ -87,16 +89,19 @@ pub(super) async fn rebuild(
         let mut sources = rebuild.await_turn().await?;
         repairs.write_pending(finding.clone(), Some(log.generation))?;
         repairs.begin(&finding)?;
-        let mut failures = 0;
+        let (mut failures, mut pause) = (0, PAUSE_MIN);
         let fetched = loop {
             match rebuild.fetch(&sources[failures % sources.len()], &sources).await {
-                Err(Declined::Because(error)) if failures + 1 < FAILURES_MAX => {
+                Err(Declined::Because(error))
+                    if repairs.is_service() || failures + 1 < FAILURES_MAX =>
+                {
                     tracing::warn!(event = "repair_retry", error, "cannot fetch the store");
                 }
                 fetched => break fetched?,
             }
-            failures += 1;
-            sleep(FAILURE_PAUSE).await;
+            repairs.0.beacon.set(State::Waiting);
+            sleep(pause).await;
+            (failures, pause) = (failures + 1, PAUSE_MAX.min(pause * 2));
             sources = rebuild.await_turn().await?;
         };
         let (engines, place) = (rebuild.engines.clone(), repairs.member_dir());

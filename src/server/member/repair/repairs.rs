@@ -16,7 +16,7 @@ use crate::errors::{Kind, Report, damaged, disk, quoted};
 use crate::member::data_dir::{LOG, MEMBER, STATE};
 use crate::process::{Reaction, on_disk_failure};
 use kat_core::replica::Identity;
-use kat_core::replica::repair::{Fault, State};
+use kat_core::replica::repair::Fault;
 use kat_wire::transport::{Beacon, Claimant};
 
 /// The repairs in a day after which a damaged member stays down.
@@ -124,14 +124,10 @@ impl Repairs {
     }
 
     /// Takes damage of the running member, which closes for a repair as soon as its cluster can do
-    /// without it. Returns false if no repair follows.
-    pub fn report(&self, finding: Finding) -> bool {
-        // Even without a repair, no other member may fetch a damaged store.
-        if self.0.beacon.state() == State::Serving {
-            self.0.beacon.set(State::Damaged);
-        }
+    /// without it, if it can be repaired.
+    pub(crate) fn report(&self, finding: Finding) {
         if !self.is_possible(finding.fault) {
-            return false;
+            return;
         }
         self.0.found.send_if_modified(|found| {
             // The replacement of a member also replaces its store.
@@ -143,7 +139,6 @@ impl Repairs {
             }
             is_news
         });
-        true
     }
 
     /// Runs work on the files of the closed member, on a thread that may block. Damage at which an
@@ -182,12 +177,18 @@ impl Repairs {
             return is_mended && self.is_possible(Fault::Store);
         };
         let finding = Finding { fault, text: text.to_owned() };
-        self.is_possible(fault) && self.write_pending(finding, None).is_ok()
+        // A repair that meets damage counts, or a disk that damages all it writes would loop.
+        let is_counted = || self.unfinished().is_none() || self.finish_entry().is_ok();
+        self.is_possible(fault) && is_counted() && self.write_pending(finding, None).is_ok()
     }
 
     /// Returns the part that the panic of an engine names, if that has lost data. A failed write
     /// has not.
     pub(super) fn fault_of(&self, text: &str) -> Option<Fault> {
+        // The leader knows of acknowledged entries that the log lacks.
+        if text.starts_with("tocommit(") {
+            return Some(Fault::Log);
+        }
         let is_lost = |why: &&str| why.contains("pread") || why.contains("No such file");
         let unreadable = || text.strip_prefix("disk failure in ").filter(is_lost);
         let place = text.strip_prefix("damaged data in ").or_else(unreadable)?;
@@ -235,6 +236,14 @@ impl Repairs {
         entries.last().filter(|entry| entry.ended.is_none()).map(|entry| entry.finding.clone())
     }
 
+    /// Describes the repair that has begun in a data directory, for another process.
+    pub fn under_way(data_dir: &Path) -> Option<Report> {
+        let last = files::read::<Vec<Entry>>(&data_dir.join(RECORD))?.pop()?;
+        let fix = "wait: it serves again by itself. Its log shows the progress";
+        let report = Kind::REPAIR_DUE.report("the member is being repaired", fix);
+        last.ended.is_none().then(|| report.because(last.finding.text))
+    }
+
     /// Records that a repair begins. One that was interrupted continues, and counts once.
     pub(crate) fn begin(&self, finding: &Finding) -> Result<(), Report> {
         self.check_limit(finding)?;
@@ -270,20 +279,26 @@ impl Repairs {
 
     /// Records that the member has intact files again.
     pub(crate) fn finish(&self) -> Result<(), Report> {
-        let (now, mut finished) = (Timestamp::now().as_second(), None);
-        self.update(|entries| {
-            if let Some(entry) = entries.last_mut().filter(|entry| entry.ended.is_none()) {
-                entry.ended = Some(now);
-                finished = Some(entry.clone());
-            }
-        })?;
+        let finished = self.finish_entry()?;
         files::remove(&Pending::path(self.data_dir()))?;
-        if let Some(Entry { began, kept, .. }) = finished {
+        if let Some(Entry { began, ended: Some(ended), kept, .. }) = finished {
             let (took, kept) =
-                (format!("{}s", now - began), kept.unwrap_or_else(|| "no".to_owned()));
+                (format!("{}s", ended - began), kept.unwrap_or_else(|| "no".to_owned()));
             tracing::warn!(event = "repair_finished", took, kept, "the member is repaired");
         }
         Ok(())
+    }
+
+    /// Ends the record of the repair that has begun, and returns it.
+    fn finish_entry(&self) -> Result<Option<Entry>, Report> {
+        let mut finished = None;
+        self.update(|entries| {
+            if let Some(entry) = entries.last_mut().filter(|entry| entry.ended.is_none()) {
+                entry.ended = Some(Timestamp::now().as_second());
+                finished = Some(entry.clone());
+            }
+        })?;
+        Ok(finished)
     }
 
     /// Forgets a repair that the operator has overtaken: the member has opened without it.
@@ -338,12 +353,28 @@ mod tests {
         let finding = Finding { fault: Fault::Store, text: "a bad block".to_owned() };
         for _repair in 0..2 {
             (0..3).for_each(|_kill| start().begin(&finding).unwrap());
+            assert_eq!(Repairs::under_way(folder.path()).unwrap().why.unwrap(), finding.text);
             start().finish().unwrap();
+            assert!(Repairs::under_way(folder.path()).is_none());
         }
         assert_eq!(start().begin(&finding).unwrap_err().code, "KAT-E0313");
         let repairs = start();
         repairs.update(|all| all[0].ended = all[0].ended.map(|it| it - 25 * 3600)).unwrap();
         start().begin(&finding).unwrap();
+    }
+
+    #[test]
+    fn a_disk_that_damages_each_new_store_stops_the_repairs() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = format!("damaged data in {}/member/state.1: checksum", folder.path().display());
+        let finding = Finding { fault: Fault::Store, text };
+        for _import in 0..2 {
+            let repairs = open(folder.path(), Repair::Store);
+            repairs.begin(&finding).unwrap();
+            assert!(repairs.prepare_restart(&finding.text));
+        }
+        let refused = open(folder.path(), Repair::Store).begin(&finding);
+        assert_eq!(refused.unwrap_err().code, "KAT-E0313");
     }
 
     #[test]
@@ -356,16 +387,17 @@ mod tests {
         for text in [
             "disk full: DIR/state: No space left on device",
             "disk failure in DIR/state: IO error: While fsync: Read-only file system",
-            "tocommit(9) is out of range",
         ] {
             assert!(!restarts(Repair::Replace, text), "{text}");
         }
         assert!(!restarts(Repair::Off, "damaged data in DIR/state: checksum mismatch"));
         assert!(!restarts(Repair::Store, "damaged data in DIR/log: checksum mismatch"));
+        assert!(!restarts(Repair::Store, "tocommit(9) is out of range"));
         assert!(!Pending::path(folder.path()).exists());
         assert!(restarts(Repair::Store, "damaged data in DIR/state.3: checksum mismatch"));
         assert!(restarts(Repair::Store, "disk failure in DIR/state: IO error: While pread"));
         assert!(restarts(Repair::Replace, "damaged data in DIR/log: checksum mismatch"));
+        assert!(restarts(Repair::Replace, "tocommit(9) is out of range"));
         let pending: Pending = files::read(&Pending::path(folder.path())).unwrap();
         assert_eq!(pending.finding.fault, Fault::Log);
     }

@@ -35,7 +35,12 @@ impl Repairs {
         let (repairs, api) = (self.clone(), member.api().clone());
         let task = async move {
             let transfers = async {
-                repairs.report(Finding { fault: Fault::Store, text: beacon.found_damage().await });
+                loop {
+                    beacon.found_damage().await;
+                    if let Some(text) = replica.known_damage() {
+                        repairs.report(Finding { fault: Fault::Store, text });
+                    }
+                }
             };
             let promotion = repairs.promote(&replica);
             tokio::join!(
@@ -134,16 +139,34 @@ impl Repairs {
 
     /// Waits for reported damage and for the turn of this member, and records the damage.
     async fn leave(&self, replica: &Replica, transport: &Transport) -> Result<String, Report> {
-        self.0.found.subscribe().wait_for(Option::is_some).await.ok();
+        loop {
+            self.0.found.subscribe().wait_for(Option::is_some).await.ok();
+            // As the leader, it would send its store to members that are behind.
+            replica.hand_over().await;
+            if self.await_turn(replica, transport).await {
+                break;
+            }
+            self.0.found.send_replace(None);
+            self.0.obstacle.lock().take();
+            self.0.beacon.set(State::Serving);
+        }
+        let finding = self.0.found.borrow().clone().expect("it was reported");
+        self.write_pending(finding.clone(), None)?;
+        Ok(finding.text)
+    }
+
+    /// Waits until the member may close. Returns false if a snapshot or a later scrub ends the
+    /// damage before.
+    async fn await_turn(&self, replica: &Replica, transport: &Transport) -> bool {
         let (beacon, own) = (&self.0.beacon, replica.identity());
         let mut applied = replica.status().applied;
-        loop {
+        while replica.known_damage().is_some() {
             let (known, now_applied) = (Known::of(replica), replica.status().applied);
             let answers = transport.repair_states(own, replica.history(), &known.peer_urls()).await;
             let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
             let view = View { own: own.member, voters: &known.voters(), peers: &peers };
             match view.may_leave(applied) {
-                Ok(()) if beacon.state() == State::Leaving => break,
+                Ok(()) if beacon.state() == State::Leaving => return true,
                 Ok(()) => beacon.set(State::Leaving),
                 Err(obstacle) => {
                     if !obstacle.keeps_claim(own.member) {
@@ -159,8 +182,6 @@ impl Repairs {
                 }
             }
         }
-        let finding = self.0.found.borrow().clone().expect("it was reported");
-        self.write_pending(finding.clone(), None)?;
-        Ok(finding.text)
+        false
     }
 }

@@ -56,9 +56,10 @@ pub enum FindingKind {
     DamagedLog,
     /// The store differs from that of an agreeing majority.
     Differs,
-    /// Stores differ, and no repair follows: there is no majority, or the member that differs does
-    /// not scrub.
+    /// The store differs from another one, and no majority agrees.
     Disputed,
+    /// A peer that does not scrub differs from the majority.
+    PeerDiffers,
     /// Files were not read, or the keys were not hashed.
     Incomplete,
     /// A damaged segment was dropped, because the store holds its entries.
@@ -81,6 +82,7 @@ impl FindingKind {
             FindingKind::DamagedLog => "damaged log",
             FindingKind::Differs => "differs from the majority",
             FindingKind::Disputed => "stores differ",
+            FindingKind::PeerDiffers => "a peer differs",
             FindingKind::Incomplete => "incomplete",
             FindingKind::DroppedSegment => "dropped a damaged segment",
             FindingKind::NotCompared => "ok, not compared with all",

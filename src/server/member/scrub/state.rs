@@ -114,6 +114,7 @@ impl State {
     pub(super) fn on_end(&self, record: Record) {
         let damage = record.outcome.damage().map(|finding| finding.text.clone());
         self.replica.set_known_damage(record.generation, damage);
+        self.replica.set_disputed(record.generation, record.outcome.has(FindingKind::Disputed));
         let mut inner = self.inner.lock();
         (inner.running, inner.last) = (None, Some(record));
     }
@@ -210,7 +211,7 @@ impl Standing {
     /// Returns the findings that need a repair or the operator.
     fn problems(&self) -> impl Iterator<Item = &Finding> {
         self.last.iter().flat_map(|last| &last.findings).filter(|finding| match finding.kind {
-            FindingKind::Disputed => true,
+            FindingKind::Disputed | FindingKind::PeerDiffers => true,
             kind => kind.is_damage() && self.is_damaged,
         })
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -78,7 +79,7 @@ impl Task {
     async fn run(self) {
         let (replica, started) = (&self.state.replica, Instant::now());
         // The operator may have mended the files, or turned repairs on.
-        let mut is_recheck = replica.known_damage().is_some();
+        let mut is_recheck = replica.is_suspect();
         loop {
             let is_due = match self.state.last() {
                 None => started.elapsed() >= FIRST_AFTER,
@@ -152,10 +153,16 @@ impl Task {
             .unwrap_or_else(|why| Scrubbed { store: Some(Flaw::Unread(why)), ..<_>::default() });
         outcome.findings.extend(findings(&scrubbed, comparison.is_some()));
         if let Some(comparison) = comparison {
+            // Before a peer has the digest, and until the verdict: that peer may need a store.
+            replica.set_disputed(generation, true);
             state.on_digest(comparison.index, scrubbed.digest);
+            let deadline = Instant::now() + begin.elapsed() + PEERS_TIMEOUT;
             if let Some(digest) = scrubbed.digest {
-                let deadline = Instant::now() + begin.elapsed() + PEERS_TIMEOUT;
                 verdict = self.compare(comparison, digest, deadline, &mut outcome).await;
+            } else {
+                // A repair must not copy the store of a peer before the others have checked it.
+                let peers = join_all(comparison.witnesses.into_iter().map(|(_, witness)| witness));
+                timeout_at(deadline, peers).await.ok();
             }
         }
         outcome.findings.append(&mut verdict.findings);
@@ -261,11 +268,11 @@ fn findings(scrubbed: &Scrubbed, had_mark: bool) -> Vec<Finding> {
     findings.into_iter().flatten().collect()
 }
 
-/// Keeps the damage of the last outcome that a new scrub of the same store has not checked again.
+/// Keeps the findings of the last outcome that a new scrub of the same store has not checked again.
 fn keep_unrefuted(last: &Outcome, is_confirmed: bool, outcome: &mut Outcome) {
     let is_open = |finding: &&Finding| match finding.kind {
         kind if outcome.has(kind) => false,
-        FindingKind::Differs => !is_confirmed,
+        FindingKind::Differs | FindingKind::Disputed => !is_confirmed,
         kind => kind.is_damage() && outcome.has(FindingKind::Incomplete),
     };
     let open: Vec<_> = last.findings.iter().filter(is_open).cloned().collect();
@@ -293,6 +300,7 @@ mod tests {
         assert_eq!(after(Differs, false, &[Differs]), [Differs]);
         assert_eq!(after(DamagedStore, false, &[NotCompared]), [NotCompared]);
         assert_eq!(after(DamagedStore, false, &[Incomplete]), [Incomplete, DamagedStore]);
-        assert_eq!(after(Disputed, false, &[Incomplete]), [Incomplete]);
+        assert_eq!(after(Disputed, false, &[NotCompared]), [NotCompared, Disputed]);
+        assert_eq!(after(Disputed, true, &[]), []);
     }
 }

@@ -48,7 +48,9 @@ pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict 
             |of: &Witness| all.iter().filter(|it| it.is_voter && sum(it) == sum(of)).count();
         let majority = all.iter().find(|it| votes(it) > voters / 2).map(|it| sum(it));
         let names = |selects: &dyn Fn(&Witness) -> bool| {
-            let names: Vec<_> = all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
+            let mut names: Vec<_> =
+                all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
+            names.sort_unstable();
             Some(names.join(", ")).filter(|_| !names.is_empty())
         };
         verdict.is_confirmed |= part == KEYS && majority == Some(sum(own));
@@ -59,7 +61,7 @@ pub(super) fn judge(own: &Witness, peers: &[Witness], voters: usize) -> Verdict 
             // A peer that scrubs comes to this verdict itself.
             Some(right) => names(&|it| !it.scrubs && sum(it) != right).map(|names| {
                 let text = format!("the {part} of {names} differ from those of the majority");
-                FindingKind::Disputed.with(text)
+                FindingKind::PeerDiffers.with(text)
             }),
             None if part == PASSWORDS => None,
             None => names(&|it| sum(it) != sum(own)).map(|names| {
@@ -136,6 +138,9 @@ mod tests {
         assert_eq!(check(&voter("a", |it| it.leases = 1), &peers, 3), "confirmed");
         assert!(check(&voter("a", |it| it.keys = 1), &peers, 3).starts_with("Differs"));
         let verdict = check(&same("a"), &[same("b"), older("c", |it| it.keys = 1)], 3);
-        assert_eq!(verdict, "Disputed: the keys of c differ from those of the majority; confirmed");
+        assert_eq!(
+            verdict,
+            "PeerDiffers: the keys of c differ from those of the majority; confirmed"
+        );
     }
 }

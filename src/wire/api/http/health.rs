@@ -47,7 +47,7 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     }
     let is_serializable = query.first("serializable") == Some("true");
     // The serializable form is a liveness probe, and the quorum may need a damaged member.
-    if !is_serializable && member.replica.known_damage().is_some() {
+    if !is_serializable && is_avoided(member) {
         return Some("DAMAGE".to_owned());
     }
     if !is_serializable && member.replica.status().leader.is_none() {
@@ -55,6 +55,13 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
     }
     let read = read(member, is_serializable).await;
     read.err().map(|error| format!("RANGE ERROR:{}", error.message()))
+}
+
+/// Tells whether clients should use another member, because this one is damaged. One of fewer than
+/// three voters stays ready: no repair follows, and kubeadm's startup probe would kill it, and with
+/// it the quorum, again and again.
+fn is_avoided(member: &Member) -> bool {
+    member.replica.known_damage().is_some() && 3 <= member.reader().voters().len()
 }
 
 /// Reads a key, which need not exist. A stuck member fails, although its memory could answer.
@@ -103,8 +110,8 @@ impl Check {
         let reason = |error: Status| error.message().to_owned();
         match self {
             Check::DataCorruption => {
-                if member.replica.known_damage().is_some() {
-                    return Err("a scrub has found damage".to_owned());
+                if is_avoided(member) {
+                    return Err("the member is damaged".to_owned());
                 }
                 let mut alarms = member.reader().alarms().into_iter();
                 let is_corrupt = alarms.any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
