@@ -130,7 +130,8 @@ groups:
         expr: max by (job, prefix) (kat_prefix_closed) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the prefix {{ $labels.prefix }} takes no new keys"
+          summary: "{{ $labels.job }}: {{ with $labels.prefix }}the prefix {{ . }}{{ else }}a
+            prefix{{ end }} takes no new keys"
           description: "Stop its writer (`kat-agent top`), and delete keys below it or raise its
             quota. `kat-agent du` shows the sizes."
 

@@ -17,6 +17,8 @@ OBJECT_BYTES = 200_000
 PREFIX = "/registry/example.com/reports/"
 REPORTS = "/apis/example.com/v1/namespaces/default/reports"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
+# The deletion of such an object begins with an update.
+FINALIZED = {f"report-{number}" for number in range(5)}
 
 SCHEMA = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
 DEFINITION = {
@@ -45,8 +47,16 @@ class Lease:
 
 
 def create(api, name):
-    report = {"apiVersion": "example.com/v1", "kind": "Report", "metadata": {"name": name}}
+    metadata = {"name": name, "finalizers": ["example.com/keep"] if name in FINALIZED else []}
+    report = {"apiVersion": "example.com/v1", "kind": "Report", "metadata": metadata}
     return api.call("POST", REPORTS, {**report, "text": "v" * OBJECT_BYTES})
+
+
+def delete(api, name):
+    report = json.loads(api.expect("DELETE", f"{REPORTS}/{name}"))
+    if name in FINALIZED:
+        report["metadata"]["finalizers"] = []
+        api.expect("PUT", f"{REPORTS}/{name}", report)
 
 
 def run_away(api, lease):
@@ -100,7 +110,7 @@ def test(kat, members, api, kubernetes):
 
     print("==> its objects are deleted", flush=True)
     for number in range(taken):
-        api.expect("DELETE", f"{REPORTS}/report-{number}")
+        delete(api, f"report-{number}")
         lease.renew()
     await_closed(0)
     status, text = create(api, "afterwards")

@@ -1,14 +1,18 @@
 //! `kat-agent du`, and the quotas of prefixes.
 
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::process::Output;
 
 use etcd_client::{Client, DeleteOptions, Error, GetOptions, Txn, TxnOp};
+use futures::future::join_all;
+use kat::embed::{self, Server as Embedded, Store};
+use kat::state::{self, Fault, StateStore as _};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, found_on};
-use crate::process::Folder;
-use crate::server::{Program, Server, connect};
+use crate::process::{Folder, free_ports};
+use crate::server::{CLIENT, Program, Server, connect};
 use crate::wait::{block_on, until};
 
 fn run(server: &Server, words: &[&str]) -> Output {
@@ -25,6 +29,12 @@ fn text(server: &Server, words: &[&str]) -> String {
 
 fn du(server: &Server, prefix: &str) -> Value {
     serde_json::from_str(&text(server, &["du", prefix, "-o", "json"])).unwrap()
+}
+
+fn read(mut stream: TcpStream) -> String {
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
 }
 
 /// Returns the text of an error that must be ResourceExhausted.
@@ -83,7 +93,9 @@ fn du_agrees_with_a_scan_and_shows_keys_as_text() {
 
 #[test]
 fn a_user_without_the_role_root_learns_no_prefix() {
-    let server = Server::kat_with(&["--bcrypt-cost=4"]);
+    let [metrics_port] = free_ports();
+    let listener = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
+    let server = Server::kat_with(&["--bcrypt-cost=4", &listener]);
     block_on(async {
         let mut client = connect(&server.endpoint()).await;
         client.put("/private/a", "", None).await.unwrap();
@@ -98,8 +110,20 @@ fn a_user_without_the_role_root_learns_no_prefix() {
         let output = run(&server, words);
         assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
     }
-    assert!(!server.http_get("/metrics").unwrap().contains("/private/"));
     assert!(text(&server, &["du", "--user", "root:password"]).contains("/private/"));
+    for (user, is_named) in [("", false), ("reader", false), ("root", true)] {
+        let login = json!({"name": user, "password": "password"}).to_string();
+        let login = read(server.http_begin("POST /v3/auth/authenticate", "", &login).unwrap());
+        let token = login.split("\"token\":\"").nth(1).and_then(|rest| rest.split('"').next());
+        let header = token.map(|it| format!("Authorization: Bearer {it}\r\n")).unwrap_or_default();
+        for port in [server.port(CLIENT), metrics_port] {
+            let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            write!(stream, "GET /metrics HTTP/1.0\r\nHost: localhost\r\n{header}\r\n").unwrap();
+            let page = read(stream);
+            assert!(page.contains("kat_prefix_closed"), "{page}");
+            assert_eq!(page.contains("/private/"), is_named, "{user} at {port}");
+        }
+    }
 }
 
 #[test]
@@ -113,12 +137,8 @@ fn a_quota_closes_its_prefix_on_all_members_without_an_alarm() {
     let status = text(&cluster[0], &["status"]);
     assert!(status.contains("prefix /a/ is closed") && status.contains("To open it"), "{status}");
     cluster[0].wait_for("prefix_closed");
-    let (mut answer, body) = (String::new(), r#"{"key":"L2EvbmV3"}"#);
-    cluster[0]
-        .http_begin("POST /v3/kv/put", "", body)
-        .unwrap()
-        .read_to_string(&mut answer)
-        .unwrap();
+    let body = r#"{"key":"L2EvbmV3"}"#;
+    let answer = read(cluster[0].http_begin("POST /v3/kv/put", "", body).unwrap());
     assert!(answer.contains("429") && answer.contains("/a/ holds"), "{answer}");
     for member in cluster.iter() {
         assert_eq!(du(member, "/a/")["quotas"][0]["closed"], true);
@@ -139,6 +159,48 @@ fn a_quota_closes_its_prefix_on_all_members_without_an_alarm() {
         assert!(alarms.await.unwrap().alarms().is_empty());
     });
     cluster[0].wait_for("prefix_opened");
+}
+
+#[test]
+fn the_host_of_an_embedded_member_is_bound_by_quotas() {
+    let (folder, quotas) = (Folder::new(), "/a/=10KB");
+    block_on(async {
+        let store = Store::builder(folder.path("store"), embed::Options::default());
+        let store = store.prefix_quotas(quotas).start().await.unwrap();
+        let [client_url, peer_url] = free_ports().map(|port| format!("http://127.0.0.1:{port}"));
+        let server = Embedded::builder("a", folder.path("server")).prefix_quotas(quotas);
+        let server = server.client_urls([client_url]).peer_urls([peer_url]).start().await.unwrap();
+        server.ready().await.unwrap();
+        for host in [store.state(), server.state()] {
+            host.put("/a/0", &[0; 10_000]).await.unwrap();
+            let refusal = host.put("/a/1", b"").await.unwrap_err();
+            let is_full = matches!(refusal, state::Error::Operator { why: Fault::NoSpace, .. });
+            assert!(is_full && refusal.to_string().contains("/a/ holds"), "{refusal}");
+            host.delete("/a/0").await.unwrap();
+            host.put("/a/1", b"").await.unwrap();
+        }
+        store.stop().await;
+        server.stop().await.unwrap();
+    });
+}
+
+#[test]
+fn writes_that_wait_for_their_turn_do_not_pass_a_prefix_that_auto_closes() {
+    let builder = Server::builder(Program::Kat).flags(&["--quota-backend-bytes=67108864"]);
+    let server = builder.variables(&[("KAT_PREFIX_QUOTAS", "auto")]).start();
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        let puts = (0..256).map(|key| {
+            let mut client = client.clone();
+            async move { client.put(format!("/jobs/{key}"), vec![0; 512 << 10], None).await }
+        });
+        let refused = Vec::from_iter(join_all(puts).await.into_iter().filter(Result::is_err));
+        assert!((128..160).contains(&refused.len()), "{}", refused.len());
+        for refusal in refused.into_iter().map(exhausted) {
+            assert!(refusal.contains("/jobs/ fills the store"), "{refusal}");
+        }
+        client.put("/other/a", "", None).await.unwrap();
+    });
 }
 
 #[test]

@@ -26,6 +26,7 @@ pub(super) fn serve(
 }
 
 fn note(notes: &mut Notes, reader: &Reader) {
+    let notes = notes.private();
     let quotas = quotas(reader, &[]);
     if !quotas.is_empty() {
         notes.fact("prefixQuotas", &quotas);
@@ -41,6 +42,10 @@ impl Quota {
     pub fn explain(&self) -> (String, String) {
         let prefix = &self.prefix;
         let (cause, remedy) = match self.auto {
+            true if self.frozen => (
+                "it fills the store, which has no room for its updates either".to_owned(),
+                "compact the store (etcdctl compact); then delete its keys",
+            ),
             true => (
                 "it fills the store".to_owned(),
                 "delete a quarter of its keys, or compact the store below 80% of its quota",

@@ -111,6 +111,8 @@ pub struct Quota {
     pub closed: bool,
     /// Whether `auto` has closed it.
     pub auto: bool,
+    /// Whether it takes no updates either, because the store is nearly full.
+    pub frozen: bool,
 }
 
 type Samples = Mutex<VecDeque<(Instant, Arc<SizeSample>)>>;
@@ -193,6 +195,7 @@ pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
         quota_bytes: it.quota,
         closed: it.is_closed(),
         auto: it.is_auto,
+        frozen: it.is_frozen,
     })
     .collect()
 }

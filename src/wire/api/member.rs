@@ -12,7 +12,7 @@ use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::net::blocking::run_blocking;
 use crate::transport::Transport;
-use kat_core::replica::{self, Failure, Flow, Holder, Replica, Unavailable, WatchOptions};
+use kat_core::replica::{self, Failure, Holder, Replica, Ticket, Unavailable, WatchOptions};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -210,8 +210,25 @@ impl Member {
 
     async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
         let begin = Begin::of(self);
-        let outcome = self.replica.propose(caller, request).await;
+        let turn = self.await_turn(caller, &request, &begin).await?;
+        let outcome = self.replica.propose_in_turn(caller, request, turn).await;
         outcome.map_err(|failure| self.explain(failure, &begin))
+    }
+
+    /// Waits for the turn of a request, and only then checks the quotas of prefixes: otherwise all
+    /// writes that wait would have passed them.
+    async fn await_turn(
+        &self,
+        caller: &Caller,
+        request: &Request,
+        begin: &Begin,
+    ) -> Result<Option<Ticket>, Status> {
+        let turn = self.replica.await_turn(caller, request).await;
+        let turn = turn.map_err(|failure| self.explain(failure, begin))?;
+        if self.reader().may_exceed_prefix_quota(request).is_some() {
+            Box::pin(self.check_prefix_quotas(caller, request)).await?;
+        }
+        Ok(turn)
     }
 
     /// Like `propose_as`, for a response that has a share of the budget. The share is held
@@ -228,8 +245,9 @@ impl Member {
         }
         let caller = self.proposer(credentials, &request).await?;
         let (begin, replica) = (Begin::of(self), self.replica.clone());
-        let work = async move { (replica.propose(&caller, request).await, share) };
-        let done = tokio::spawn(Flow::current().scope(work)).await;
+        let turn = self.await_turn(&caller, &request, &begin).await?;
+        let work = async move { (replica.propose_in_turn(&caller, request, turn).await, share) };
+        let done = tokio::spawn(work).await;
         let (reply, share) = done.map_err(|error| Status::internal(error.to_string()))?;
         Ok((reply.map_err(|failure| self.explain(failure, &begin))?, share))
     }
@@ -299,16 +317,13 @@ impl Member {
         credentials: &Credentials,
         request: &Request,
     ) -> Result<(), Status> {
-        if *credentials == Credentials::Agent {
+        if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
             return Ok(());
         }
+        let caller = self.proposer(credentials, request).await?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
-            Box::pin(self.check_prefix_quotas(credentials, request)).await?;
+            Box::pin(self.check_prefix_quotas(&caller, request)).await?;
         }
-        if !self.reader().exceeds_quota(request) {
-            return Ok(());
-        }
-        self.proposer(credentials, request).await?;
         let member = self.replica.identity().member.0;
         let alarm = pb::AlarmType::Nospace as i32;
         let raised = pb::AlarmMember { member_id: member, alarm };

@@ -91,7 +91,7 @@ pub enum Denial {
 /// What is wrong with the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Fault {
-    /// Its quota is used up.
+    /// Its quota is used up, or that of a prefix.
     #[error("store out of space")]
     NoSpace,
     /// Its members disagree about their data.
@@ -263,6 +263,8 @@ fn by_text(text: &str) -> Option<Meaning> {
         "rpc not supported for learner" => Meaning::Unavailable(Unreachable, false),
         "request is too large" | "mvcc: watcher range is empty" => Meaning::Misuse,
         _ if text.starts_with("grpc: received message larger than max") => Meaning::Misuse,
+        _ if text.starts_with("kat: prefix quota exceeded") => Meaning::Operator(Fault::NoSpace),
+        _ if text.contains("for the member's memory limit") => Meaning::Misuse,
         _ => return None,
     })
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, select_all};
 use kat::proto::etcdserverpb as pb;
 use kat::proto::etcdserverpb::kv_client::KvClient;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -13,7 +13,7 @@ use pb::request_op::Request as Op;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{MIB, OtherClient, channel, everything, fill};
+use super::{MIB, OtherClient, call_on, channel, everything, fill, head, raw};
 use crate::network::PROGRAMS;
 use crate::server::{Program, Server};
 use crate::skip::skip;
@@ -174,6 +174,62 @@ fn a_request_that_cannot_fit_is_refused_and_smaller_ones_are_served() {
         }
     });
     assert_eq!(metric(&server, "kat_memory_refusals_total"), 3);
+}
+
+#[test]
+fn large_values_of_single_keys_are_not_all_in_memory_at_once() {
+    let server = limited("256MiB");
+    let keys = || (0..320).map(|number| Bytes::from(format!("k{number}")));
+    block_on(async {
+        let (client, value) = (client(&server).await, Bytes::from(vec![b'v'; 1 << 20]));
+        for key in keys() {
+            let put = pb::PutRequest { key, value: value.clone(), ..Default::default() };
+            send(client.clone(), Op::RequestPut(put)).await.unwrap();
+        }
+        let get = |key| Op::RequestRange(pb::RangeRequest { key, ..Default::default() });
+        let swap = |key| Op::RequestPut(pb::PutRequest { key, prev_kv: true, ..<_>::default() });
+        for request in [get, swap] {
+            server.reset_memory_peak();
+            let calls = join_all(keys().map(|key| send(client.clone(), request(key)))).await;
+            assert!(calls.iter().all(Result::is_ok), "{calls:?}");
+            let peak = server.memory_peak();
+            assert!(peak <= 256 * MIB, "{:?}: {} MiB", request(Bytes::new()), peak / MIB);
+        }
+    });
+}
+
+#[test]
+fn uploads_that_stall_lose_their_memory_when_it_is_short() {
+    let stall = async |path: &str, count: usize, bytes: u32| {
+        let server = limited("64MiB");
+        let (send, prefix) = (raw(&server).await, [&[0], &bytes.to_be_bytes()[..]].concat());
+        let call = |_| Box::pin(call_on(&send, head(path), prefix.clone().into(), false));
+        let (first, ..) = select_all((0..count).map(call)).await;
+        assert!(first.contains("too many requests"), "{path}: {first}");
+    };
+    // Each takes more than half of the spare memory, and less than all.
+    block_on(join_all([
+        stall("/etcdserverpb.KV/Put", 500, 16 << 10),
+        stall("/etcdserverpb.Lease/LeaseGrant", 5, 2 << 20),
+    ]));
+}
+
+#[test]
+fn a_deletion_that_cannot_fit_names_the_most_keys() {
+    let server = limited("64MiB");
+    let delete = |end: String| {
+        let (key, range_end) = ("k".into(), end.into());
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+    };
+    block_on(async {
+        fill(&server, 50_000, 0).await;
+        let client = client(&server).await;
+        let error = send(client.clone(), delete("l".to_owned())).await.unwrap_err();
+        let most = error.message().split("at most ").nth(1).and_then(|it| it.split(' ').next());
+        for end in [format!("k{:0>8}", most.unwrap_or_else(|| panic!("{error}"))), "l".to_owned()] {
+            send(client.clone(), delete(end)).await.unwrap();
+        }
+    });
 }
 
 #[test]

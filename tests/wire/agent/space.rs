@@ -72,6 +72,27 @@ fn apply(host: &Host, quota: &str, more: &[&str]) -> (i32, String) {
 }
 
 #[test]
+fn a_node_has_quotas_for_prefixes_and_a_memory_limit() {
+    let host = Host::new("home");
+    let settings = ["--set", "prefixQuotas=old/=1MiB,/kat/=0", "--set", "memoryLimit=512MiB"];
+    let mut agent =
+        host.start("init.log", &[&["init", "--node-name", "node-a"], &settings[..]].concat());
+    // The agent's own keys pass every quota.
+    agent.wait_for("Became leader: node-a");
+    let (written, why) = block_on(async { fill(host.client().await, "old").await });
+    assert!(written.len() < 8 && why.contains("prefix quota exceeded: old/"), "{why}");
+    let text = |words| String::from_utf8(host.output(words).stdout).unwrap();
+    let du = text(&["du"]);
+    assert!(du.contains("prefix old/ is closed"), "{du}");
+    until("the status has the prefix and the limit", || {
+        let status = text(&["status", "-o", "json"]);
+        (status.contains("prefix old/ is closed") && status.contains("536870912")).then_some(())
+    });
+    block_on(async { delete(&mut host.client().await, "old").await });
+    must(&etcdctl(&host.endpoint(), &["put", "old/new", "1"]));
+}
+
+#[test]
 fn writes_resume_by_themselves_when_a_store_has_space_again() {
     let host = Host::new("home");
     let mut agent =

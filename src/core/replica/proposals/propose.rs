@@ -51,16 +51,42 @@ impl Replica {
     /// # Errors
     /// A refusal of the store, or that nothing is known to have come of it.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Outcome {
+        let turn = self.await_turn(caller, &request).await?;
+        self.propose_in_turn(caller, request, turn).await
+    }
+
+    /// The first half of [`Replica::propose`]: waits until the request may be proposed.
+    ///
+    /// # Errors
+    /// Too much waits already, or the member applies nothing.
+    #[doc(hidden)]
+    pub async fn await_turn(
+        &self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<Option<Ticket>, Failure> {
         let shared = self.shared();
         if shared.reader.is_compatible() {
             // Boxed, so that the calls of other clusters do not carry its state.
-            Box::pin(self.check_for_etcd(caller, &request)).await?;
+            Box::pin(self.check_for_etcd(caller, request)).await?;
         }
+        let Some(cost) = shared.reader.effort(request) else { return Ok(None) };
         let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
-        let ticket = match shared.reader.effort(&request) {
-            Some(cost) => Some(shared.admission.admit(&request, cost, progress, limit).await?),
-            None => None,
-        };
+        Ok(Some(shared.admission.admit(request, cost, progress, limit).await?))
+    }
+
+    /// The second half of [`Replica::propose`].
+    ///
+    /// # Errors
+    /// A refusal of the store, or that nothing is known to have come of it.
+    #[doc(hidden)]
+    pub async fn propose_in_turn(
+        &self,
+        caller: &Caller,
+        request: Request,
+        ticket: Option<Ticket>,
+    ) -> Outcome {
+        let shared = self.shared();
         if let Ok(runtime) = Handle::try_current()
             && let Some(delay) = shared.inbox.delay_wake()
         {

@@ -14,7 +14,9 @@ use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use kat_proto::etcdserverpb::compare::CompareTarget;
 use kat_proto::etcdserverpb::request_op::Request as Op;
-use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use kat_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kat_proto::ids::LeaseId;
 
 /// A call with its command.
@@ -36,7 +38,7 @@ impl Reader {
     /// members, and for checkpoints, which renewals wait for.
     pub(crate) fn effort(&self, request: &Request) -> Option<u32> {
         let effort = match request {
-            Request::Put(put) => put.key.len() + put.value.len(),
+            Request::Put(put) => put.key.len() + put.value.len() + self.old_value_effort(put),
             Request::DeleteRange(deletion) => {
                 deletion.encoded_len().saturating_add(self.deletion_effort(deletion))
             }
@@ -62,11 +64,20 @@ impl Reader {
 
     fn op_effort(&self, op: &Op) -> usize {
         match op {
-            Op::RequestPut(_) => WRITE,
+            Op::RequestPut(put) => WRITE + self.old_value_effort(put),
             Op::RequestRange(range) => self.range_effort(range),
             Op::RequestDeleteRange(deletion) => self.deletion_effort(deletion),
             // The decoder bounds the nesting.
             Op::RequestTxn(txn) => self.txn_effort(txn),
+        }
+    }
+
+    /// A put that keeps its value writes it again.
+    fn old_value_effort(&self, put: &PutRequest) -> usize {
+        match (put.ignore_value, put.prev_kv) {
+            (true, _) => self.row_bytes(&put.key),
+            (false, true) => self.row_bytes(&put.key) / READ_BYTES,
+            (false, false) => 0,
         }
     }
 
@@ -80,7 +91,7 @@ impl Reader {
     }
 
     fn range_effort(&self, range: &RangeRequest) -> usize {
-        if range.range_end.is_empty() || (range.count_only && range.revision <= 0) {
+        if range.count_only && range.revision <= 0 {
             return READ;
         }
         let (keys, read) = self.sample(&range.key, &range.range_end);
@@ -89,15 +100,22 @@ impl Reader {
     }
 
     fn deletion_effort(&self, deletion: &DeleteRangeRequest) -> usize {
-        if deletion.range_end.is_empty() {
+        if deletion.range_end.is_empty() && !deletion.prev_kv {
             return WRITE;
         }
         let (keys, read) = self.sample(&deletion.key, &deletion.range_end);
         keys.saturating_mul(WRITE + if deletion.prev_kv { read } else { 0 })
     }
 
+    fn row_bytes(&self, key: &[u8]) -> usize {
+        self.shared().state.read().keyspace.get(key).map_or(0, |index| index.row_len() as usize)
+    }
+
     /// Returns the number of keys in a range, at least 1, and the effort of reading one of them.
     fn sample(&self, key: &Bytes, range_end: &Bytes) -> (usize, usize) {
+        if range_end.is_empty() {
+            return (1, READ + self.row_bytes(key) / READ_BYTES);
+        }
         let range = KeyRange::new(key, range_end);
         if range.is_empty() {
             return (1, LOOK);

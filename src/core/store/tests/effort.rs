@@ -57,6 +57,28 @@ fn short_requests_that_touch_many_keys_cost_much() {
 }
 
 #[test]
+fn a_short_request_for_one_large_value_costs_its_size() {
+    let mut fixture = Fixture::new(&Options::default());
+    fixture.apply(vec![put("large", &"v".repeat(1 << 20)), put("small", "v")]);
+    let efforts = |key: &'static str| {
+        let put = pb::PutRequest { key: key.into(), ..Default::default() };
+        let get = pb::RangeRequest { key: key.into(), ..Default::default() };
+        let deletion = pb::DeleteRangeRequest { key: key.into(), prev_kv: true, ..<_>::default() };
+        let kept = pb::PutRequest { ignore_value: true, ..put.clone() };
+        [
+            Request::Put(kept.clone()),
+            Request::Put(pb::PutRequest { prev_kv: true, ..put }),
+            Request::DeleteRange(deletion),
+            Request::Txn(on_failure(Op::RequestPut(kept))),
+            Request::Txn(on_failure(Op::RequestRange(get))),
+        ]
+        .map(|request| fixture.store.reader().effort(&request).unwrap())
+    };
+    assert!(efforts("large").iter().all(|effort| *effort > 256 << 10), "{:?}", efforts("large"));
+    assert!(efforts("small").iter().all(|effort| *effort < 4 << 10), "{:?}", efforts("small"));
+}
+
+#[test]
 fn a_compare_sees_every_value_of_its_range_also_those_of_its_own_entry() {
     let mut fixture = filled();
     let mut holds = |before: Request| {

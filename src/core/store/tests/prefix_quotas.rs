@@ -95,6 +95,47 @@ fn auto_stops_updates_before_their_history_raises_the_alarm() {
 }
 
 #[test]
+fn auto_stops_a_client_that_creates_and_deletes_until_a_compaction() {
+    for kept in [0, 3] {
+        let mut fixture = fixture("auto");
+        for key in 3..1500 {
+            write(&mut fixture, &format!("/jobs/{key}"), 1000);
+            fixture.one(delete(&format!("/jobs/{}", key - kept))).unwrap();
+        }
+        assert_eq!((closed(&fixture), percent(&fixture)), (vec!["/jobs/".to_owned()], 95));
+        fixture.one(compact(fixture.store.reader().revision())).unwrap();
+        while fixture.store.purge() {}
+        assert!(write(&mut fixture, "/jobs/next", 1000));
+    }
+}
+
+#[test]
+fn auto_stops_updates_before_deletions_also_in_a_prefix_that_it_has_opened() {
+    let mut fixture = fixture("auto");
+    assert_eq!(fill(&mut fixture, "/old/", 480), 480);
+    let taken = fill(&mut fixture, "/jobs/", 999);
+    // As Kubernetes deletes an object with a finalizer.
+    let deleted = (0..taken).map(|key| format!("/jobs/{key}"));
+    let deleted = deleted
+        .take_while(|key| write(&mut fixture, key, 1000) && fixture.one(delete(key)).is_ok());
+    assert!((taken / 4..taken).contains(&deleted.count()));
+    assert_eq!((closed(&fixture), percent(&fixture)), (vec!["/jobs/".to_owned()], 95));
+}
+
+#[test]
+fn leases_are_written_below_a_closed_etcd_prefix() {
+    for (objects, root) in [("/clusters/a/pods/", "/clusters/a/"), ("/k/a/b/pods/", "/k/a/b/")] {
+        let mut fixture = fixture("auto");
+        assert!(fill(&mut fixture, objects, 999) < 999);
+        assert!(!write(&mut fixture, &format!("{root}secrets/a"), 10));
+        for leases in ["leases", "masterleases", "peerserverleases"] {
+            assert!(write(&mut fixture, &format!("{root}{leases}/a"), 10), "{root}{leases}");
+        }
+    }
+    assert!(fill(&mut fixture("auto"), "/registry/pods/leases/", 999) < 999, "a namespace");
+}
+
+#[test]
 fn auto_spares_leases_the_agent_and_prefixes_below_a_third() {
     for prefix in ["/registry/leases/kube-node-lease/", "/kat/nodes/"] {
         let mut fixture = fixture("auto");

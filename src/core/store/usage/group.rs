@@ -4,11 +4,14 @@
 //! divided at `-`, `_`, `.` or a space, and a key without any of these before its first digit.
 
 use std::fmt::Write as _;
+use std::iter::successors;
 
 /// The longest result of [`group_of`].
 const GROUP_BYTES_MAX: usize = 128;
 /// The prefixes under which kube-apiserver and OpenShift keep their resources.
 const KUBERNETES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+/// The resources in which nodes, controllers and kube-apiservers show that they are alive.
+const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
 
 /// Returns the group of a key, or of the first key of a range: a Kubernetes resource, or up to two
 /// parts without the last one. It has at most 128 bytes.
@@ -53,10 +56,12 @@ pub(super) fn is_kubernetes(key: &[u8]) -> bool {
 }
 
 /// Whether a cluster stops without writes to this key or prefix: the agent's keys, and the leases
-/// of Kubernetes under any `--etcd-prefix` of one part.
+/// of Kubernetes under any `--etcd-prefix` of up to three parts.
 pub(super) fn is_vital(key: &[u8]) -> bool {
-    let rest = part_end(key, 0).map_or(&[][..], |end| &key[end..]);
-    key.starts_with(b"/kat/") || rest.starts_with(b"leases/") || rest.starts_with(b"masterleases/")
+    // Below a known root, a deeper part is a namespace or a custom resource.
+    let parts = if is_kubernetes(key) { 1 } else { 3 };
+    let mut ends = successors(part_end(key, 0), |end| part_end(key, *end)).take(parts);
+    key.starts_with(b"/kat/") || ends.any(|end| LEASES.iter().any(|it| key[end..].starts_with(it)))
 }
 
 fn root_end(key: &[u8]) -> Option<usize> {

@@ -21,10 +21,6 @@ use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
 
-/// Percent of the store's quota from which on a prefix that `auto` closed takes no updates either.
-/// Their history would otherwise raise NOSPACE.
-const FREEZE_PERCENT: i64 = 95;
-
 /// A prefix with a quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaState {
@@ -36,6 +32,8 @@ pub struct QuotaState {
     pub quota: u64,
     /// Whether `auto` has closed it.
     pub is_auto: bool,
+    /// Whether it takes no updates either, because the store is nearly full.
+    pub is_frozen: bool,
 }
 
 impl QuotaState {
@@ -47,16 +45,13 @@ impl QuotaState {
 
 /// The reason why the quota of a prefix refuses a write. Its text is for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OverQuota {
-    state: QuotaState,
-    is_store_full: bool,
-}
+pub struct OverQuota(QuotaState);
 
 impl fmt::Display for OverQuota {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let QuotaState { prefix, live, quota, is_auto } = &self.state;
+        let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.0;
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
-        match (is_auto, self.is_store_full) {
+        match (is_auto, is_frozen) {
             (false, _) => write!(formatter, "holds {live} of {quota} bytes; delete keys below it"),
             (true, false) => {
                 write!(formatter, "fills the store and is closed; delete keys below it")
@@ -134,6 +129,7 @@ struct Limit<'a> {
     prefix: &'a [u8],
     quota: u64,
     is_auto: bool,
+    is_frozen: bool,
 }
 
 impl Limit<'_> {
@@ -142,15 +138,22 @@ impl Limit<'_> {
     }
 
     fn state(self, state: &State) -> QuotaState {
-        let live = Sums::of_prefix(state.keyspace.tree(), self.prefix).live;
-        QuotaState { prefix: self.prefix.to_vec(), live, quota: self.quota, is_auto: self.is_auto }
+        let Limit { prefix, quota, is_auto, is_frozen } = self;
+        let live = Sums::of_prefix(state.keyspace.tree(), prefix).live;
+        QuotaState { prefix: prefix.to_vec(), live, quota, is_auto, is_frozen }
     }
 }
 
 fn limits(policy: &Policy) -> impl Iterator<Item = Limit<'_>> {
     [(&policy.quotas.prefixes, false), (&policy.closed, true)].into_iter().flat_map(
         |(list, is_auto)| {
-            list.iter().map(move |(prefix, quota)| Limit { prefix, quota: *quota, is_auto })
+            let is_frozen = is_auto && policy.is_frozen;
+            list.iter().map(move |(prefix, quota)| Limit {
+                prefix,
+                quota: *quota,
+                is_auto,
+                is_frozen,
+            })
         },
     )
 }
@@ -174,14 +177,10 @@ fn check(shared: &Shared, puts: &[&PutRequest]) -> Option<OverQuota> {
             let (is_new, bytes) = effect(&shared.state.read(), put);
             (creates, growth) = (creates || is_new, growth + bytes);
         }
-        let store = shared.state.read();
-        let (state, store_quota) = (limit.state(&store), shared.quota.load(Ordering::Relaxed));
-        let is_store_full = limit.is_auto
-            && store_quota > 0
-            && store.in_use() >= store_quota / 100 * FREEZE_PERCENT;
+        let state = limit.state(&shared.state.read());
         let overflows = growth > 0 && state.live + growth > state.quota + state.quota / 4;
-        let is_refused = creates && state.is_closed() || overflows || is_store_full;
-        is_refused.then_some(OverQuota { state, is_store_full })
+        let is_refused = creates && state.is_closed() || overflows || state.is_frozen;
+        is_refused.then_some(OverQuota(state))
     })
 }
 

@@ -13,6 +13,9 @@ use crate::store::index::tree::{Held, Tree};
 /// Percent of the store's quota at which `auto` closes a prefix, and below which it opens all.
 const CLOSE_PERCENT: i64 = 85;
 const OPEN_PERCENT: i64 = 80;
+/// Percent from which on a closed prefix takes no updates either, and only a compaction opens it.
+/// The history of updates, or of keys that are created and deleted, would otherwise raise NOSPACE.
+const FREEZE_PERCENT: i64 = 95;
 /// A review follows each such share of the quota.
 const STEPS: i64 = 400;
 /// A prefix that its deletions opened may grow by such a share of the quota: they free the space
@@ -27,6 +30,8 @@ pub(crate) struct Policy {
     pub(super) closed: Vec<(Vec<u8>, u64)>,
     /// The prefixes that it opened in a store that is still nearly full, with their sums then.
     opened: Vec<(Vec<u8>, Sums)>,
+    /// Whether the store is beyond `FREEZE_PERCENT`.
+    pub(super) is_frozen: bool,
     /// The size of the store at the last review, and the prefixes that held much of it.
     reviewed: i64,
     large: Vec<(Vec<u8>, Sums)>,
@@ -45,7 +50,10 @@ impl Policy {
             self.closed.clear();
             self.opened.clear();
         }
-        self.open_emptied(tree);
+        self.is_frozen = quota > 0 && size >= quota / 100 * FREEZE_PERCENT;
+        if !self.is_frozen {
+            self.open_emptied(tree);
+        }
         let grown = size - self.reviewed;
         if quota <= 0 || grown.abs() <= quota / STEPS {
             return;
@@ -85,18 +93,19 @@ impl Policy {
     fn close_growing(&mut self, tree: &Tree<KeyIndex>, size: u64, grown: u64, quota: u64) {
         let growing = self.large.iter().filter_map(|(prefix, before)| {
             let now = Sums::of_prefix(tree, prefix);
-            let grows = now.bytes() > before.bytes() + grown / 4 && now.keys >= before.keys;
-            (grows && now.bytes() >= size / 3).then_some((prefix, now))
+            let is_emptying = now.keys < before.keys || now.live == 0;
+            let grows = now.bytes() > before.bytes() + grown / 4 && now.bytes() >= size / 3;
+            (grows && (self.is_frozen || !is_emptying)).then_some((prefix, now))
         });
         let growing: Vec<_> = growing.collect();
         let is_spared = |prefix: &[u8], now: Sums| {
-            let is_in_grace = |then: &Sums| now.bytes() < then.bytes() + quota / GRACE_SHARES;
+            let is_in_grace =
+                |then: &Sums| !self.is_frozen && now.bytes() < then.bytes() + quota / GRACE_SHARES;
             growing.iter().any(|(other, _)| other.len() > prefix.len() && other.starts_with(prefix))
                 || self.closed.iter().any(|(closed, _)| prefix.starts_with(closed))
                 || self.opened.iter().any(|(opened, then)| opened == prefix && is_in_grace(then))
         };
-        let candidates =
-            growing.iter().filter(|(prefix, now)| now.live > 0 && !is_spared(prefix, *now));
+        let candidates = growing.iter().filter(|(prefix, now)| !is_spared(prefix, *now));
         if let Some((prefix, now)) = candidates.max_by_key(|(_, now)| now.bytes()) {
             self.opened.retain(|(opened, _)| opened != *prefix);
             self.closed.retain(|(closed, _)| !closed.starts_with(prefix));

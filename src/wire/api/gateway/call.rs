@@ -137,11 +137,11 @@ impl Gateway {
         let message = message.clone();
         match method.path.path() {
             "/etcdserverpb.KV/Range" => {
-                let request = request::decode(message)?;
-                match keys.is_small(&request) {
-                    true => Ok(None),
-                    false => keys.reserve_for_range(credentials, &request, Encoding::Json).await,
-                }
+                keys.reserve_for_range(credentials, &request::decode(message)?, Encoding::Json)
+                    .await
+            }
+            "/etcdserverpb.KV/Put" => {
+                Ok(keys.reserve_for_put(&request::decode(message)?, Encoding::Json).await)
             }
             "/etcdserverpb.KV/Txn" => {
                 keys.reserve_for_txn(credentials, &request::decode(message)?, Encoding::Json).await

@@ -1,7 +1,10 @@
 //! Serves Put, Range, Txn and DeleteRange without tonic, which would take a third of the
 //! processor time of a small call.
 
+use std::pin::pin;
+
 use bytes::Bytes;
+use futures::future::poll_immediate;
 use hyper::body::Incoming;
 use prost::Message as _;
 use tonic::Status;
@@ -15,11 +18,12 @@ use crate::api::grpc::services::Services;
 use crate::api::load::demand::Demand;
 use crate::api::load::tally::{Account, Tally};
 use crate::api::member::Member;
-use crate::api::memory::budget::{Budget, Encoding, Share};
+use crate::api::memory::budget::{Budget, Encoding, LARGE_BYTES_MIN, Share};
 use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Direct;
 use crate::api::services::kv::{KvService, Listed};
 use crate::api::services::txn_size;
+use kat_proto::etcdserverpb::RangeResponse;
 
 /// One call, once its message has arrived.
 struct DirectCall<'a> {
@@ -88,9 +92,13 @@ impl DirectCall<'_> {
     async fn put(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
         let request = request::decode(message)?;
         self.tally.demand = Demand::put(&request);
+        let share = match self.budget {
+            Some(_) => self.keys.reserve_for_put(&request, Encoding::Whole).await,
+            None => None,
+        };
         let response = self.keys.put(self.caller, request).await?;
         self.finish(response.encoded_len()).put(&response);
-        self.respond(&response, None).await
+        self.respond(&response, share).await
     }
 
     async fn range(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
@@ -101,7 +109,16 @@ impl DirectCall<'_> {
             true => self.keys.reserve_for_range(self.caller, &request, Encoding::Pieces).await?,
             false => None,
         };
-        Ok(match self.keys.list(self.caller, request, is_small, share, self.unsent).await? {
+        let listed = self.keys.list(self.caller, request, is_small, share, self.unsent).await?;
+        let listed = match (listed, self.budget) {
+            (Listed::Whole(response, None), Some(budget))
+                if response.kvs.first().is_some_and(|kv| kv.value.len() >= LARGE_BYTES_MIN) =>
+            {
+                Box::pin(self.with_share(response, budget)).await?
+            }
+            (listed, _) => listed,
+        };
+        Ok(match listed {
             Listed::Whole(response, share) => {
                 self.tally.demand.on_range(response.count);
                 self.finish(response.encoded_len()).range(&response);
@@ -113,6 +130,19 @@ impl DirectCall<'_> {
                 response::respond_rows(&frame, rows)
             }
         })
+    }
+
+    /// Adds a share to the large value of one key. A get is not weighed before, which would slow
+    /// all gets. So if it has to wait, it frees the value, and reads again.
+    async fn with_share(&self, response: RangeResponse, budget: &Budget) -> Result<Listed, Status> {
+        let mut share = pin!(budget.reserve(response.encoded_len()));
+        if let Some(share) = poll_immediate(&mut share).await {
+            return Ok(Listed::Whole(response, Some(share)));
+        }
+        drop(response);
+        let (share, request) = (share.await, request::decode(self.message.clone())?);
+        let is_small = self.keys.is_small(&request);
+        self.keys.list(self.caller, request, is_small, Some(share), self.unsent).await
     }
 
     async fn txn(&mut self, message: Bytes, ops_max: usize) -> Result<GrpcResponse, Status> {

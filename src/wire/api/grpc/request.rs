@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming};
 use prost::Message;
 use tonic::Status;
@@ -58,13 +60,15 @@ pub(crate) struct MessageReader {
     /// Counts the message of a call that cannot pause, while it arrives.
     intake: Option<Arc<Intake>>,
     held: Option<Held>,
+    stalled: Option<BoxFuture<'static, Status>>,
 }
 
 impl MessageReader {
     /// Reads a message of at most so many bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
         let (prefix, message) = ([0; PREFIX_BYTES], BytesMut::new());
-        MessageReader { bytes_max, prefix, prefix_len: 0, message, intake: None, held: None }
+        let (intake, held, stalled) = (None, None, None);
+        MessageReader { bytes_max, prefix, prefix_len: 0, message, intake, held, stalled }
     }
 
     /// Reads until a condition holds, or the body ends.
@@ -88,6 +92,12 @@ impl MessageReader {
         let held = intake.admit(self.length()).await?;
         intake.unless_stalled(self.read(body, MessageReader::is_done)).await?;
         Ok(held)
+    }
+
+    /// The same time limit for a message that is counted while it arrives.
+    fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        let (Some(intake), Some(_)) = (&self.intake, &self.held) else { return Poll::Pending };
+        self.stalled.get_or_insert_with(|| Arc::clone(intake).stalled().boxed()).poll_unpin(cx)
     }
 
     fn has_length(&self) -> bool {
@@ -221,9 +231,10 @@ fn poll_message(
 ) -> Poll<Option<Result<Bytes, Status>>> {
     let Some(reading) = reader else { return Poll::Ready(None) };
     while !reading.is_done() {
-        let taken = match std::task::ready!(poll_data(body, cx)) {
-            None => break,
-            Some(data) => data.and_then(|data| reading.take(data)),
+        let taken = match poll_data(body, cx) {
+            Poll::Ready(None) => break,
+            Poll::Ready(Some(data)) => data.and_then(|data| reading.take(data)),
+            Poll::Pending => Err(std::task::ready!(reading.poll_stalled(cx))),
         };
         if let Err(status) = taken {
             *reader = None;

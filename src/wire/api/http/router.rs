@@ -20,7 +20,7 @@ use tower::ServiceExt as _;
 use super::drain::Drained;
 use super::guard::{self, Here, Secured};
 use super::{health, promotion};
-use crate::api::client::ClientInfo;
+use crate::api::client::{ClientInfo, Credentials};
 use crate::api::gateway::{Gateway, websocket};
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
@@ -64,6 +64,9 @@ impl Routes {
         }
         let mut request = Drained::take(request);
         request.extensions_mut().insert(gateway.clone());
+        if !is_for_gateway {
+            client.add_to(request.extensions_mut());
+        }
         if client.is_secured {
             request.extensions_mut().insert(Secured);
         }
@@ -170,11 +173,11 @@ async fn variables(State(member): Here, method: Method) -> Response {
 }
 
 async fn metrics(State(member): Here, request: Request) -> Response {
+    // This route asks for no user, but only an administrator may learn the names of keys.
+    let credentials = Credentials::read(request.headers(), request.extensions());
+    let may_name = member.may_administer(&credentials).await.is_ok();
     let scrapes = &member.metrics.scrapes;
     scrapes.running.inc();
-    // Clients without permissions reach this route too, and must not learn the names of keys.
-    let is_for_clients = request.extensions().get::<Gateway>().is_some();
-    let may_name = !(is_for_clients && member.reader().is_auth_on());
     let mut families = member.peers.metrics();
     families.extend(prefixes::take(member.reader(), may_name));
     let text = member.metrics.text(&member.replica, &member.options, families);

@@ -32,7 +32,7 @@ const UNIT_BYTES: usize = 1024;
 
 /// Smaller responses have no share: they count as unsent bytes of their connection
 /// (`unsent.rs`).
-const LARGE_BYTES_MIN: usize = 256 << 10;
+pub(crate) const LARGE_BYTES_MIN: usize = 256 << 10;
 
 /// Larger responses use the queue for large responses.
 const SMALL_BYTES_MAX: usize = 4 << 20;

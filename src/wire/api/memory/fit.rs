@@ -49,6 +49,17 @@ pub(crate) fn refusal(reader: &Reader) -> Status {
     ))
 }
 
+/// The error for a deletion that does not fit.
+pub(crate) fn deletion_refusal(reader: &Reader) -> Status {
+    count_refusal();
+    let keys = room(reader).unwrap_or(0).saturating_sub(1) / DELETED_KEY_BYTES;
+    let limit = budget::limit().unwrap_or(0) >> 20;
+    Status::resource_exhausted(format!(
+        "etcdserver: the deletion is too large for the member's memory limit of {limit} MiB: \
+         delete at most {keys} keys in one request"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

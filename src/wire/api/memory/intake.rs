@@ -5,14 +5,13 @@
 //! without which no other stream could finish, so only some of them may pause. All other messages
 //! take spare memory without waiting, and are refused if there is none.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::fit::count_refusal;
@@ -134,16 +133,23 @@ impl Intake {
 
     /// Reads the rest of a message, unless its client stalls while others need the memory.
     pub(crate) async fn unless_stalled<T>(
-        &self,
+        self: &Arc<Intake>,
         reading: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let mut reading = pin!(reading);
+        tokio::select! {
+            biased;
+            read = reading => read,
+            refusal = Arc::clone(self).stalled() => Err(refusal),
+        }
+    }
+
+    /// Returns the error for a message that is slow to arrive, once others need its memory.
+    pub(crate) async fn stalled(self: Arc<Intake>) -> Status {
+        let Pool { shares, spare_bytes, spare_bytes_max, .. } = &*self.pool;
         loop {
-            if let Ok(read) = timeout(PAUSE_MAX, &mut reading).await {
-                return read;
-            }
-            if self.pool.shares.available_permits() == 0 {
-                return Err(refusal());
+            sleep(PAUSE_MAX).await;
+            if shares.available_permits() == 0 || spare_bytes.load(Relaxed) > spare_bytes_max / 2 {
+                return refusal();
             }
         }
     }

@@ -81,15 +81,17 @@ impl KvService {
         !self.member.reader().weigh_range(request, LONG_READ).reaches(LONG_READ)
     }
 
-    /// Waits for a share of the budget for the response to a range that is not small. A
-    /// request that will be refused needs no share, here and below: its error comes from
-    /// the call itself.
+    /// Waits for a share of the budget for the response to a range. A request that will be
+    /// refused needs no share, here and below: its error comes from the call itself.
     pub(crate) async fn reserve_for_range(
         &self,
         credentials: &Credentials,
         request: &pb::RangeRequest,
         encoding: Encoding,
     ) -> Result<Option<Share>, Status> {
+        if self.is_small(request) {
+            return Ok(self.reserve_for_small(request, encoding).await);
+        }
         let is_streamed =
             matches!(encoding, Encoding::Pieces) && self.member.reader().is_list(request);
         let is_refused = validate::range(request).is_err();
@@ -97,6 +99,30 @@ impl KvService {
             return Ok(None);
         }
         self.reserve(encoding, Op::RequestRange(request.clone())).await
+    }
+
+    /// One key is read at once, but its value may be large.
+    async fn reserve_for_small(
+        &self,
+        request: &pb::RangeRequest,
+        encoding: Encoding,
+    ) -> Option<Share> {
+        let weight = self.member.reader().weigh_range(request, LONG_READ);
+        self.member.budget.reserve_for(weight, encoding).await
+    }
+
+    /// Waits for a share of the budget for the previous value, if the client asks for it.
+    pub(crate) async fn reserve_for_put(
+        &self,
+        request: &pb::PutRequest,
+        encoding: Encoding,
+    ) -> Option<Share> {
+        if !request.prev_kv {
+            return None;
+        }
+        let previous = pb::RangeRequest { key: request.key.clone(), ..Default::default() };
+        // Boxed, so that other puts do not carry its state.
+        Box::pin(async move { self.reserve_for_small(&previous, encoding).await }).await
     }
 
     /// Waits for a share of the budget for the response to a txn.
@@ -108,7 +134,7 @@ impl KvService {
     ) -> Result<Option<Share>, Status> {
         if !self.may_delete(|reader| reader.keys_deleted_in(request)) {
             self.admit_txn(credentials, request).await?;
-            return Err(fit::refusal(self.member.reader()));
+            return Err(fit::deletion_refusal(self.member.reader()));
         }
         if !Outline::of(request).finds {
             return Ok(None);
@@ -134,7 +160,7 @@ impl KvService {
         let is_refused = validate::delete_range(request).is_err();
         if !is_refused && !self.may_delete(|reader| reader.keys_deleted(request)) {
             self.admit_deletion(credentials, request).await?;
-            return Err(fit::refusal(self.member.reader()));
+            return Err(fit::deletion_refusal(self.member.reader()));
         }
         if !request.prev_kv
             || is_refused
@@ -437,10 +463,7 @@ impl Kv for KvService {
         let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
         let request = request.into_inner();
         let is_small = self.is_small(&request);
-        let share = match is_small {
-            true => None,
-            false => self.reserve_for_range(&credentials, &request, Encoding::Compressed).await?,
-        };
+        let share = self.reserve_for_range(&credentials, &request, Encoding::Compressed).await?;
         let (response, share) =
             KvService::range(self, &credentials, request, is_small, share, unsent.as_deref())
                 .await?;
@@ -453,7 +476,8 @@ impl Kv for KvService {
     ) -> Result<Response<pb::PutResponse>, Status> {
         SharedTally::describe(&request, Demand::put);
         let credentials = Credentials::of(&request);
-        Ok(Response::new(KvService::put(self, &credentials, request.into_inner()).await?))
+        let share = self.reserve_for_put(request.get_ref(), Encoding::Compressed).await;
+        Ok(with_share(KvService::put(self, &credentials, request.into_inner()).await?, share))
     }
 
     async fn delete_range(

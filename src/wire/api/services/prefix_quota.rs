@@ -2,20 +2,22 @@
 
 use tonic::Status;
 
-use crate::api::client::Credentials;
 use crate::api::member::Member;
 use crate::api::services::long_read::long_read;
-use kat_core::store::{Reader, Request};
+use kat_core::store::{Caller, Reader, Request};
 
 impl Member {
-    /// Decides on a request that the cheap check of the store has found.
+    /// Decides on a request that the cheap check of the store has found. The caller has been
+    /// admitted, so it may learn the prefix and its size.
     pub(crate) async fn check_prefix_quotas(
         &self,
-        credentials: &Credentials,
+        caller: &Caller,
         request: &Request,
     ) -> Result<(), Status> {
-        // Only a caller who may make the request learns the prefix and its size.
-        self.proposer(credentials, request).await?;
+        // The agent of a node must keep the cluster running. A host program is a client.
+        if caller.is_agent && self.options.agent_keys.is_some() {
+            return Ok(());
+        }
         // The client may have deleted keys or created this one through another member.
         self.replica.linearize().await?;
         let over = match request {
