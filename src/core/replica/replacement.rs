@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::repair::{Peer, State};
 use crate::store::Request;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
@@ -88,6 +89,9 @@ pub enum Denial {
     /// The member with this name is being repaired.
     #[error("{0} is being repaired, and a cluster repairs one member at a time")]
     Busy(String),
+    /// The successor would get a suspect store. This voter, if any, should lead instead.
+    #[error("the store of the raft leader may be damaged, so another member has to lead")]
+    Suspect(Option<MemberId>),
 }
 
 impl Claim {
@@ -98,10 +102,17 @@ impl Claim {
     }
 }
 
+impl Step {
+    /// Tells whether this is the first step of a replacement.
+    pub fn begins(&self) -> bool {
+        matches!(self, Step::Change(Request::MemberAdd(_)))
+    }
+}
+
 impl Denial {
     /// Tells whether the same claim may succeed later.
     pub fn may_pass(&self) -> bool {
-        matches!(self, Denial::Answers(_) | Denial::NoQuorum | Denial::Busy(_))
+        matches!(self, Denial::Answers(_) | Denial::NoQuorum | Denial::Busy(_) | Denial::Suspect(_))
     }
 }
 
@@ -139,6 +150,21 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     // The operator's limit is for learners that the operator adds.
     let add = MemberAdd { member: Some(member), learners_max: u32::MAX, replaces: old.id };
     Ok(Step::Change(Request::MemberAdd(add)))
+}
+
+/// Checks the stores before a replacement begins, by the states of the other members but the lost
+/// one. The successor gets its store from the leader.
+///
+/// # Errors
+/// The leader's store is suspect, or another member has the turn to repair its own.
+pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Result<(), Denial> {
+    if is_suspect {
+        let intact =
+            peers.iter().filter(|it| it.state == State::Serving && voters.contains(&it.id));
+        return Err(Denial::Suspect(intact.max_by_key(|it| it.applied).map(|it| it.id)));
+    }
+    let busy = peers.iter().find(|it| matches!(it.state, State::Leaving | State::Fetching));
+    busy.map_or(Ok(()), |it| Err(Denial::Busy(format!("member {}", it.id))))
 }
 
 /// Finds the member that a claim is about. Any member can make these checks, with its own list.

@@ -1,11 +1,12 @@
 //! Notices that a member which has bootstrapped a new cluster still belongs to an old one.
 //!
 //! A member whose flags name only itself cannot know that its disk was replaced, but the other
-//! members still call it. A call counts only if all of this holds:
+//! members still call it. The same holds for two empty members of three while the third is down.
+//! A call counts only if all of this holds:
 //!
 //! - The cluster here began without data, and has its initial members. So one that was restored,
 //!   or from which `--force-new-cluster` has removed members, is never stopped.
-//! - The caller is no member here, and does not share the history of this cluster.
+//! - The caller has never served here, and does not share the history of this cluster.
 //! - The caller passes the TLS of the peer port, and answers at its own peer URL with a member list
 //!   that has this member: at one of its peer URLs, and under its name or its id.
 
@@ -88,7 +89,11 @@ impl Transport {
         let callers = self.callers();
         let sender = identity::sender(headers).filter(|_| callers.is_watched.load(Relaxed));
         let Some((id, urls)) = sender else { return false };
-        if self.urls_of(id).is_some() || !is_new_cluster(replica) || !is_foreign(replica, headers) {
+        let has_served = |it: &Member| it.id == id.0 && !it.client_ur_ls.is_empty();
+        if !is_foreign(replica, headers)
+            || !is_new_cluster(replica)
+            || replica.reader().members().iter().any(has_served)
+        {
             return false;
         }
         let _turn = callers.turn.lock().await;
@@ -123,10 +128,10 @@ impl Transport {
 fn is_foreign(replica: &Replica, headers: &HeaderMap) -> bool {
     let both = replica.history().zip(history::parse(headers));
     // Only a lone member knows without a comparison that its cluster has no other member.
-    let is_alone = replica.reader().members().len() == 1;
+    let is_alone = || replica.reader().members().len() == 1;
     identity::names_other_cluster(headers, replica.identity().cluster)
         || both.is_some_and(|(own, theirs)| own.conflicts_with(theirs))
-        || is_alone && both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0)
+        || both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0) && is_alone()
 }
 
 /// Returns the id under which another cluster lists a member that has served there, or that is

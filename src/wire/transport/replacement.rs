@@ -5,6 +5,7 @@
 //! also has to answer at the member's peer URL, so a process elsewhere with a copy of the flags
 //! removes no member. Users and roles do not apply, as for raft messages.
 
+use std::io::ErrorKind::ResourceBusy;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,9 +31,9 @@ use super::refused::Refused;
 use super::transport::Transport;
 use crate::net::client::{Answer, request};
 use crate::net::respond::{JSON, respond};
-use kat_core::replica::replacement::{Claim, Cluster, Denial, Step, decide, find};
-use kat_core::replica::{Identity, Replica, repair};
-use kat_core::store::{self, Caller};
+use kat_core::replica::replacement::{Claim, Cluster, Denial, Step, check_stores, decide, find};
+use kat_core::replica::{Identity, Replica};
+use kat_core::store::Caller;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The route for a claim, and the one that the claimant serves.
@@ -253,6 +254,7 @@ impl Transport {
             replica.linearize().await.map_err(|_unavailable| no_leader())?;
             let matched = replica.matched().await.ok_or_else(no_leader)?;
             let old = view(replica, &[], &matched, |cluster| find(&claim, cluster).cloned())?;
+            let old_id = MemberId(old.id);
             let is_listed_url = self.is_at(&old.peer_ur_ls, number).await;
             if is_listed_url && claim.old.is_some() {
                 // A member with data ignores the flag with its URLs, so that may be outdated.
@@ -262,8 +264,11 @@ impl Transport {
             let mut answering: Vec<_> =
                 ids.filter(|id| *id == own || self.active_since(*id).is_some()).collect();
             let found = old.peer_ur_ls.iter().map(|url| self.identify(url, ANSWER_WITHIN));
-            let found = join_all(found).await.into_iter().flatten();
-            answering.extend(found.filter(|it| it.cluster == cluster).filter_map(|it| it.member));
+            answering.extend(join_all(found).await.into_iter().filter_map(|found| match found {
+                Ok(responder) => responder.member.filter(|_| responder.cluster == cluster),
+                // A member that starts, or repairs its store, does not name itself.
+                Err(why) => (why.kind() == ResourceBusy && !is_listed_url).then_some(old_id),
+            }));
             let step = view(replica, &answering, &matched, |cluster| decide(&claim, cluster))?;
             let urls = claim.urls_after(&old);
             if !is_listed_url && !self.is_at(urls, number).await {
@@ -271,14 +276,15 @@ impl Transport {
                 let text = format!("the raft leader does not reach this process at {urls}");
                 return Err(Verdict::Wait(text));
             }
+            let is_suspect = replica.is_suspect();
+            if is_suspect || step.begins() {
+                self.check_stores(replica, is_suspect, old_id).await?;
+            }
             let change = match step {
                 Step::Change(change) => change,
                 Step::Admit(id) => return Ok(id.0),
             };
-            if matches!(change, store::Request::MemberAdd(_)) {
-                self.check_store_repairs(replica, old.id).await?;
-            }
-            let (name, old) = (claim.name.as_str(), MemberId(old.id).to_string());
+            let (name, old) = (claim.name.as_str(), old_id.to_string());
             let text = "changing the members for one that has lost its raft log";
             tracing::warn!(event = "replacing_member", name, old, "{text}");
             let changed = replica.change_members(&Caller::agent(), change).await;
@@ -286,15 +292,25 @@ impl Transport {
         }
     }
 
-    /// Denies a replacement while another member has the turn to repair its store.
-    async fn check_store_repairs(&self, replica: &Replica, old: u64) -> Result<(), Denial> {
-        let mut others = replica.reader().members();
-        others.retain(|member| member.id != old);
-        let urls: Vec<_> = others.iter().flat_map(|member| member.peer_ur_ls.clone()).collect();
+    /// Asks the other members for the states of their stores. A leader whose own is damaged hands
+    /// over to one that is intact.
+    async fn check_stores(
+        &self,
+        replica: &Replica,
+        is_suspect: bool,
+        old: MemberId,
+    ) -> Result<(), Denial> {
+        let others = replica.reader().members().into_iter().filter(|member| member.id != old.0);
+        let urls: Vec<_> = others.flat_map(|member| member.peer_ur_ls).collect();
         let states = self.repair_states(replica.identity(), replica.history(), &urls).await;
-        let has_turn = |state| matches!(state, repair::State::Leaving | repair::State::Fetching);
-        let busy = states.iter().find(|other| has_turn(other.peer.state));
-        busy.map_or(Ok(()), |other| Err(Denial::Busy(format!("member {}", other.peer.id))))
+        let peers: Vec<_> = states.iter().map(|other| other.peer).collect();
+        let checked = check_stores(is_suspect, &replica.reader().voters(), &peers);
+        if let Err(Denial::Suspect(Some(intact))) = checked
+            && replica.known_damage().is_some()
+        {
+            replica.transfer_leader(intact);
+        }
+        checked
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use kat_core::replica::repair::{self, Fault, Fetched, Peer, State, View};
-use kat_core::replica::replacement::{self, Claim, Cluster};
+use kat_core::replica::replacement::{self, Claim, Cluster, Denial};
 use kat_core::replica::{Outcome, Replica};
 use kat_core::store::{Caller, Reader, Request};
 use kat_proto::ids::{LogIndex, MemberId};
@@ -79,15 +79,14 @@ enum Step {
 }
 
 impl Step {
-    /// Returns the state that the member reports; none if no process answers as that member.
+    /// Returns the state that the member reports; none if no process runs.
     fn state(&self) -> Option<State> {
         match self {
-            Step::Joining(_) => Some(State::Serving),
+            Step::Closed => None,
             Step::Damaged => Some(State::Damaged),
             Step::Leaving => Some(State::Leaving),
-            Step::Waiting => Some(State::Waiting),
             Step::Claiming | Step::Receiving(_) | Step::Imported(_) => Some(State::Fetching),
-            _ => None,
+            _ => Some(State::Waiting),
         }
     }
 
@@ -296,7 +295,8 @@ impl World {
             let answers = answers && other != at && self.network.connects(own.0, id.0);
             answers.then_some((other, Peer { id, state, applied, leader }))
         };
-        self.places().into_iter().filter_map(peer).collect()
+        let exists = |it: &usize| !self.fates[*it].has_left || self.repairs.cases.contains_key(it);
+        (0..self.members.len()).filter(exists).filter_map(peer).collect()
     }
 
     /// Takes a step of the repair of a store; none is left when the member runs again.
@@ -396,13 +396,21 @@ impl World {
         claim: &Claim,
     ) -> Result<Step, String> {
         let replica = self.members[leader].replica().expect("its crash has ended the call");
-        let peers = self.peers_of(leader).into_iter().map(|(_, peer)| peer.id);
-        let answering: Vec<_> = peers.chain([replica.identity().member]).collect();
+        let (places, peers): (Vec<_>, Vec<_>) = self.peers_of(leader).into_iter().unzip();
+        let running = places.iter().chain([&leader]).filter_map(|it| self.members[*it].replica());
+        let answering: Vec<_> = running.map(|it| it.identity().member).collect();
         let (members, removed) = (replica.reader().members(), replica.reader().removed_members());
         let now = 2 * DAY * self.repairs.lost_logs + self.now;
         let (members, removed, answering) = (&*members, &*removed, &*answering);
         let cluster = Cluster { members, removed, is_compatible: false, answering, matched, now };
-        let decision = replacement::decide(claim, &cluster);
+        let own = self.repairs.cases.get(&leader).map(|case| &case.step);
+        let is_suspect = matches!(own, Some(Step::Damaged | Step::Leaving));
+        let decision = replacement::decide(claim, &cluster).and_then(|step| {
+            if is_suspect || step.begins() {
+                replacement::check_stores(is_suspect, &replica.reader().voters(), &peers)?;
+            }
+            Ok(step)
+        });
         self.record.trace.note(self.now, || format!("{claim:?}: {decision:?}"));
         match decision {
             Ok(replacement::Step::Admit(id)) if self.place_of(id.0).is_some() => {
@@ -412,6 +420,10 @@ impl World {
             Ok(replacement::Step::Change(request)) => {
                 let outcome = replica.submit_change(&Caller::agent(), request);
                 Ok(outcome.map_or(Step::Applying, Step::Changing))
+            }
+            Err(Denial::Suspect(Some(intact))) => {
+                replica.transfer_leader(intact);
+                Ok(Step::Applying)
             }
             Err(denial) if denial.may_pass() => Ok(Step::Applying),
             Err(denial) => Err(format!("{claim:?} is denied: {denial}")),

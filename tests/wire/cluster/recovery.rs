@@ -88,25 +88,51 @@ fn a_restored_member_does_not_rejoin_a_cluster_that_kept_its_data() {
 #[test]
 fn a_member_that_missed_a_second_beginning_of_its_cluster_exits() {
     let source = snapshot_with("restored");
-    for is_restored in [true, false] {
-        let members = founders(Program::Kat, 3, &[]);
-        let begin = |count: usize, text: &str| {
-            for at in 0..count {
-                fs::remove_dir_all(members[at].path("data")).ok();
-                if is_restored {
-                    restore(&members, at, &source.path("file"));
-                }
-            }
-            let cluster = Cluster::found(Program::Kat, &members[..count]);
-            put(&cluster[0], "k", text);
-            cluster
-        };
-        drop(begin(3, "first"));
-        let cluster = begin(2, "second");
-        let (exit, said) = members[2].refused();
-        assert!(exit == 8 && said.contains(DIVERGED), "{said}");
-        assert_eq!(get(&cluster[1], "k"), "second");
+    let members = founders(Program::Kat, 3, &[]);
+    let begin = |count: usize, text: &str| {
+        (0..count).for_each(|at| restore(&members, at, &source.path("file")));
+        let cluster = Cluster::found(Program::Kat, &members[..count]);
+        put(&cluster[0], "k", text);
+        cluster
+    };
+    drop(begin(3, "first"));
+    let cluster = begin(2, "second");
+    let (exit, said) = members[2].refused();
+    assert!(exit == 8 && said.contains(DIVERGED), "{said}");
+    assert_eq!(get(&cluster[1], "k"), "second");
+}
+
+/// Without a snapshot, a second beginning looks like two lost volumes until the third member has
+/// served in it.
+#[test]
+fn two_empty_members_stop_when_the_third_returns_unless_it_has_served_with_them() {
+    let members = founders(Program::Kat, 3, &[]);
+    let (data, old) = (members[2].path("data"), members[2].path("old"));
+    let begin = |count: usize, text: &str| {
+        members[..count].iter().for_each(|it| drop(fs::remove_dir_all(it.path("data"))));
+        let cluster = Cluster::found(Program::Kat, &members[..count]);
+        cluster.iter().for_each(|member| put(member, "k", text));
+        cluster
+    };
+    drop(begin(3, "first"));
+    let (mut empty, mut third) = (begin(2, "second"), members[2].spawn());
+    for member in empty.iter_mut() {
+        assert_eq!(member.end().code(), Some(8), "{}", member.log());
+        assert!(member.log().contains("KAT-E0318"), "{}", member.log());
     }
+    third.start_again_with(&[FORCE]);
+    assert_eq!(get(&third, "k"), "first");
+    drop((empty, third));
+
+    drop(begin(3, "third"));
+    fs::rename(&data, &old).unwrap();
+    let mut cluster = begin(3, "fourth");
+    cluster[2].kill();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&old, &data).unwrap();
+    let (exit, said) = members[2].refused();
+    assert!(exit == 8 && said.contains(DIVERGED), "{said}");
+    assert_eq!(get(&cluster[1], "k"), "fourth");
 }
 
 #[test]

@@ -158,3 +158,21 @@ fn a_successor_that_an_operator_has_removed_does_not_block_the_next_one() {
     world.remove(first);
     assert_ne!(world.admit(&empty("c")).unwrap(), first);
 }
+
+#[test]
+fn a_suspect_leader_gives_way_to_an_intact_voter_and_a_repair_of_a_store_comes_first() {
+    let check = |is_suspect, states: [State; 3]| {
+        let peer =
+            |(id, state)| Peer { id: MemberId(id), state, applied: LogIndex(id), leader: None };
+        let peers: Vec<_> = (2..).zip(states).map(peer).collect();
+        // Member 4 is a learner.
+        check_stores(is_suspect, &[1, 2, 3].map(MemberId), &peers)
+    };
+    let (intact, damaged) = (State::Serving, State::Damaged);
+    assert_eq!(check(true, [intact, damaged, intact]), Err(Denial::Suspect(Some(MemberId(2)))));
+    assert_eq!(check(true, [damaged, State::Older, intact]), Err(Denial::Suspect(None)));
+    assert_eq!(check(false, [damaged, State::Waiting, intact]), Ok(()));
+    for turn in [State::Leaving, State::Fetching] {
+        assert_eq!(check(false, [intact, turn, intact]), Err(Denial::Busy("member 3".to_owned())));
+    }
+}

@@ -170,6 +170,8 @@ impl Repairs {
             "if its volume is not mounted, mount it.\n\
              if its data is lost: start it with KAT_REPAIR=replace, or remove it from the old \
              cluster and add it again with an empty directory\n\
+             if a majority has lost its data: start a member that has it with \
+             --force-new-cluster, and add the others again\n\
              to keep the new cluster: stop the members of the old one, and   rm {}",
             quoted(&self.record_of_call())
         );

@@ -38,6 +38,8 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// How often an unchanged reason to wait is logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
+/// How often a learner looks for its client URLs: new attributes are no change of members.
+const PUBLISHED_EVERY: Duration = Duration::from_millis(20);
 /// How long one attempt at the promotion may take.
 const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
 
@@ -177,17 +179,17 @@ impl Repairs {
         }
         loop {
             let members = replica.reader().members();
-            let row = members.iter().find(|member| member.id == own.0);
-            if row.is_some_and(|row| !row.is_learner) {
-                break;
-            }
-            // The leader hands out an id again until its client URLs are published.
-            if row.is_none_or(|row| row.client_ur_ls.is_empty()) {
-                let Some(_changed) = replica.members_changed(&members).await else { return };
-            } else if is_to_vote(own, &replica.reader().removed_members()) {
-                timeout(PROMOTE_WITHIN, try_promote(replica, own)).await.ok();
-            } else {
-                break;
+            match members.iter().find(|member| member.id == own.0) {
+                None => {
+                    let Some(_changed) = replica.members_changed(&members).await else { return };
+                }
+                Some(row) if !row.is_learner => break,
+                // The leader hands out an id again until its client URLs are published.
+                Some(row) if row.client_ur_ls.is_empty() => sleep(PUBLISHED_EVERY).await,
+                Some(_) if is_to_vote(own, &replica.reader().removed_members()) => {
+                    timeout(PROMOTE_WITHIN, try_promote(replica, own)).await.ok();
+                }
+                Some(_) => break,
             }
         }
         if beacon.state() == State::Waiting {
