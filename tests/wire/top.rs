@@ -2,8 +2,8 @@
 //!
 //! Each client connects from a loopback address of its own.
 
-use std::io::Read as _;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Output;
 
 use etcd_client::{Client, ConnectOptions, Permission, WatchOptions};
@@ -16,12 +16,12 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 use serde_json::Value;
 use tokio::net::TcpSocket;
-use tonic::codec::CompressionEncoding;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::Cluster;
 use crate::process::Folder;
-use crate::server::{CLIENT, Program, Server, connect};
+use crate::server::{CLIENT, PEER, Program, Server, connect};
 use crate::wait::{block_on, until};
 
 const POLITE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -128,7 +128,7 @@ fn the_greedy_client_and_its_prefix_come_first_under_each_load() {
     });
     for (request, count, expected) in loads {
         // A start forgets the load before it.
-        server.stop();
+        server.terminate();
         server.start_again();
         block_on(async {
             let get = pb::RangeRequest { key: "/polite/x".into(), ..Default::default() };
@@ -155,7 +155,7 @@ fn all_members_are_merged_and_one_that_is_down_is_named() {
         for member in cluster.iter() {
             // tonic serves compressed calls, which are counted in another place.
             let client = client_at(member, GREEDY).await;
-            let compressed = client.clone().send_compressed(CompressionEncoding::Gzip);
+            let compressed = client.clone().send_compressed(Gzip).accept_compressed(Gzip);
             for client in [client, compressed] {
                 flood(&client, &Op::RequestPut(put("/app/hot", 10)), 5).await;
             }
@@ -235,4 +235,46 @@ fn a_user_is_named_and_only_an_administrator_sees_the_load() {
         warning["key-prefix"] == "/orders/" && warning["client"] == "app 127.0.0.1",
         "{warning}"
     );
+}
+
+#[test]
+fn the_peer_port_names_prefixes_and_clients_only_to_members() {
+    let cluster = Cluster::start(Program::Kat, 2, &["--quota-backend-bytes=4000000"]);
+    let (cluster_id, other) = (cluster.id(), cluster.ids()[0]);
+    let status = || {
+        let folder = Folder::new();
+        let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.args(["status", "--endpoints", &cluster[0].endpoint()]);
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    };
+    block_on(async {
+        let mut client = client_at(&cluster[1], GREEDY).await;
+        for at in 0..17 {
+            client.put(put(&format!("/hidden/{at}"), 200_000)).await.unwrap();
+        }
+    });
+    until("the warning of the quota names the prefix, and the client of the other member", || {
+        let texts = ["(/hidden/ has", "m1 gets most from 127.0.0.3"];
+        Some(status()).filter(|status| texts.iter().all(|text| status.contains(text)))
+    });
+    let ask = |what: &str, secret: &str| {
+        let kat = env!("CARGO_PKG_VERSION");
+        let request = format!(
+            "{what} HTTP/1.0\r\nX-Etcd-Cluster-ID: {cluster_id:x}\r\nX-Server-Version: 3.7.0\r\n\
+             X-Min-Cluster-Version: 3.0.0\r\nX-Kat-Version: {kat}\r\n\
+             {secret}Content-Length: 2\r\n\r\n{{}}"
+        );
+        let mut stream = TcpStream::connect(("127.0.0.1", cluster[1].port(PEER))).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        std::io::read_to_string(stream).unwrap()
+    };
+    for secret in [String::new(), format!("X-Kat-Secret: {other:x} guessed\r\n")] {
+        let report = ask("GET /kat/node", &secret);
+        let has_name = report.contains("/hidden/") || report.contains("127.0.0.3");
+        assert!(report.contains("storeBytes") && !has_name, "{report}");
+        for query in ["load", "top", "du"] {
+            let answer = ask(&format!("POST /kat/query/{query}"), &secret);
+            assert!(answer.starts_with("HTTP/1.0 403"), "{answer}");
+        }
+    }
 }

@@ -236,6 +236,7 @@ impl Driver {
             Input::Unreachable(member) => self.core.on_unreachable(member),
             Input::Gone(member) => self.on_gone(member),
             Input::SnapshotSent(to, has_arrived) => self.core.on_snapshot_sent(to, has_arrived),
+            Input::Probe(answer) => self.reads.probe(answer, now),
             Input::Stop => self.stop_by = Some(now + STOP_PATIENCE),
             // Callers may have gone.
             Input::Matched(answer) => drop(answer.send(self.core.matched())),

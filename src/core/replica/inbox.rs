@@ -63,6 +63,8 @@ pub enum Input {
     Proposals(Vec<Proposal>),
     /// Callers want to read.
     Reads(Vec<oneshot::Sender<LogIndex>>),
+    /// The member checks whether it could read.
+    Probe(oneshot::Sender<LogIndex>),
     /// A caller wants a change of members, and raft has to know of this.
     Change(Option<Change>, Proposal),
     /// A caller wants to finish a migration, if these are still the members.

@@ -198,6 +198,20 @@ impl Replica {
         self.await_read_index().await
     }
 
+    /// Returns whether a linearizable read would succeed now. It is not counted in etcd's metrics,
+    /// which describe the reads of clients.
+    #[doc(hidden)]
+    pub async fn probe_read(&self) -> bool {
+        let shared = &self.shared;
+        if shared.only_member.holds(shared.progress.applied()) {
+            return true;
+        }
+        let (answer, index) = oneshot::channel();
+        shared.inbox.push(Input::Probe(answer));
+        let Ok(index) = index.await else { return false };
+        self.applied_within(index, shared.timings.request_timeout).await.is_ok()
+    }
+
     /// Does the same as [`Replica::linearize`] once for all reads that have arrived on this thread.
     /// It spawns a task, so the caller's runtime must be running.
     #[doc(hidden)]

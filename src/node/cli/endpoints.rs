@@ -19,6 +19,7 @@ use crate::data_dir::place;
 use crate::data_dir::refusals::{etcd_store, no_cluster};
 use crate::data_dir::state_file::Contents;
 use kat_proto::endpoint::Endpoint;
+use kat_server::config::Kind as ConfigKind;
 use kat_server::dropin::{parse_boolean, parse_duration};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_wire::api::{ClientTls, TlsOptions};
@@ -27,6 +28,9 @@ use kat_wire::api::{ClientTls, TlsOptions};
 const ENDPOINT: &str = "127.0.0.1:2379";
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// With this variable etcdctl finds its endpoints in DNS, and ignores the default one.
+const DISCOVERY_SRV: &str = "ETCDCTL_DISCOVERY_SRV";
 
 /// The advice where the data directory holds no node.
 pub(super) const WITHOUT_NODE: &str =
@@ -91,7 +95,7 @@ impl EndpointArgs {
         if let Some(remote) = self.remote(global)? {
             return Ok(Target::Remote(Arc::new(remote)));
         }
-        let place = place::of(global.inputs())?;
+        let place = place::of(global.inputs()).map_err(with_endpoints_hint)?;
         let report = match place.contents {
             Contents::Node(_) => return Ok(Target::Node(Admin::of(&place.paths.data_dir))),
             Contents::EtcdStore => etcd_store(&place.paths.data_dir),
@@ -110,8 +114,10 @@ impl EndpointArgs {
             is_named
                 || match place::of(inputs) {
                     Ok(place) => matches!(place.contents, Contents::Node(_)),
+                    // There is no data directory, or no configuration that names one.
+                    Err(Failure::Config(_)) => false,
                     // The command reports a damaged node, unless it is that of another user.
-                    Err(failure) => failure.exit() != Kind::NO_ACCESS.exit(),
+                    Err(Failure::Other(report)) => !report.is(Kind::NO_ACCESS),
                 }
         };
         if !self.is_remote(&environment, means_node) {
@@ -166,6 +172,11 @@ impl EndpointArgs {
                 value.filter(|it| name == "endpoints" || !it.is_empty()).map(|it| (name, it)),
             );
         }
+        let has_domain = environment.get(DISCOVERY_SRV).is_some_and(|domain| !domain.is_empty());
+        if has_domain && !values.contains_key("endpoints") {
+            let what = format!("{DISCOVERY_SRV} is not supported");
+            return Err(Report::usage(what, "name a member of that cluster with --endpoints"));
+        }
         Ok(Values(values))
     }
 }
@@ -176,7 +187,13 @@ pub(super) fn with_endpoints_hint(failure: Failure) -> Failure {
         Failure::Other(report) if report.is(Kind::NO_CLUSTER) || report.is(Kind::ETCD_STORE) => {
             Report { fix: format!("{}\n{WITHOUT_NODE}", report.fix), ..*report }.into()
         }
-        other => other,
+        Failure::Config(mut invalid) => {
+            for problem in invalid.problems.iter_mut().filter(|it| it.kind == ConfigKind::NOTHING) {
+                problem.fix = format!("{}; {WITHOUT_NODE}", problem.fix).into();
+            }
+            Failure::Config(invalid)
+        }
+        other @ Failure::Other(_) => other,
     }
 }
 
@@ -230,7 +247,7 @@ impl Values {
             .ok_or_else(|| Report::usage(format!("{text:?} is not a value of --{name}"), fix))
     }
 
-    /// The endpoints as URLs. One without a scheme uses TLS if any flag is about TLS.
+    /// The endpoints as URLs. A socket or one without a scheme uses TLS if any flag is about TLS.
     fn urls(&self) -> Result<Vec<String>, Report> {
         let is_secure = ["cacert", "cert", "key"].iter().any(|name| self.0.contains_key(name))
             || self.parse("insecure-skip-tls-verify", parse_boolean, false)?
@@ -246,6 +263,10 @@ impl Values {
                 }
                 Some((scheme @ ("unix" | "unixs"), path)) => format!("{scheme}://{path}"),
                 _ => format!("http{}://{endpoint}", if is_secure { "s" } else { "" }),
+            };
+            let url = match url.strip_prefix("unix:") {
+                Some(path) if is_secure => format!("unixs:{path}"),
+                _ => url,
             };
             if let Err(why) = Endpoint::parse(&url) {
                 return Err(
@@ -358,6 +379,7 @@ mod tests {
             ("ETCDCTL_ENDPOINTS=[::1]:1 --insecure-skip-tls-verify", "https://[::1]:1"),
             ("ETCDCTL_ENDPOINTS=a:1 ETCDCTL_INSECURE_TRANSPORT=false", "https://a:1"),
             ("ETCDCTL_ENDPOINTS= --endpoints unix:///run/etcd", "unix:///run/etcd"),
+            ("--endpoints unix:///run/etcd --cacert ca", "unixs:///run/etcd"),
         ] {
             assert_eq!(values(line).unwrap().urls().unwrap().join(" "), expected, "{line}");
         }
@@ -369,6 +391,7 @@ mod tests {
             ("ETCDCTL_ENDPOINTS=a:1 --endpoints b:2", "ETCDCTL_ENDPOINTS"),
             ("--endpoints ftp://a:1", "ftp://a:1"),
             ("--endpoints ,", "no endpoint"),
+            ("ETCDCTL_DISCOVERY_SRV=a.test ETCDCTL_USER=a:b", "ETCDCTL_DISCOVERY_SRV"),
             ("--cert=", "--cert is empty"),
             ("--cert a.crt", "--key"),
             ("ETCDCTL_DIAL_TIMEOUT=soon", "--dial-timeout"),

@@ -4,11 +4,9 @@
 //! listener checks host and origin (`api/http/guard.rs`). The headers of `responses.rs` keep
 //! scripts of other pages out, and [`refusal`] decides whether keys are shown.
 
-use std::sync::Arc;
-
 use axum::Router;
-use axum::extract::State;
-use axum::middleware;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::get;
 use http::{StatusCode, Uri};
@@ -22,8 +20,6 @@ use crate::admin::{Admin, Target};
 use crate::context::node::NodeContext;
 use crate::status;
 use kat_core::store::{Reader, Rejection};
-use kat_proto::endpoint::{Endpoint, Socket};
-use kat_server::config::Config;
 
 /// The same as [`refusal`] for the tables, which name keys and clients.
 const WITHOUT_LOGIN: &str = "This page has no login, and the store needs one. To see this table, \
@@ -34,17 +30,18 @@ static READS: Semaphore = Semaphore::const_new(2);
 
 /// The status page and what its scripts read.
 pub(crate) fn routes(local: &NodeContext) -> Router {
-    let (config, replica) = (Arc::clone(&local.config), local.replica.clone());
-    let guard = move |_: &Query<'_>| refusal(&config, replica.reader()).and(Some(WITHOUT_LOGIN));
+    let target = Target::Node(Admin::of(&local.paths.data_dir));
+    let guard = middleware::from_fn_with_state(local.clone(), guard);
     Router::new()
         .route("/page/samples", get(samples))
         .route("/page/keys", get(list_keys))
         .route("/page/key", get(read_key))
         .route("/page/events", get(read_events))
-        .merge(status::routes())
+        .merge(status::public_routes())
         .with_state(local.clone())
         .merge(files(true))
-        .merge(tables::routes(Target::Node(Admin::of(&local.paths.data_dir)), Arc::new(guard)))
+        .merge(tables::of_charts(target.clone()))
+        .merge(tables::with_names(target).route_layer(guard))
         .layer(middleware::from_fn(protect))
 }
 
@@ -98,7 +95,7 @@ async fn read<T: Serialize + Send + 'static>(
     });
     let found = found.await;
     // Checked after the read: authentication may have been enabled in between.
-    if let Some(reason) = refusal(&local.config, local.replica.reader()) {
+    if let Some(reason) = refusal(local) {
         return refuse(StatusCode::FORBIDDEN, reason);
     }
     match found {
@@ -110,33 +107,27 @@ async fn read<T: Serialize + Send + 'static>(
 
 /// Why the page shows no keys, if it does not. It has no password, so it shows only what every
 /// user of this machine can read with etcdctl.
-fn refusal(config: &Config, reader: &Reader) -> Option<&'static str> {
-    if reader.is_auth_on() {
-        return Some(
+fn refusal(local: &NodeContext) -> Option<&'static str> {
+    status::is_private(local).then(|| match local.replica.reader().is_auth_on() {
+        true => {
             "The store has users and passwords, and this page has no login. \
-             Read keys with: etcdctl --user NAME get KEY",
-        );
-    }
-    let is_open = config.client_urls().iter().any(is_open);
-    (!is_open).then_some(
-        "Clients of the store need a certificate, and this page does not check for one. \
-         Read keys with etcdctl.",
-    )
+             Read keys with: etcdctl --user NAME get KEY"
+        }
+        false => {
+            "Clients of the store need a certificate, and this page does not check for one. \
+             Read keys with etcdctl."
+        }
+    })
 }
 
-/// Whether every user of this machine can connect to a listener.
-fn is_open(url: &Endpoint) -> bool {
-    !url.is_secure && matches!(url.socket, Socket::Tcp(..))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_plaintext_ports_are_open_to_every_user() {
-        let is_open = |url| is_open(&Endpoint::parse(url).unwrap());
-        assert!(is_open("http://127.0.0.1:2379"));
-        assert!(!is_open("https://127.0.0.1:2379") && !is_open("unix:///run/etcd"));
+/// Applies the same rule to the tables.
+async fn guard(State(local): State<NodeContext>, request: Request, next: Next) -> Response {
+    if !status::is_private(&local) {
+        let table = next.run(request).await;
+        // Checked again: authentication may have been enabled in between.
+        if !status::is_private(&local) {
+            return table;
+        }
     }
+    refuse(StatusCode::FORBIDDEN, WITHOUT_LOGIN)
 }

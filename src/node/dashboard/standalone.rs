@@ -1,10 +1,9 @@
 //! The status page of `kat-agent dashboard`, which asks a cluster with the operator's credentials.
 //!
 //! Every user of this machine can connect to it. So if the command has permissions that they lack,
-//! the names of keys and clients need a secret, which is in the URL that it prints.
+//! its answers need a secret, which is in the URL that it prints.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -24,7 +23,7 @@ use crate::status::{Verdict, at_endpoints};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_wire::api::serve_pages;
 
-const WITHOUT_SECRET: &str = "This table needs the whole address that the command has printed, \
+const WITHOUT_SECRET: &str = "This page needs the whole address that the command has printed, \
                               with the part after the #.";
 
 /// Serves the page until `stop`, once the cluster has answered. `on_ready` gets its URL.
@@ -62,19 +61,24 @@ pub(crate) async fn serve(
 }
 
 fn routes(target: Target, secret: Option<String>) -> Router {
-    // Hashes are compared, so that the time of a comparison shows nothing of the secret.
-    let expected = secret.map(Sha256::digest);
-    let guard = move |query: &Query<'_>| {
-        let given = Sha256::digest(query.text("secret").unwrap_or_default());
-        expected.as_ref().is_some_and(|expected| *expected != given).then_some(WITHOUT_SECRET)
-    };
     Router::new()
         .route("/status", get(status))
         .with_state(target.clone())
+        .merge(tables::of_charts(target.clone()))
+        .merge(tables::with_names(target))
+        .route_layer(middleware::from_fn_with_state(secret, guard))
         .merge(files(false))
-        .merge(tables::routes(target, Arc::new(guard)))
         .layer(middleware::from_fn(protect))
         .layer(middleware::from_fn(admit))
+}
+
+async fn guard(State(secret): State<Option<String>>, request: Request, next: Next) -> Response {
+    // Hashes are compared, so that the time of a comparison shows nothing of the secret.
+    let given = Sha256::digest(Query::of(request.uri()).text("secret").unwrap_or_default());
+    match secret.is_none_or(|secret| Sha256::digest(secret) == given) {
+        true => next.run(request).await,
+        false => refuse(StatusCode::FORBIDDEN, WITHOUT_SECRET),
+    }
 }
 
 async fn verdict(target: &Target) -> Result<Verdict, Failure> {

@@ -3,9 +3,6 @@
 
 import { bytes, find, make, number, read, repeat } from './elements.js';
 
-/** The dashboard command prints it as the fragment of the address, which no request carries. */
-const secret = () => location.hash.slice(1);
-
 const hex = (text) =>
   [...new TextEncoder().encode(text)].map((byte) => byte.toString(16).padStart(2, '0')).join('');
 
@@ -23,7 +20,7 @@ async function fill(id, parameters, render) {
   const asked = JSON.stringify(parameters());
   let shown;
   try {
-    shown = render(await read(`/page/${id}`, { ...parameters(), secret: secret() }));
+    shown = render(await read(`/page/${id}`, parameters()));
   } catch (error) {
     shown = { tables: [], notes: [error.isRefusal ? error.message : 'There is no answer.'] };
   }

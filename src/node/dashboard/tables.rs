@@ -1,6 +1,5 @@
 //! The parts of the page that come from queries: the samples of all members, `du` and `top`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -11,7 +10,7 @@ use http::{StatusCode, Uri};
 use serde_json::{Map, Value, json};
 
 use super::keys::is_hidden;
-use super::responses::{Query, failed, malformed, refuse, respond};
+use super::responses::{Query, failed, malformed, respond};
 use crate::admin::Target;
 
 /// The time that a member has for its samples, and for a table.
@@ -20,57 +19,41 @@ const TABLE_WITHIN: Duration = Duration::from_secs(12);
 /// The rows of a table.
 const ROWS_MAX: usize = 15;
 
-/// Returns the reason why a request must not see the names of keys and clients, if there is one.
-pub(super) type Guard = dyn Fn(&Query<'_>) -> Option<&'static str> + Send + Sync;
-
-#[derive(Clone)]
-struct Tables {
-    target: Target,
-    guard: Arc<Guard>,
+/// The route of the charts, which asks this member.
+pub(super) fn of_charts(target: Target) -> Router {
+    Router::new().route("/page/members", get(samples)).with_state(target)
 }
 
-/// The routes, which ask this member.
-pub(super) fn routes(target: Target, guard: Arc<Guard>) -> Router {
-    Router::new()
-        .route("/page/members", get(samples))
-        .route("/page/du", get(usage))
-        .route("/page/top", get(load))
-        .with_state(Tables { target, guard })
+/// The routes of the tables. They name keys and clients, so the caller guards them.
+pub(super) fn with_names(target: Target) -> Router {
+    Router::new().route("/page/du", get(usage)).route("/page/top", get(load)).with_state(target)
 }
 
-async fn samples(State(tables): State<Tables>, uri: Uri) -> Response {
+async fn samples(State(target): State<Target>, uri: Uri) -> Response {
     let seconds = Query::of(&uri).number("seconds").and_then(|it| u32::try_from(it).ok());
     let Some(seconds) = seconds else { return malformed() };
-    match tables.target.ask_all::<_, Value>("samples", &seconds, SAMPLES_WITHIN).await {
+    match target.ask_all::<_, Value>("samples", &seconds, SAMPLES_WITHIN).await {
         Ok(answers) => respond(StatusCode::OK, &answers),
         Err(failure) => failed(&failure),
     }
 }
 
-async fn usage(State(tables): State<Tables>, uri: Uri) -> Response {
+async fn usage(State(target): State<Target>, uri: Uri) -> Response {
     let prefix = Query::of(&uri).bytes("prefix").and_then(|it| String::from_utf8(it.into()).ok());
     let Some(prefix) = prefix else { return malformed() };
-    tables.read("du", json!({ "prefix": prefix, "limit": ROWS_MAX }), &uri).await
+    read(&target, "du", json!({ "prefix": prefix, "limit": ROWS_MAX })).await
 }
 
-async fn load(State(tables): State<Tables>, uri: Uri) -> Response {
+async fn load(State(target): State<Target>, uri: Uri) -> Response {
     let is_known = |by: &&str| ["prefix", "client", "key", "watch"].contains(by);
     let Some(by) = Query::of(&uri).text("by").filter(is_known) else { return malformed() };
-    tables.read("top", json!({ "by": by, "limit": ROWS_MAX }), &uri).await
+    read(&target, "top", json!({ "by": by, "limit": ROWS_MAX })).await
 }
 
-impl Tables {
-    async fn read(&self, name: &str, arguments: Value, uri: &Uri) -> Response {
-        let refusal = || (self.guard)(&Query::of(uri)).map(|it| refuse(StatusCode::FORBIDDEN, it));
-        if let Some(refused) = refusal() {
-            return refused;
-        }
-        let table = self.target.ask(name, &arguments, TABLE_WITHIN).await;
-        // Checked again: authentication may have been enabled in between.
-        refusal().unwrap_or_else(|| match table {
-            Ok(table) => respond(StatusCode::OK, &without_tokens(table)),
-            Err(failure) => failed(&failure),
-        })
+async fn read(target: &Target, name: &str, arguments: Value) -> Response {
+    match target.ask(name, &arguments, TABLE_WITHIN).await {
+        Ok(table) => respond(StatusCode::OK, &without_tokens(table)),
+        Err(failure) => failed(&failure),
     }
 }
 

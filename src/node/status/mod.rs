@@ -38,11 +38,11 @@ mod tally;
 mod verdict;
 pub(super) mod voters;
 
-pub(super) use self::routes::{register, routes};
+pub(super) use self::routes::{public_routes, register, routes};
 #[cfg(test)]
 pub(crate) use cluster::combine;
 pub(super) use kat_server::member::status::reason;
-pub(super) use monitor::run;
+pub(super) use monitor::{is_private, run};
 pub(super) use own::add_facts;
 pub(crate) use remote::at_endpoints;
 pub(crate) use setup::Setup;

@@ -11,6 +11,7 @@ use super::verdict::Verdict;
 use crate::context::facts::{ClusterStatus, Health, Problem};
 use crate::context::node::NodeContext;
 use crate::data_dir::refusals::replaced;
+use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::errors::Report;
 
 /// The pause after a status that is OK, and after any other.
@@ -27,15 +28,39 @@ pub(crate) async fn run(local: NodeContext) {
 
 /// Asks all members, judges their answers, and updates the metrics.
 pub(super) async fn status(local: &NodeContext) -> Result<Verdict, Report> {
+    Ok(verdicts(local).await?.0)
+}
+
+/// Whether some users of this machine cannot read all keys with etcdctl.
+pub(crate) fn is_private(local: &NodeContext) -> bool {
+    local.replica.reader().is_auth_on() || !local.config.client_urls().iter().any(is_open)
+}
+
+/// Whether every user of this machine can connect to a listener.
+fn is_open(url: &Endpoint) -> bool {
+    !url.is_secure && matches!(url.socket, Socket::Tcp(..))
+}
+
+/// Returns the verdict for administrators, and that for every user of this machine.
+pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), Report> {
     let record = local.record()?;
     own::note_client_certificates(local);
-    let survey = Box::pin(local.observer.survey()).await;
-    let mut verdict = Verdict::of(survey, Setup::Nodes, record.cluster_name, record.uid);
-    if let Some(by) = local.memory.findings().replaced_by {
-        mark_replaced(&mut verdict.status, replaced(&by, &local.paths.data_dir));
+    let mut survey = Box::pin(local.observer.survey()).await;
+    let judge = |survey| {
+        let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
+        let mut verdict = Verdict::of(survey, Setup::Nodes, name, uid);
+        if let Some(by) = local.memory.findings().replaced_by {
+            mark_replaced(&mut verdict.status, replaced(&by, &local.paths.data_dir));
+        }
+        verdict
+    };
+    let whole = judge(survey.clone());
+    if is_private(local) {
+        survey.hide_names();
     }
-    publish(local, &verdict.status);
-    Ok(verdict)
+    let public = judge(survey);
+    publish(local, &public.status);
+    Ok((whole, public))
 }
 
 /// The status of a node that has stopped voting, and is about to exit. No other advice applies.
@@ -69,4 +94,16 @@ fn publish(local: &NodeContext, status: &ClusterStatus) {
     }
     let complaint = (status.health != Health::Ok).then(|| status.summary.clone());
     local.memory.note(|findings| findings.complaint = complaint);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plaintext_ports_are_open_to_every_user() {
+        let is_open = |url| is_open(&Endpoint::parse(url).unwrap());
+        assert!(is_open("http://127.0.0.1:2379"));
+        assert!(!is_open("https://127.0.0.1:2379") && !is_open("unix:///run/etcd"));
+    }
 }

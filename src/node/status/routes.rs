@@ -11,9 +11,14 @@ use super::verdict::Verdict;
 use crate::admin::Refusal;
 use crate::context::node::NodeContext;
 
-/// The routes of the admin socket and of the metrics listener.
+/// The route of the admin socket.
 pub(crate) fn routes() -> Router<NodeContext> {
     Router::new().route("/status", get(status))
+}
+
+/// The route of the metrics listener, which has no login.
+pub(crate) fn public_routes() -> Router<NodeContext> {
+    Router::new().route("/status", get(public_status))
 }
 
 /// Answers the query `status` with the verdict of this node.
@@ -31,4 +36,8 @@ pub(crate) fn register(local: &NodeContext) {
 
 async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
     Ok(Json(monitor::status(&local).await?))
+}
+
+async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
+    Ok(Json(monitor::verdicts(&local).await?.1))
 }

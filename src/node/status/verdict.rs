@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::setup::Setup;
+use super::tally::fresh;
 use super::{certificates, cluster, migration};
 use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, Problem, Role};
-use kat_server::member::status::{Line, Row, Survey};
+use kat_server::member::status::{Line, Program, Row, Survey};
 
 /// The key in a member's details with the reason why it was not checked.
 pub(super) const UNCHECKED: &str = "unchecked";
@@ -36,6 +37,7 @@ impl Verdict {
     pub(crate) fn of(survey: Survey, setup: Setup, name: String, uid: String) -> Verdict {
         let Survey { now, is_compatible, mut rows, .. } = survey;
         rows.sort_by(|a, b| (&a.node.name, &a.node.member).cmp(&(&b.node.name, &b.node.member)));
+        rows.iter_mut().for_each(|row| row.extra.notes.reveal());
         let mut problems: Vec<Problem> = rows.iter().filter_map(unchecked).collect();
         for problem in rows.iter().flat_map(|row| &row.extra.notes.problems) {
             if !problems.contains(problem) {
@@ -46,6 +48,7 @@ impl Verdict {
         let phase = migration::phase(&rows, is_compatible);
         let mut lines: Vec<_> = phase.iter().flat_map(|it| migration::lines(&rows, *it)).collect();
         lines.extend(merged_lines(&rows).into_iter().chain(unchecked_links(&rows)));
+        lines.extend(unchecked_quotas(&rows));
         let fields = |row: &Row| {
             let can_go_back = phase.and_then(|phase| migration::can_go_back(row, phase));
             let extra = &row.extra;
@@ -108,6 +111,19 @@ fn unchecked_links(rows: &[Row]) -> Option<Line> {
     (voters.count() > 2 && !names.is_empty()).then(|| Line {
         heading: "Unchecked".to_owned(),
         text: format!("the connections from {} to the other voters", names.join(", ")),
+    })
+}
+
+/// Names the members whose quota is unknown: etcd reports it from 3.6 on.
+fn unchecked_quotas(rows: &[Row]) -> Option<Line> {
+    let is_unknown = |row: &&Row| {
+        let has_none = fresh(&row.node).is_some_and(|facts| facts.quota_bytes == 0);
+        has_none && row.extra.program == Some(Program::Etcd)
+    };
+    let names: Vec<_> = rows.iter().filter(is_unknown).map(Row::name).collect();
+    (!names.is_empty()).then(|| Line {
+        heading: "Unchecked".to_owned(),
+        text: format!("the quota of {}: etcd reports it from 3.6 on", names.join(", ")),
     })
 }
 

@@ -129,6 +129,10 @@ fn remedy(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> String {
     let name = &node.name;
     // A quorum that includes voters which do not answer: this may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
+    if setup == Setup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
+        return "it may run: add a client URL of it that this machine reaches to --endpoints"
+            .to_owned();
+    }
     let on_node = format!("run   kat-agent status   on {name}");
     let (look, unless) =
         (setup.advice(&on_node, "read its log"), setup.advice(UNLESS_REPLACED, UNLESS_RESTORED));

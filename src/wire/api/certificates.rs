@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 /// The most certificates in the table; then the one that expires last is dropped.
 const CERTIFICATES_MAX: usize = 1024;
-/// How long a certificate counts after its last connection.
+/// How long a certificate counts after its last connection; at most for a quarter of its lifetime,
+/// because a client may get a short-lived one for each run.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate of a client. Times are seconds since 1970.
@@ -69,7 +70,9 @@ impl ClientCertificates {
         table.retain(|(name, _), seen| {
             let (ends, last) = latest[name];
             let is_renewed = ends > seen.certificate.ends && last > seen.last;
-            !is_renewed && now.saturating_duration_since(seen.last) < KEPT_FOR
+            let ClientCertificate { begins, ends, .. } = seen.certificate;
+            let kept_for = KEPT_FOR.min(Duration::from_secs(ends.abs_diff(begins) / 4));
+            !is_renewed && now.saturating_duration_since(seen.last) <= kept_for
         });
         table.values().map(|seen| seen.certificate.clone()).collect()
     }
@@ -81,7 +84,7 @@ mod tests {
 
     fn certificate(name: &str, host: u8, ends: i64) -> ClientCertificate {
         let address = Some([10, 0, 0, host].into());
-        ClientCertificate { name: name.to_owned(), address, begins: 0, ends }
+        ClientCertificate { name: name.to_owned(), address, begins: -365 * 24 * 3600, ends }
     }
 
     #[test]
@@ -98,6 +101,16 @@ mod tests {
         assert_eq!(ends(101), [20]);
         drop(table.see(certificate("api", 2, 40), at(102)));
         assert_eq!(ends(102), [40]);
+    }
+
+    #[test]
+    fn a_short_lived_certificate_is_forgotten_before_it_is_late() {
+        let (table, begin) = (ClientCertificates::default(), Instant::now());
+        let of_an_hour = |name| ClientCertificate { begins: 0, ..certificate(name, 1, 3600) };
+        drop(table.see(of_an_hour("once"), begin));
+        let _open = table.see(of_an_hour("open"), begin);
+        let count = |minutes: u64| table.in_use(begin + Duration::from_secs(minutes * 60)).len();
+        assert_eq!((count(10), count(20)), (2, 1));
     }
 
     #[test]

@@ -18,7 +18,8 @@
 //! has begun a new cluster instead.
 //! `stock.rs` has the rules for members that run stock etcd, and `finish.rs` ends that phase.
 //! During it, `agreement.rs` compares members, leases and users, and `roles.rs` keeps the voters
-//! of both programs equal. `query.rs` asks the named queries of commands.
+//! of both programs equal. `query.rs` asks the named queries of commands, and `proof.rs` keeps
+//! them among the members.
 //! `repair.rs` has the routes and calls with which a damaged member fetches a store.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
@@ -48,6 +49,7 @@ mod outgoing;
 mod peer;
 mod posts;
 mod probe;
+mod proof;
 mod queries;
 mod query;
 mod queue;

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::proof::Proof;
 use kat_core::refusals;
 
 /// The size limit of the arguments.
@@ -31,11 +32,13 @@ type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Se
 pub struct Queries {
     handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<Handler>)>>,
     running: Semaphore,
+    pub(super) proof: Proof,
 }
 
 impl Queries {
     pub(super) fn new() -> Queries {
-        Queries { handlers: RwLock::default(), running: Semaphore::new(RUNNING_MAX) }
+        let running = Semaphore::new(RUNNING_MAX);
+        Queries { handlers: RwLock::default(), running, proof: Proof::new() }
     }
 
     /// Sets the handler of a name. It runs on the runtime of this call, not on the thread that

@@ -118,13 +118,13 @@ impl Transport {
             return Err(Status::invalid_argument("this is not the name of a query"));
         }
         let urls = self.urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
-        let path = QUERY.replace("{name}", name);
+        let (path, own) = (QUERY.replace("{name}", name), self.clone());
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
         let asking = self.runtime().spawn(async move {
             let mut failure = "it has no peer URL".to_owned();
             for url in urls {
-                let body = Body::from(arguments.clone());
-                match local.client.ask_long(&url, &path, local.post(JSON), body, limit).await {
+                let (request, body) = (own.prove(local.post(JSON)), Body::from(arguments.clone()));
+                match local.client.ask_long(&url, &path, request, body, limit).await {
                     Ok(answer) => return Ok(answer),
                     Err(why) => failure = format!("{url} does not answer: {why}"),
                 }
@@ -160,7 +160,12 @@ pub(super) async fn serve(
     request: Request,
 ) -> Result<Response, Refused> {
     transport.attached()?;
-    let arguments = read(request.into_body(), ARGUMENTS_BYTES_MAX).await?;
+    let (head, body) = request.into_parts();
+    let arguments = read(body, ARGUMENTS_BYTES_MAX).await?;
+    if !transport.is_from_member(&head.headers).await {
+        let why = "it cannot confirm the caller as a member at the caller's peer URL";
+        return Err(Refused::new(StatusCode::FORBIDDEN, why));
+    }
     Ok(match transport.queries().answer(&name, &arguments).await {
         Ok(answer) => respond(StatusCode::OK, JSON, answer),
         Err(why) => {

@@ -18,6 +18,7 @@ use super::identity::{self, APPLIED, CLUSTER, FROM, PROCESS, VERSION};
 use super::lease_routes::{renew, time_to_live};
 use super::local::REMOVED;
 use super::members::encode;
+use super::proof;
 use super::query;
 use super::raft_routes::{admit, message, read, stream};
 use super::refused::Refused;
@@ -58,6 +59,7 @@ impl Transport {
         Router::new()
             .route("/raft/probing", any(probe))
             .route("/members", get(members))
+            .route(proof::PROOF, get(proof::serve))
             .route("/members/hashkv", get(hash))
             .route(replacement::CLAIM, post(replacement::serve))
             .route("/leases", post(renew))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use http::request::Builder;
 use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -71,12 +72,21 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<Option<Bytes>> {
-        let answer = self.survey(url, path, limit).await?;
-        match answer.status {
-            StatusCode::OK => Ok(Some(answer.body)),
-            StatusCode::NOT_FOUND => Ok(None),
-            status => Err(io::Error::other(format!("it refuses: {status}: {}", answer.text()))),
-        }
+        body_of(self.survey(url, path, limit).await?)
+    }
+
+    /// The same with the proof that a member asks. The URL must be that of a member.
+    ///
+    /// # Errors
+    /// Nothing answers within `limit`, or the request is refused.
+    #[doc(hidden)]
+    pub async fn read_route_as_member(
+        &self,
+        url: &str,
+        path: &str,
+        limit: Duration,
+    ) -> io::Result<Option<Bytes>> {
+        body_of(self.send_to_url(self.prove(request(Method::GET)), url, path, limit).await?)
     }
 
     /// Sends a `GET` request to a peer URL.
@@ -86,11 +96,29 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<Answer> {
+        self.send_to_url(request(Method::GET), url, path, limit).await
+    }
+
+    async fn send_to_url(
+        &self,
+        request: Builder,
+        url: &str,
+        path: &str,
+        limit: Duration,
+    ) -> io::Result<Answer> {
         let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
         let asking = self.runtime().spawn(async move {
-            client.ask_long(&url, &path, request(Method::GET), Body::empty(), limit).await
+            client.ask_long(&url, &path, request, Body::empty(), limit).await
         });
         AbortOnDropHandle::new(asking).await.map_err(io::Error::other)?
+    }
+}
+
+fn body_of(answer: Answer) -> io::Result<Option<Bytes>> {
+    match answer.status {
+        StatusCode::OK => Ok(Some(answer.body)),
+        StatusCode::NOT_FOUND => Ok(None),
+        status => Err(io::Error::other(format!("it refuses: {status}: {}", answer.text()))),
     }
 }

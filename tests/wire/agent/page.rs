@@ -246,6 +246,9 @@ fn a_key_has_its_history_and_changes_appear_as_events() {
 #[test]
 fn with_authentication_the_page_shows_no_keys() {
     let mut node = Node::start();
+    let issued = node.host.output(&["cert", "carol", "--ttl", "24h", "--out", "carol"]);
+    assert!(issued.status.success(), "{issued:?}");
+    assert!(node.read("/status").to_string().contains("certificate of carol expires"));
     for arguments in GUIDE {
         must(&etcdctl(&node.host.endpoint(), arguments));
     }
@@ -255,7 +258,8 @@ fn with_authentication_the_page_shows_no_keys() {
         let (status, _, body) = node.ask(&format!("GET {path}"), "");
         assert!(status == 403 && body.contains("etcdctl --user"), "{path}: {body}");
     }
-    assert_eq!(node.ask("GET /status", "").0, 200);
+    let status = node.read("/status").to_string();
+    assert!(status.contains("of a client expires") && !status.contains("carol"), "{status}");
     assert!(node.read("/page/samples?after=0").is_array());
 
     // The command has the permissions of root, and passes them on only with its secret.
@@ -276,7 +280,9 @@ fn with_authentication_the_page_shows_no_keys() {
             assert_eq!(ask(port, &format!("GET {path}&secret={secret}"), "").0, expected);
         }
     }
-    let (_, _, status) = ask(port, "GET /status", "");
+    assert_eq!(ask(port, "GET /status", "").0, 403);
+    let (_, _, status) = ask(port, &format!("GET /status?secret={secret}"), "");
+    assert!(status.contains("certificate of carol"), "{status}");
     assert!(status.contains(r#""cluster":"home""#), "a node gives its own verdict: {status}");
     assert_eq!(ask(port, "GET /status", "Host: a.example\r\n").0, 421);
     assert_eq!(ask(port, "GET /page/keys?prefix=&from=", "").0, 404);

@@ -10,28 +10,28 @@ use super::api::{PASSWORD, retry};
 use super::commands::finish;
 use super::members::{start, swap};
 use super::state::enable_auth;
-use crate::process::Folder;
+use crate::process::{Folder, free_ports};
 use crate::server::{EXTRA, Program};
 use crate::tls::certificates::Certificates;
 use crate::wait::block_on;
 
-/// Runs the command in a folder without a node: its exit code, and its output. Words that begin
+/// Runs a command in a folder without a node: its exit code, and its output. Words that begin
 /// with `ETCDCTL_` are variables.
-fn run(folder: &Folder, line: &str) -> (i32, String) {
+fn run(folder: &Folder, name: &str, line: &str) -> (i32, String) {
     let (variables, flags): (Vec<_>, Vec<_>) =
         line.split_whitespace().partition(|word| word.starts_with("ETCDCTL_"));
     let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
-    command.arg("status").args(flags).envs(variables.iter().filter_map(|it| it.split_once('=')));
+    command.arg(name).args(flags).envs(variables.iter().filter_map(|it| it.split_once('=')));
     let output = command.output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.code().unwrap(), text)
 }
 
-/// Waits until the command has this exit code and prints all these texts.
+/// Waits until `status` has this exit code and prints all these texts.
 #[track_caller]
 fn expect(folder: &Folder, line: &str, exit: i32, texts: &[&str]) -> String {
     retry(&format!("status {line}: {exit}, {texts:?}"), || {
-        let (code, text) = run(folder, line);
+        let (code, text) = run(folder, "status", line);
         let is_expected = code == exit && texts.iter().all(|it| text.contains(it));
         if is_expected { Ok(text) } else { Err(format!("exit {code}: {text}")) }
     })
@@ -70,6 +70,8 @@ fn the_status_follows_a_cluster_from_etcd_to_kat() {
         assert!(status["nodes"][0]["facts"]["storeBytes"].as_i64() > Some(0), "{status}");
     }
     expect(&folder, &at[2], 0, &["kat on m1; etcd on m0, m2", "can still go back to etcd: m1"]);
+    let (exit, top) = run(&folder, "top", &at[1]);
+    assert!(exit == 0 && top.contains("without the load of m0: it runs etcd"), "{top}");
 
     for member in [0, 2] {
         swap(&mut cluster[member], Program::Kat);
@@ -113,6 +115,7 @@ fn the_status_needs_an_administrator_and_names_certificates_that_expire() {
     );
     enable_auth(&cluster[0]);
 
+    expect(&folder, "", 6, &["add --endpoints URL"]);
     let plain = format!("ETCDCTL_ENDPOINTS={}", cluster[0].endpoint());
     let secure = |user: &str| {
         let port = cluster[0].port(EXTRA);
@@ -130,6 +133,8 @@ fn the_status_needs_an_administrator_and_names_certificates_that_expire() {
         let text = expect(&folder, &line, 4, &["permissions of an administrator"]);
         assert!(!text.contains("voters"), "{text}");
     }
+    let (_, top) = run(&folder, "top", &format!("{} --by client", secure("root")));
+    assert!(top.contains("alice 127.0.0.1"), "a certificate names its client: {top}");
     let expiring = "the client certificate of alice at 127.0.0.1 expires in 23h";
     expect(&folder, &format!("{} --check", secure("root")), 20, &[expiring]);
 }
@@ -149,5 +154,27 @@ fn an_embedded_store_has_a_status_and_opens_again_after_it() {
             assert!(!text.contains("Migration") && !text.contains("KAT Leader"), "{text}");
             store.stop().await;
         }
+    });
+}
+
+#[test]
+fn an_embedded_server_has_a_status_and_names_its_host_in_top() {
+    let (folder, [client, peer]) = (Folder::new(), free_ports());
+    let url = |port| format!("http://127.0.0.1:{port}");
+    let builder = embed::Server::builder("own", folder.path("data"));
+    block_on(async {
+        let server = builder.client_urls([url(client)]).peer_urls([url(peer)]).start().await;
+        let server = server.unwrap();
+        server.ready().await.unwrap();
+        server.client().put("/host/key", "value", None).await.unwrap();
+        let (line, folder) = (format!("--endpoints {}", url(client)), folder.clone());
+        let commands = move || {
+            expect(&folder, &line, 0, &["OK: 1 of 1 voters up", "own*"]);
+            run(&folder, "top", &line).1
+        };
+        let top = tokio::task::spawn_blocking(commands).await.unwrap();
+        let is_put = |line: &str| line.starts_with("/host/") && line.ends_with("in-process");
+        assert!(top.lines().any(is_put), "{top}");
+        server.stop().await.unwrap();
     });
 }

@@ -39,6 +39,8 @@ struct Round {
 struct Read {
     answer: oneshot::Sender<LogIndex>,
     deadline: Duration,
+    /// Whether it counts as slow or failed; a probe does not.
+    counts: bool,
 }
 
 impl Reads {
@@ -49,7 +51,12 @@ impl Reads {
 
     /// A read wants an index.
     pub(in crate::replica) fn ask(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
-        self.forming.push(Read { answer, deadline: now + self.patience });
+        self.forming.push(Read { answer, deadline: now + self.patience, counts: true });
+    }
+
+    /// The member wants an index for a check of its own.
+    pub(in crate::replica) fn probe(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
+        self.forming.push(Read { answer, deadline: now + self.patience, counts: false });
     }
 
     /// The number of a round to ask raft for now, if there is one.
@@ -57,7 +64,8 @@ impl Reads {
         match &mut self.in_flight {
             Some(round) if now < round.asked + RETRY_AFTER && !round.asks_again => return None,
             Some(round) => {
-                self.slow += u64::from(now >= round.asked + RETRY_AFTER);
+                let counts = round.reads.iter().chain(&self.forming).any(|read| read.counts);
+                self.slow += u64::from(counts && now >= round.asked + RETRY_AFTER);
                 (round.asked, round.asks_again) = (now, false);
             }
             None if self.forming.is_empty() => return None,
@@ -104,7 +112,7 @@ impl Reads {
         let mut failed = 0;
         let mut waits = |read: &Read| {
             let is_gone = read.answer.is_closed();
-            failed += u64::from(!is_gone && read.deadline <= now);
+            failed += u64::from(read.counts && !is_gone && read.deadline <= now);
             read.deadline > now && !is_gone
         };
         self.forming.retain(&mut waits);
@@ -168,6 +176,19 @@ mod tests {
         assert_eq!(read.try_recv(), Ok(LogIndex(3)));
         assert_eq!(reads.next_round(RETRY_AFTER * 3), None);
         assert_eq!(reads.take_counts(), (1, 0));
+    }
+
+    #[test]
+    fn a_probe_is_neither_slow_nor_failed() {
+        let (mut reads, (answer, _index)) = (Reads::new(PATIENCE), oneshot::channel());
+        reads.probe(answer, Duration::ZERO);
+        reads.next_round(Duration::ZERO);
+        assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
+        assert_eq!(reads.take_counts(), (0, 0));
+        let _waiting = ask(&mut reads, RETRY_AFTER);
+        reads.next_round(RETRY_AFTER * 2);
+        reads.expire(PATIENCE);
+        assert_eq!(reads.take_counts(), (1, 0), "the read of a client has waited for it");
     }
 
     #[test]

@@ -4,9 +4,8 @@ use jiff::Timestamp;
 
 use super::migration::Phase;
 use super::*;
-use crate::context::facts::{Alarm, Checks, NodeFacts};
+use crate::context::facts::{Alarm, Checks, LargePrefix, NodeFacts};
 use kat_proto::etcdserverpb::Member;
-use kat_server::member::status::Program;
 use kat_wire::api::ClientCertificate;
 
 const NOW: i64 = 1_800_000_000;
@@ -21,6 +20,7 @@ fn member(id: u64) -> Row {
         name: name.clone(),
         member: name,
         raft_leader: Some("a".to_owned()),
+        quota_bytes: 1 << 30,
         checks: Some(Checks { is_current: true, reached, ..Checks::default() }),
         ..NodeFacts::default()
     });
@@ -147,6 +147,50 @@ fn a_stock_member_that_was_not_checked_does_not_count() {
         "{}",
         status.summary
     );
+}
+
+#[test]
+fn what_etcds_api_does_not_show_is_not_taken_for_a_fault_or_for_health() {
+    let mut old = stock(0xa);
+    facts(&mut old).quota_bytes = 0;
+    let verdict = judge(&[old, down(0xb), down(0xc)], Setup::EtcdApi, true);
+    assert_eq!(lines(&verdict)[1], "Unchecked: the quota of a: etcd reports it from 3.6 on");
+    let ClusterStatus { has_quorum, voters_up, problems, .. } = verdict.status;
+    assert!(has_quorum && voters_up == 1);
+    assert!(problems.iter().all(|it| it.fix.starts_with("it may run: add")), "{problems:?}");
+}
+
+#[test]
+fn hidden_names_do_not_change_the_health() {
+    let large = LargePrefix { prefix: "/secret/".to_owned(), bytes: 50 };
+    let full = |row: &mut Row| {
+        let facts = facts(row);
+        (facts.store_bytes, facts.quota_bytes) = (90, 100);
+        (facts.large_prefixes, facts.history) = (vec![large.clone()], Some(large.clone()));
+    };
+    let closed = |row: &mut Row| {
+        let notes = row.extra.notes.private();
+        notes.problem(Health::Degraded, "/secret/ is closed", "delete keys");
+        notes.line("Writes", "gets most from secret");
+        notes.fact("writer", &"secret");
+    };
+    let expiring = |row: &mut Row| {
+        let (name, address) = ("secret".to_owned(), Some([10, 0, 0, 5].into()));
+        let certificate = ClientCertificate { name, address, begins: 0, ends: NOW + DAY };
+        row.extra.notes.certificates.push(certificate);
+    };
+    for change in [&full as &dyn Fn(&mut Row), &closed, &expiring] {
+        let mut row = member(0xa);
+        change(&mut row);
+        let (now, rows) = (Timestamp::from_second(NOW).unwrap(), vec![row]);
+        let mut survey = Survey { cluster: "c1".to_owned(), now, is_compatible: false, rows };
+        let shown = json!(judge(&survey.rows, Setup::Nodes, false));
+        survey.hide_names();
+        let hidden = json!(judge(&survey.rows, Setup::Nodes, false));
+        assert!(shown["health"] == "degraded" && shown.to_string().contains("secret"), "{shown}");
+        let has_name = ["secret", "10.0.0.5"].iter().any(|it| hidden.to_string().contains(it));
+        assert!(hidden["health"] == "degraded" && !has_name, "{hidden}");
+    }
 }
 
 #[test]

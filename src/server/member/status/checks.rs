@@ -64,7 +64,7 @@ pub(super) async fn read(observer: &Observer) -> bool {
     let replica = &observer.replica;
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
-        && matches!(timeout(APPLY_WITHIN, replica.linearize()).await, Ok(Ok(())));
+        && timeout(APPLY_WITHIN, replica.probe_read()).await.unwrap_or(false);
     observer.timeline.see_read(is_current);
     is_current
 }

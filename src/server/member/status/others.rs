@@ -106,7 +106,7 @@ async fn describe_stock(observer: &Observer, url: &str, row: &mut Row) -> io::Re
 async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
     let (sent, begin) = (Timestamp::now(), Instant::now());
     let path = format!("{OWN_PAGE}?{WITH_CHECKS}");
-    let Some(body) = observer.peers.read_route(url, &path, ANSWER_WITHIN).await? else {
+    let Some(body) = observer.peers.read_route_as_member(url, &path, ANSWER_WITHIN).await? else {
         return Ok(());
     };
     // The other clock was read at some time between the request and the response.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use axum::routing::get;
 use axum::{Json, Router};
 use jiff::Timestamp;
@@ -16,6 +16,7 @@ use super::observer::Observer;
 use super::others::{OWN_PAGE, WITH_CHECKS};
 use super::own::{self, OwnReport};
 use super::samples;
+use super::survey::hide_names;
 
 /// The pause between two reads.
 const READ_EVERY: Duration = Duration::from_secs(2);
@@ -25,11 +26,23 @@ pub(in crate::member) fn for_members(observer: &Arc<Observer>) -> Router {
     Router::new().route(OWN_PAGE, get(own_report)).with_state(Arc::clone(observer))
 }
 
-async fn own_report(State(observer): State<Arc<Observer>>, uri: Uri) -> Json<OwnReport> {
-    Json(match uri.query() {
-        Some(WITH_CHECKS) => own::checked_report(&observer).await,
-        _ => own::report(&observer).await,
-    })
+/// Only a member gets the names of keys and clients.
+async fn own_report(
+    State(observer): State<Arc<Observer>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Json<OwnReport> {
+    let report = async {
+        match uri.query() {
+            Some(WITH_CHECKS) => own::checked_report(&observer).await,
+            _ => own::report(&observer).await,
+        }
+    };
+    let (mut report, is_member) = tokio::join!(report, observer.peers.is_from_member(&headers));
+    if !is_member {
+        hide_names(Some(&mut report.facts), &mut report.notes);
+    }
+    Json(report)
 }
 
 /// Registers the queries `status` and `samples`. A node replaces `status` with its verdict.

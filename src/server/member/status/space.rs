@@ -52,9 +52,9 @@ impl Space {
         (facts.large_prefixes, facts.history) = (live, Some(history));
         if let Some(writer) = writer {
             let (client, rate) = (&writer.client, size(writer.bytes_per_second));
-            notes
-                .line("Writes", format!("gets most from {client} ({rate}/s to {})", writer.prefix));
-            notes.fact("writer", &writer);
+            let text = format!("gets most from {client} ({rate}/s to {})", writer.prefix);
+            notes.private().line("Writes", text);
+            notes.private().fact("writer", &writer);
         }
     }
 }

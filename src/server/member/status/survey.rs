@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::facts::{Health, MemberState, NodeStatus, Problem, Role};
+use super::facts::{Health, MemberState, NodeFacts, NodeStatus, Problem, Role};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_wire::api::ClientCertificate;
@@ -77,6 +77,8 @@ pub struct Notes {
     pub problems: Vec<Problem>,
     /// The client certificates that expire soon.
     pub certificates: Vec<ClientCertificate>,
+    /// The notes that name keys or clients.
+    private: Option<Box<Notes>>,
 }
 
 /// A line of the status, below the table of members.
@@ -86,6 +88,30 @@ pub struct Line {
     pub heading: String,
     /// The rest.
     pub text: String,
+}
+
+impl Survey {
+    /// Removes the names of keys and clients. The verdict stays the same.
+    pub fn hide_names(&mut self) {
+        for Row { node, extra } in &mut self.rows {
+            hide_names(node.facts.as_mut(), &mut extra.notes);
+        }
+    }
+}
+
+/// Removes the names of keys and clients from the report of one member.
+pub(super) fn hide_names(facts: Option<&mut NodeFacts>, notes: &mut Notes) {
+    if let Some(facts) = facts {
+        facts.large_prefixes.clear();
+        facts.history.iter_mut().for_each(|history| history.prefix.clear());
+    }
+    for certificate in &mut notes.certificates {
+        (certificate.name, certificate.address) = ("a client".to_owned(), None);
+    }
+    for problem in notes.private.take().into_iter().flat_map(|private| private.problems) {
+        let text = "there is a problem that names keys or clients, which are hidden here";
+        notes.problem(problem.health, text, "as an administrator, run: kat-agent status");
+    }
 }
 
 impl Row {
@@ -125,6 +151,19 @@ impl Notes {
     /// Returns the name of the member.
     pub fn name(&self) -> String {
         self.name.clone()
+    }
+
+    /// Returns the place for notes that name keys or clients, which only administrators may see.
+    pub fn private(&mut self) -> &mut Notes {
+        self.private.get_or_insert_with(|| Box::new(Notes::of(&self.name)))
+    }
+
+    /// Moves those notes to the others.
+    pub fn reveal(&mut self) {
+        let Some(private) = self.private.take() else { return };
+        self.details.extend(private.details);
+        self.lines.extend(private.lines);
+        self.problems.extend(private.problems);
     }
 
     /// Adds a fact to the member's `details` in the JSON.

@@ -1,0 +1,81 @@
+//! [`Proof`]: verifies that a request on the peer port comes from a member.
+//!
+//! A peer port may have no TLS while clients need a password, and queries name keys and clients.
+//! So the caller presents a secret, and the process at its peer URL must announce that one's hash.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::request::Builder;
+use http::{HeaderMap, HeaderName};
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+
+use super::identity::{member_id, text};
+use super::transport::Transport;
+use kat_proto::ids::MemberId;
+
+/// The route with the hash of a member's secret.
+pub(super) const PROOF: &str = "/kat/proof";
+/// The id of the sender and its secret, with a space between them.
+const SECRET: HeaderName = HeaderName::from_static("x-kat-secret");
+/// The time that the sender has to confirm its secret.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+
+/// The secret of this process, and the confirmed hash of each other member.
+pub(super) struct Proof {
+    secret: String,
+    confirmed: Mutex<BTreeMap<MemberId, String>>,
+}
+
+impl Proof {
+    pub(super) fn new() -> Proof {
+        let mut secret = [0; 16];
+        getrandom::fill(&mut secret).expect("the system has random numbers");
+        Proof { secret: hex::encode(secret), confirmed: Mutex::default() }
+    }
+}
+
+fn hash(secret: &str) -> String {
+    hex::encode(Sha256::digest(secret))
+}
+
+/// Serves [`PROOF`].
+pub(super) async fn serve(State(transport): State<Transport>) -> String {
+    hash(&transport.queries().proof.secret)
+}
+
+impl Transport {
+    /// Adds the secret to a request, which must go to a URL in the list of members.
+    pub(super) fn prove(&self, request: Builder) -> Builder {
+        let Ok(local) = self.attached() else { return request };
+        request.header(SECRET, format!("{} {}", local.id(), self.queries().proof.secret))
+    }
+
+    /// Returns whether a request with these headers comes from a member in the list.
+    #[doc(hidden)]
+    pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
+        let claim = text(headers, &SECRET).and_then(|claim| claim.split_once(' '));
+        let claim = claim.and_then(|(id, secret)| Some((member_id(id)?, hash(secret))));
+        let Some((member, hash)) = claim else { return false };
+        let Ok(urls) = self.urls(member) else { return false };
+        let confirmed = &self.queries().proof.confirmed;
+        if confirmed.lock().get(&member) == Some(&hash) {
+            return true;
+        }
+        let asked = urls.iter().map(|url| self.survey(url, PROOF, CONFIRM_WITHIN));
+        let mut asked: FuturesUnordered<_> = asked.collect();
+        while let Some(answer) = asked.next().await {
+            if answer.is_ok_and(|answer| answer.body == hash) {
+                let mut confirmed = confirmed.lock();
+                confirmed.retain(|member, _| self.urls(*member).is_ok());
+                confirmed.insert(member, hash);
+                return true;
+            }
+        }
+        false
+    }
+}
