@@ -154,6 +154,12 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Tells whether the start has cut off an incomplete record, as a power cut leaves it.
+    #[doc(hidden)]
+    fn was_torn(&self) -> bool {
+        false
+    }
+
     /// The damage that was skipped in an engine that is only inspected so far.
     fn gap(&self) -> Option<Gap> {
         None

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::Replica;
 use super::repair::{Peer, State};
 use crate::store::Request;
 use kat_proto::etcdserverpb::Member;
@@ -99,6 +100,14 @@ impl Claim {
     pub fn urls_after<'a>(&'a self, old: &'a Member) -> &'a [String] {
         let may_move = self.old.is_some() && !self.peer_urls.is_empty();
         if may_move { &self.peer_urls } else { &old.peer_ur_ls }
+    }
+}
+
+impl Replica {
+    /// Tells whether the start has taken the end of the raft log for a torn write.
+    #[doc(hidden)]
+    pub fn was_log_torn(&self) -> bool {
+        self.shared().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
     }
 }
 

@@ -3,12 +3,14 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 
 use super::{Cluster, READY, found_on};
+use crate::harm::{MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
 use crate::skip::skip;
@@ -211,6 +213,10 @@ fn mount(member: &mut Server) {
     fs::rename(data(member).with_extension("volume"), data(member)).unwrap();
 }
 
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
 /// Starts a member that must exit, and returns its log.
 fn refused(member: &mut Server, exit: i32) -> String {
     member.spawn_again_with(&[]);
@@ -234,6 +240,58 @@ fn a_member_that_loses_its_log_in_any_way_is_replaced_under_writes() {
             await_whole(&all, former, &keys);
         }
     }
+}
+
+#[test]
+fn a_loss_that_looks_like_a_torn_write_is_replaced_and_an_old_copy_is_refused() {
+    let mut cluster = start(3);
+    let (all, former) = (endpoints(&cluster), cluster.ids()[2]);
+    set_role(&all, 0, true);
+    cluster[2].wait_for("log_upgraded");
+    cluster[2].terminate();
+    let (volume, old) = (data(&cluster[2]), cluster[2].path("old"));
+    copy(&volume, &old);
+    cluster[2].start_again();
+    // The leader has the acknowledgement once it has committed with only this follower.
+    cluster[1].kill();
+    set_role(&[all[0].clone(), all[2].clone()], 0, true);
+    put(&all[0], "written/last");
+    unmount(&mut cluster[2]);
+    cluster[1].start_again();
+    fs::rename(old, &volume).unwrap();
+    assert!(refused(&mut cluster[2], 8).contains("is not the last one"));
+    mount(&mut cluster[2]);
+
+    let (path, at) = find(&volume.join("member/log"), "written/last").unwrap();
+    fs::File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap();
+    fs::remove_file(volume.join("member/log/durable")).unwrap();
+    cluster[2].start_again();
+    assert!(cluster[2].log().contains("torn_write_removed"), "{}", cluster[2].log());
+    await_whole(&all, former, &["written/last".to_owned()]);
+}
+
+#[test]
+fn a_leader_with_a_damaged_store_does_not_send_it_to_a_successor() {
+    let mut cluster = start(3);
+    let (all, former) = (endpoints(&cluster), cluster.ids()[2]);
+    block_on(async { connect(&all[0]).await.put("written/marked", MARK, None).await.unwrap() });
+    cluster[0].terminate();
+    cluster[0].start_again();
+    unmount(&mut cluster[2]);
+    flip_marked(&data(&cluster[0])).unwrap();
+    let folder = Folder::new();
+    let mut scrub = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    assert_eq!(
+        scrub.args(["scrub", "--endpoints", &all[0]]).output().unwrap().status.code(),
+        Some(11)
+    );
+    cluster[0].wait_for("no quorum without this member");
+    set_role(&all[..2], 0, true);
+    cluster[2].start_again();
+    cluster[0].wait_for("repair_finished");
+    await_whole(&all, former, &["written/marked".to_owned()]);
+    assert!(cluster[1].log().contains("replacing_member"), "{}", cluster[1].log());
+    assert!(!cluster[0].log().contains("replacing_member"), "{}", cluster[0].log());
 }
 
 #[test]
@@ -293,6 +351,18 @@ fn two_empty_members_of_three_wait_and_never_form_a_cluster() {
 }
 
 #[test]
+fn two_empty_members_of_five_are_replaced_one_after_the_other() {
+    let mut cluster = start(5);
+    let (all, ids) = (endpoints(&cluster), cluster.ids());
+    let keys = writing(&all[0], "five", || {
+        cluster[3..].iter_mut().for_each(unmount);
+        cluster[3..].iter_mut().for_each(|member| member.spawn_again_with(&[]));
+        cluster[3..].iter_mut().for_each(|member| drop(member.wait_for("member_promoted")));
+    });
+    ids[3..].iter().for_each(|former| await_whole(&all, *former, &keys));
+}
+
+#[test]
 fn a_member_of_two_and_a_lone_one_are_refused_as_without_the_setting() {
     let mut cluster = start(2);
     unmount(&mut cluster[1]);
@@ -314,10 +384,51 @@ fn a_process_with_the_flags_of_a_member_does_not_take_its_place_from_elsewhere()
     let listen =
         format!("--listen-peer-urls={}", Server::builder(Program::Kat).peer_tls().url(PEER));
     let own = ["--data-dir=copy", "--listen-client-urls=EXTRA_URL", &listen];
-    let mut copy = cluster[2].setup().clone().flags(&own).spawn();
-    copy.wait_for("a process answers as member");
+    let mut other = cluster[2].setup().clone().flags(&own).spawn();
+    other.wait_for("a process answers as member");
     cluster[2].kill();
-    copy.wait_for("does not reach this process");
+    other.wait_for("does not reach this process");
+    cluster[2].start_again();
+    assert_eq!(cluster.ids(), ids);
+}
+
+#[test]
+fn a_member_that_is_closed_for_its_store_is_not_replaced_by_a_clone() {
+    let mut cluster = start(3);
+    let (ids, (host, closed)) = (cluster.ids(), (data(&cluster[2]), cluster[2].url(PEER)));
+    cluster[2].kill();
+    let unused = || Server::builder(Program::Kat).peer_tls().url(PEER);
+    // A process that waits there answers as a member does that fetches its store.
+    let standby = cluster[2].setup().clone().flags(&["--data-dir=closed", "--name=other"]);
+    let cluster_flag = format!("--initial-cluster=other={closed},silent={}", unused());
+    let mut standby = standby.flags(&[&cluster_flag]).spawn();
+    standby.wait_for("waiting for silent");
+    // The clone knows the id and the peers, and has no log.
+    copy(&host, &cluster[2].path("clone"));
+    fs::remove_dir_all(cluster[2].path("clone/member/log")).unwrap();
+    let url = unused();
+    let urls =
+        [format!("--listen-peer-urls={url}"), format!("--initial-advertise-peer-urls={url}")];
+    let own = ["--data-dir=clone", "--listen-client-urls=EXTRA_URL", &urls[0], &urls[1]];
+    cluster[2].setup().clone().flags(&own).spawn().wait_for("a process answers as member");
+    drop(standby);
+    cluster[2].start_again();
+    assert_eq!(cluster.ids(), ids);
+}
+
+#[test]
+fn a_caller_with_a_certificate_of_another_authority_removes_no_member() {
+    let mut cluster = start(3);
+    let ids = cluster.ids();
+    cluster[2].kill();
+    let stranger = founders(1, &REPLACE).remove(0);
+    let files = [("cert", "server.pem"), ("key", "server.key")];
+    let files = files
+        .map(|(flag, file)| format!("--peer-client-{flag}-file={}", stranger.path(file).display()));
+    let mut caller =
+        cluster[2].setup().clone().flags(&["--data-dir=new", &files[0], &files[1]]).spawn();
+    assert!(!caller.wait_for("waiting for m0, m1").contains("member_admitted"));
+    drop(caller);
     cluster[2].start_again();
     assert_eq!(cluster.ids(), ids);
 }
@@ -407,7 +518,7 @@ fn a_first_member_on_a_new_disk_rejoins_and_keeps_what_it_took_meanwhile() {
 fn a_first_member_that_was_restored_from_a_snapshot_is_not_stopped() {
     let mut cluster = grown(&REPLACE);
     let run = |program: &str, arguments: &[&str]| {
-        let mut command = std::process::Command::new(crate::process::peer(program));
+        let mut command = Command::new(crate::process::peer(program));
         let output = command.args(arguments).current_dir(cluster[0].path("")).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };

@@ -248,6 +248,10 @@ impl Engine for RaftLog {
         }
     }
 
+    fn was_torn(&self) -> bool {
+        matches!(&*self.backend.read_recursive(), Backend::Segments(it) if it.was_torn())
+    }
+
     fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
         match &*self.backend.read_recursive() {
             Backend::Segments(segments) => return segments.scrub(throttle),

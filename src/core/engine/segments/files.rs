@@ -190,6 +190,11 @@ impl Segments {
         Flaw::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
     }
 
+    /// Tells whether the start has removed a torn write from the last segment.
+    pub(in crate::engine) fn was_torn(&self) -> bool {
+        self.last.lock().was_torn
+    }
+
     /// Returns the size of all files.
     pub(in crate::engine) fn disk_bytes(&self) -> u64 {
         let files = names::list(&self.directory).unwrap_or_default();

@@ -24,6 +24,8 @@ pub(super) struct Last {
     allocated: usize,
     /// The end when [`Last::keep`] last found the file whole.
     checked: usize,
+    /// Whether the start has removed a torn write from it.
+    pub(super) was_torn: bool,
 }
 
 /// The state of the file, after [`Last::keep`].
@@ -61,8 +63,9 @@ impl Last {
         let mut file = create_new(directory)?;
         file.write_all(&preamble.encode())?;
         let marks = Marks { synced: 0, oldest };
+        let end = PREAMBLE_BYTES;
         let mut last =
-            Last { file, preamble, marks, end: PREAMBLE_BYTES, allocated: 0, checked: 0 };
+            Last { file, preamble, marks, end, allocated: 0, checked: 0, was_torn: false };
         last.append(head, 0)?;
         last.checked = last.end;
         Ok(last)
@@ -92,7 +95,7 @@ impl Last {
         file.sync_all()?;
         let allocated = if is_torn { end } else { bytes.len() };
         let marks = Marks { synced: end, ..marks };
-        Ok(Last { file, preamble, marks, end, allocated, checked: end })
+        Ok(Last { file, preamble, marks, end, allocated, checked: end, was_torn: is_torn })
     }
 
     /// Writes a record, and returns its header and table. Space is allocated ahead up to `ahead`.

@@ -21,7 +21,7 @@ use super::repairs::Repairs;
 use super::standby::Sockets;
 use crate::errors::{Kind, Report};
 use crate::member::data_dir::{LOG, STATE};
-use crate::member::member::create;
+use crate::member::member::{Member, create};
 use crate::member::origin::Origin;
 use kat_core::replica::repair::{Fault, State};
 use kat_core::replica::replacement::{Claim, Denial, is_to_vote};
@@ -29,7 +29,7 @@ use kat_core::replica::{Identity, Replica};
 use kat_core::store::{Caller, Request};
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::log::MemberPromote;
-use kat_wire::api::Transport;
+use kat_wire::api::{Exclusion, Transport};
 use kat_wire::transport::Verdict;
 
 /// How long a member with a damaged log waits for a majority before it refuses to start. One
@@ -145,6 +145,19 @@ impl Repairs {
         let id = MemberId(member);
         tracing::info!(event = "member_admitted", member = %id, "joining as a new learner");
         Ok(Origin::joined(id, ClusterId(cluster)))
+    }
+
+    /// Waits until another member misses acknowledged entries where the start has removed a torn
+    /// write, and records that damage. Without a torn write, the directory is an old copy.
+    pub(super) async fn lost_end(&self, member: &Member) -> Result<String, Report> {
+        let is_lost = member.peers().excluded().await == Exclusion::Outdated
+            && member.replica().was_log_torn();
+        if !is_lost || !self.is_possible(Fault::Log) {
+            return std::future::pending().await;
+        }
+        let text = "the end of the raft log is damaged, and had acknowledged entries".to_owned();
+        self.write_pending(Finding { fault: Fault::Log, text: text.clone() }, None)?;
+        Ok(text)
     }
 
     /// Answers on the sockets of a member whose data directory is empty. `identity` is the one that
