@@ -433,6 +433,20 @@ struct Still<'a> {
     snapshot: Snapshot<'a>,
 }
 
+impl Drop for Still<'_> {
+    /// Releasing a snapshot makes RocksDB rewrite the tables of its last level. After a failed read
+    /// that would meet the damage, and fail every later write, so it is put off for good.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        let delay = [("bottommost_file_compaction_delay", "1000000000")];
+        for family in self.rocks.all_families() {
+            self.rocks.db.set_options_cf(family, &delay).ok();
+        }
+    }
+}
+
 impl Frozen for Still<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let value = self.snapshot.get_cf(self.rocks.family(family), key);

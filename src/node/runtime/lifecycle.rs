@@ -266,9 +266,11 @@ impl Serving<'_> {
         let state = Arc::clone(&self.state);
         let Lifecycle { member, repairs, .. } = self.lifecycle;
         tokio::select! {
-            joined = self.join_cluster(&*state) => joined?,
-            removed = member.removed() => return self.on_removed(removed),
+            // A refusal by the other members can also make a repair due.
+            biased;
             report = repairs.due(member) => return self.on_repair_due(report),
+            removed = member.removed() => return self.on_removed(removed),
+            joined = self.join_cluster(&*state) => joined?,
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
@@ -276,9 +278,10 @@ impl Serving<'_> {
         let election = Election::enter(state.clone(), replica, &self.config.node_name, ttl);
         notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
         let outcome = tokio::select! {
-            outcome = self.keep_record(&election, &*state, on_ready) => outcome,
-            removed = member.removed() => self.on_removed(removed),
+            biased;
             report = repairs.due(member) => Err(report),
+            removed = member.removed() => self.on_removed(removed),
+            outcome = self.keep_record(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };
         // systemd would kill a process that goes on for a repair.

@@ -119,7 +119,10 @@ async fn open(local: &Local, from: &Sender, url: &str, channel: Channel) -> io::
         let compared = local.differing.check_response(&local.replica, from.id, headers);
         compared.and_then(|()| from.known.accept(process, has_served).map_err(Exclusion::reason))
     } else {
-        return Err(io::Error::other(format!("{url} does not run kat")));
+        // A member that is closed for a repair responds so.
+        let is_closed = response.status() == StatusCode::SERVICE_UNAVAILABLE;
+        let why = if is_closed { "is not ready" } else { "does not run kat" };
+        return Err(io::Error::other(format!("{url} {why}")));
     };
     if identity::names_other_cluster(headers, local.replica.identity().cluster) {
         from.activity.other_cluster();

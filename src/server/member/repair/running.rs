@@ -130,6 +130,7 @@ impl Repairs {
             biased;
             old = member.peers().old_cluster() => return self.on_called(&old),
             damage = crashed => damage,
+            damage = self.lost_end(member) => damage,
             damage = self.leave(member.replica(), member.peers()) => damage,
         };
         let fix = "start it again: it repairs itself, and nothing that was acknowledged is lost";
