@@ -116,11 +116,11 @@ fn another_cluster_or_member_at_the_address_of_a_voter_does_not_count() {
         assert_eq!(check_invariant(&nodes), 0);
     };
 
-    // A machine that was set up anew, with the same names.
+    // Another machine has the address. Under the same name it would stop when the others call it.
     let data = host.path("anew").display().to_string();
-    let init = ["init", "--node-name", "node-c", "--data-dir", &data, "--port-offset", "8"];
+    let init = ["init", "--node-name", "node-x", "--data-dir", &data, "--port-offset", "8"];
     let mut stranger = host.start("anew.log", &init);
-    stranger.wait_for("Became leader: node-c");
+    stranger.wait_for("Became leader: node-x");
     check("a node of another cluster answers there");
     stranger.stop();
 

@@ -75,11 +75,6 @@ impl Observer {
         self.additions.lock().completion = Some(Arc::new(completion));
     }
 
-    /// Tells whether a node runs the member.
-    pub fn is_node(&self) -> bool {
-        self.additions.lock().completion.is_some()
-    }
-
     /// Returns the samples after a time, in seconds since 1970.
     pub fn samples_after(&self, time: i64) -> Vec<Sample> {
         self.samples.after(time)
