@@ -10,7 +10,7 @@ use std::time::Duration;
 use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 
 use super::{Cluster, READY, found_on};
-use crate::harm::{MARK, flip_marked};
+use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
 use crate::skip::skip;
@@ -240,6 +240,41 @@ fn a_member_that_loses_its_log_in_any_way_is_replaced_under_writes() {
             await_whole(&all, former, &keys);
         }
     }
+}
+
+/// These files hold no entry that the store or a segment lacks, so the member keeps its id.
+#[test]
+fn damage_to_the_other_files_of_the_log_needs_no_replacement() {
+    let mut cluster = start(3);
+    let (all, ids) = (endpoints(&cluster), cluster.ids());
+    cluster[0].wait_for("log_upgraded");
+    let kinds = ["durable", "CURRENT", "MANIFEST", ".sst", ".sealed"];
+    for (kind, harm, leads) in (0..kinds.len() * 8).map(|at| (at / 8, at / 2 % 4, at % 2)) {
+        if !is_slow() && (kind % 4, kind % 2) != (harm, leads) {
+            continue;
+        }
+        let (kind, harm, log) =
+            (kinds[kind], Harm::ALL[harm], data(&cluster[0]).join("member/log"));
+        let file = until(kind, || {
+            let files = fs::read_dir(&log).unwrap().flatten();
+            let found = files.filter(|it| it.file_name().to_string_lossy().contains(kind));
+            let found = found.map(|it| it.path()).max();
+            if found.is_none() && kind == ".sealed" {
+                let large =
+                    async { connect(&all[1]).await.put("large", vec![0; 1 << 20], None).await };
+                block_on(large).ok();
+            }
+            found
+        });
+        set_role(&all, 0, leads == 1);
+        let keys = writing(&all[1], &format!("{kind}/{harm:?}/{leads}"), || {
+            cluster[0].terminate();
+            harm.apply(&file);
+            cluster[0].start_again();
+        });
+        await_whole(&all, 0, &keys);
+    }
+    assert_eq!(cluster.ids(), ids);
 }
 
 #[test]
