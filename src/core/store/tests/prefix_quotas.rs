@@ -72,12 +72,13 @@ fn auto_closes_the_prefix_that_grows_and_not_a_larger_one_that_rests() {
     assert_eq!(fill(&mut fixture, "/registry/pods/default/", 420), 420);
     let taken = fill(&mut fixture, &format!("{runaway}default/"), 999);
     assert_eq!((closed(&fixture), percent(&fixture)), (vec![runaway.to_owned()], 85));
-    assert!(write(&mut fixture, "/registry/pods/default/new", 1000));
+    // Less than a quarter of one step of this small store, which would count as growth.
+    assert!(write(&mut fixture, "/registry/pods/default/new", 100));
     assert!(write(&mut fixture, &format!("{runaway}default/0"), 1000));
     for key in 0..taken {
         fixture.one(delete(&format!("{runaway}default/{key}"))).unwrap();
     }
-    assert!(closed(&fixture).is_empty());
+    assert_eq!(closed(&fixture), [""; 0]);
     // The history still fills the store, so a writer that goes on is stopped again.
     let again = fill(&mut fixture, &format!("{runaway}other/"), 999);
     assert!((10..30).contains(&again), "{again}");
