@@ -5,6 +5,7 @@
 //! keeps many calls in flight on four other connections.
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -19,7 +20,7 @@ use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{interval_at, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::client::Grpc;
 
@@ -240,9 +241,16 @@ async fn polite(endpoints: &[String], span: Duration) -> Result<Sample> {
         }
         anyhow::bail!("the watch has ended")
     };
-    // The last events may follow their puts.
-    let calls = async { (calls.await, sleep(WARM_UP).await).0 };
-    let calls = tokio::select! { calls = calls => calls, failure = watch => return failure };
+    let calls = {
+        let mut watch = pin!(watch);
+        let calls =
+            tokio::select! { calls = calls => calls, failure = &mut watch => return failure };
+        // The last events may follow their puts.
+        if let Ok(failure) = timeout(WARM_UP, watch).await {
+            return failure;
+        }
+        calls
+    };
     let of = |kind: usize| p99(calls.iter().map(|round| round[kind].0).collect());
     let failed = calls.iter().flatten().filter(|(_, is_served)| !is_served).count();
     Ok(vec![
@@ -256,7 +264,7 @@ async fn polite(endpoints: &[String], span: Duration) -> Result<Sample> {
 
 /// Makes a call when it is due. Returns the time from then, and whether it was served.
 async fn timed(due: Instant, call: impl Future<Output = Result<()>>) -> (Duration, bool) {
-    sleep_until(due.into()).await;
+    interval_at(due.into(), POLITE_EVERY).tick().await;
     let is_served = matches!(timeout(TIMEOUT, Box::pin(call)).await, Ok(Ok(())));
     (due.elapsed(), is_served)
 }

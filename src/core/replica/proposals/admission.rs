@@ -141,11 +141,10 @@ mod tests {
         let (request, limit) = (put("a", 1), Duration::from_millis(200));
         let admit = || Box::pin(admission.admit(&request, u32::MAX, &progress, limit));
         let _all = admit().await.unwrap();
-        let mut waiting = admit();
+        let (began, mut waiting) = (tokio::time::Instant::now(), admit());
         assert!(waiting.as_mut().now_or_never().is_none());
         progress.on_applied(LogIndex(2), Term(1));
-        tokio::time::sleep(2 * limit).await;
-        assert!(waiting.as_mut().now_or_never().is_none());
         assert!(matches!(waiting.await, Err(Unavailable::TimedOut)));
+        assert!(began.elapsed() >= 2 * limit, "the applied entry extends the wait");
     }
 }
