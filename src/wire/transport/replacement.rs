@@ -175,7 +175,7 @@ impl Transport {
                     of_follower = Some(open);
                 }
                 Ok(Some(Reply::Follower(verdict, _))) => {
-                    of_follower = of_follower.or(Some(verdict))
+                    of_follower = of_follower.or(Some(verdict));
                 }
                 Ok(None) => has_older = true,
                 Err(why) => failures.push(why),

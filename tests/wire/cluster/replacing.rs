@@ -40,7 +40,9 @@ pub(crate) enum Loss {
 /// two. The second round has the other roles.
 pub(crate) fn losses(round: usize) -> impl Iterator<Item = (Loss, usize, bool)> {
     let all = [Loss::Flipped, Loss::Zeroed, Loss::Cut, Loss::Deleted, Loss::Emptied];
-    all.into_iter().enumerate().map(move |(at, loss)| (loss, at % 3, (at + round) % 2 == 0))
+    all.into_iter()
+        .enumerate()
+        .map(move |(at, loss)| (loss, at % 3, (at + round).is_multiple_of(2)))
 }
 
 pub(crate) fn rounds() -> std::ops::Range<usize> {

@@ -75,7 +75,7 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
         vec![alone, down(0xb), down(0xc)],
         changed(&|it| it.checks = Some(Checks::default())),
         changed(&|it| {
-            (it.applied_index, it.alarms) = (1, vec![alarm("NOSPACE"), alarm("CORRUPT")])
+            (it.applied_index, it.alarms) = (1, vec![alarm("NOSPACE"), alarm("CORRUPT")]);
         }),
         changed(&|it| (it.store_bytes, it.quota_bytes) = (90, 100)),
         changed(&|it| (it.sync_p99_millis, it.heartbeat_millis) = (Some(200.0), 100)),

@@ -272,7 +272,7 @@ impl Repairs {
         let kept = kept.map_err(|why| disk("move the damaged files in", &member_dir, &why))?;
         let place = kept.as_ref().map(|path| path.display().to_string());
         self.update(|entries| {
-            entries.last_mut().into_iter().for_each(|it| it.kept.clone_from(&place))
+            entries.last_mut().into_iter().for_each(|it| it.kept.clone_from(&place));
         })?;
         Ok(kept)
     }
