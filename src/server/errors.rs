@@ -91,21 +91,21 @@ impl Kind {
     pub const NO_SPACE: Kind = Kind("KAT-E0305", 14);
     /// The member cannot start or join: its data is lost, misplaced or differs.
     pub const STORE: Kind = Kind("KAT-E0306", 1);
+    #[doc(hidden)]
     /// The store's user lacks permission for the request.
-    #[doc(hidden)]
     pub const DENIED: Kind = Kind("KAT-E0307", 4);
-    /// Authentication with the store failed.
     #[doc(hidden)]
+    /// Authentication with the store failed.
     pub const IDENTITY: Kind = Kind("KAT-E0308", 9);
     /// An I/O or operating system error, such as a missing file or the open file limit.
     pub const IO: Kind = Kind("KAT-E0309", 1);
     /// A newer version of kat wrote the store or the snapshot.
     pub(super) const NEWER: Kind = Kind("KAT-E0310", 11);
+    #[doc(hidden)]
     /// A scrub has found a damaged file, or stores that differ.
-    #[doc(hidden)]
     pub const SCRUB_DAMAGE: Kind = Kind("KAT-E0311", 11);
-    /// A member did not answer, or could not finish its scrub.
     #[doc(hidden)]
+    /// A member did not answer, or could not finish its scrub.
     pub const SCRUB_INCOMPLETE: Kind = Kind("KAT-E0312", 10);
     /// The member is damaged again after two repairs in a day, and stays down.
     pub(crate) const FAILING_DISK: Kind = Kind("KAT-E0313", 11);
@@ -157,8 +157,8 @@ impl Kind {
     pub const CERTIFICATES: Kind = Kind("KAT-E0803", 9);
     /// A revocation or CA rotation has not reached all nodes; run the command again.
     pub const INCOMPLETE: Kind = Kind("KAT-E0807", 10);
-    /// The command line is invalid.
     #[doc(hidden)]
+    /// The command line is invalid.
     pub const USAGE: Kind = Kind("KAT-E0901", 2);
 
     /// Returns the exit code of the process.

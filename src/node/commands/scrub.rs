@@ -58,7 +58,7 @@ pub(crate) async fn scrub(target: Target, progress: Progress) -> Result<Vec<Memb
     tokio::select! {
         members = work => members,
         () = progress.stopped() => {
-            let fix = "kat-agent status shows the result";
+            let fix = "kat-agent status   shows the result";
             Err(Kind::INTERRUPTED.report("interrupted: the members continue to scrub", fix).into())
         }
     }
@@ -117,7 +117,7 @@ pub(crate) fn judge(members: &[MemberScrub]) -> Result<(), Report> {
     };
     if let Some(names) = names(&|member| has(member, FindingKind::PeerDiffers)) {
         let what = format!("the scrub has found damage or differences on {names}");
-        let fix = "kat-agent status shows whether a repair follows, or else what to do";
+        let fix = "kat-agent status   shows whether a repair follows, or else what to do";
         return Err(Kind::SCRUB_DAMAGE.report(what, fix));
     }
     match names(&|member| member.error.is_some() || has(member, FindingKind::Incomplete)) {

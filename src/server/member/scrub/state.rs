@@ -166,7 +166,7 @@ impl State {
             let fix = if kind.is_damage() {
                 "check its disk; unless a repair begins, replace the member"
             } else {
-                "run kat-agent scrub while all members are up; replace a member that differs"
+                "when all members are up, run kat-agent scrub; replace a member that differs"
             };
             let text = format!("Scrub of {name}: {}: {text}", kind.label());
             notes.problem(Health::Degraded, text, fix);
