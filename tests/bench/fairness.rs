@@ -41,7 +41,7 @@ const POLITE_KEY: &str = "polite";
 const WARM_UP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-const POLITE_PUT: Metric = Metric::Labelled("polite put, p99, ms");
+pub(crate) const POLITE_PUT: Metric = Metric::Labelled("polite put, p99, ms");
 const POLITE_GET: Metric = Metric::Labelled("polite get, p99, ms");
 const POLITE_RENEWAL: Metric = Metric::Labelled("polite renewal, p99, ms");
 const POLITE_EVENT: Metric = Metric::Labelled("polite event, p99, ms");

@@ -28,6 +28,7 @@ const SHOWN: &[(&str, &[Metric])] = &[
     ("three members: the leader is killed", &[Metric::Silence]),
     ("workload: per core, three members", &[Metric::Rate]),
     ("workload: Kubernetes", &[Metric::Rate, Metric::Cpu, Metric::P99]),
+    (fairness::TITLE, &[fairness::POLITE_PUT, Metric::Rate]),
     ("migration: takeover", &[Metric::Start]),
     ("migration: puts on three members before", &[Metric::Rate]),
     ("migration: rolling swap", &[Metric::Silence]),
