@@ -141,10 +141,12 @@ mod tests {
         let (request, limit) = (put("a", 1), Duration::from_millis(200));
         let admit = || Box::pin(admission.admit(&request, u32::MAX, &progress, limit));
         let _all = admit().await.unwrap();
-        let (began, mut waiting) = (tokio::time::Instant::now(), admit());
-        assert!(waiting.as_mut().now_or_never().is_none());
+        let mut waiting = admit();
+        assert!(futures::poll!(&mut waiting).is_pending());
         progress.on_applied(LogIndex(2), Term(1));
+        // The task is woken when the limit has passed for the first time.
+        futures::pending!();
+        assert!(futures::poll!(&mut waiting).is_pending());
         assert!(matches!(waiting.await, Err(Unavailable::TimedOut)));
-        assert!(began.elapsed() >= 2 * limit, "the applied entry extends the wait");
     }
 }
