@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::batch::BatchMemory;
 use super::index::{Index, Registration};
-use super::mailbox::Mailbox;
+use super::mailbox::{self, Mailbox};
 use super::published::Published;
 use super::reading::Readers;
 use crate::budget;
@@ -253,7 +253,7 @@ impl Watchers {
 impl Inner {
     fn post(&mut self, changes: Changes, woken: &mut Vec<Arc<Mailbox>>) {
         let changes = Arc::new(Published::new(changes));
-        if self.index.post(&changes, woken) {
+        if self.index.post(&changes, mailbox::room(self.streams.len()), woken) {
             self.ring.push(changes);
         }
     }

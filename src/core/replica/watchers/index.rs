@@ -113,11 +113,16 @@ impl Index {
 
     /// Leaves one note for each watcher that changes concern; whether there was
     /// any. Adds the mailboxes whose streams are to be woken.
-    pub(super) fn post(&mut self, changes: &Arc<Published>, woken: &mut Vec<Arc<Mailbox>>) -> bool {
+    pub(super) fn post(
+        &mut self,
+        changes: &Arc<Published>,
+        room: usize,
+        woken: &mut Vec<Arc<Mailbox>>,
+    ) -> bool {
         let mut wanted = false;
         for event in &changes.events {
             let mut post = |registrations: &mut Registrations| {
-                wanted |= registrations.post(event.deleted, changes, woken);
+                wanted |= registrations.post(event.deleted, changes, room, woken);
             };
             if let Some(registrations) = self.keys.map(&event.kv.key).get_mut(&event.kv.key) {
                 post(registrations);
@@ -201,6 +206,7 @@ impl Registrations {
         &mut self,
         deleted: bool,
         changes: &Arc<Published>,
+        room: usize,
         woken: &mut Vec<Arc<Mailbox>>,
     ) -> bool {
         if self.told.0 != changes.revision {
@@ -218,7 +224,7 @@ impl Registrations {
                 continue;
             }
             wanted = true;
-            if registration.mailbox.post(registration.number, changes) {
+            if registration.mailbox.post(registration.number, changes, room) {
                 woken.push(Arc::clone(&registration.mailbox));
             }
         }
@@ -278,15 +284,15 @@ mod tests {
         }
         let mut woken = Vec::new();
         let events: [(&[u8], bool); 4] = [(b"b", false), (b"c", true), (b"d", false), (b"e", true)];
-        assert!(index.post(&changes(2, &events), &mut woken));
+        assert!(index.post(&changes(2, &events), usize::MAX, &mut woken));
         assert_eq!(woken.len(), 1, "one stream is woken once");
         assert_eq!(noted(&mailbox), [1, 2, 3]);
-        assert!(index.post(&changes(3, &events[..1]), &mut woken));
+        assert!(index.post(&changes(3, &events[..1]), usize::MAX, &mut woken));
         assert_eq!(noted(&mailbox), [1, 2]);
         index.remove(&range(b"a", b"z"), 3);
-        assert!(index.post(&changes(4, &events), &mut woken));
+        assert!(index.post(&changes(4, &events), usize::MAX, &mut woken));
         assert_eq!(noted(&mailbox), [1, 2]);
-        assert!(!index.post(&changes(5, &[(b"z", false)]), &mut woken));
+        assert!(!index.post(&changes(5, &[(b"z", false)]), usize::MAX, &mut woken));
     }
 
     proptest! {
@@ -312,7 +318,7 @@ mod tests {
                 prop_assert_eq!(index.is_empty(), model.is_empty());
                 for key in [from, from.saturating_sub(1), from + length, 61] {
                     revision += 1;
-                    index.post(&changes(revision, &[(&[key], false)]), &mut woken);
+                    index.post(&changes(revision, &[(&[key], false)]), usize::MAX, &mut woken);
                     let mut found = noted(&mailbox);
                     found.sort_unstable();
                     let holds = |(number, range): (&u64, &KeyRange)| {

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::published::Published;
+use crate::budget;
 use crate::store::Reduced;
 use kat_proto::ids::Revision;
 
@@ -16,8 +17,15 @@ use kat_proto::ids::Revision;
 /// that finds room is noted for all of them, so a stream's watchers, however many
 /// want the same key, need no history as long as the client keeps up.
 const NOTES_MAX: usize = 8192;
+/// The notes of all streams together, 32 MiB of them. Many streams get less room each.
+const ALL_NOTES_MAX: usize = 1 << 20;
 /// The capacity that an empty mailbox keeps for the next notes.
 const NOTES_KEPT: usize = 256;
+
+/// Returns how many notes may wait for each of so many streams.
+pub(super) fn room(streams: usize) -> usize {
+    (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_KEPT, NOTES_MAX)
+}
 
 /// A revision at which something happened that a watcher may want.
 #[derive(Clone, Debug)]
@@ -58,10 +66,10 @@ struct Notes {
 
 impl Mailbox {
     /// Leaves a note; whether the stream is to be woken.
-    pub(super) fn post(&self, number: u64, changes: &Arc<Published>) -> bool {
+    pub(super) fn post(&self, number: u64, changes: &Arc<Published>, room: usize) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
-        if notes.queue.len() >= NOTES_MAX && notes.taken != revision {
+        if notes.queue.len() >= room && notes.taken != revision {
             return notes.lose(number, revision);
         }
         notes.taken = revision;
@@ -162,10 +170,10 @@ mod tests {
     #[test]
     fn only_the_first_note_wakes_the_stream() {
         let (mailbox, changes) = (Mailbox::default(), changes(2));
-        assert!(mailbox.post(1, &changes));
-        assert!(!mailbox.post(2, &changes));
+        assert!(mailbox.post(1, &changes, NOTES_MAX));
+        assert!(!mailbox.post(2, &changes, NOTES_MAX));
         assert_eq!(taken(&mailbox), [(1, 2, true), (2, 2, true)]);
-        assert!(mailbox.post(1, &changes));
+        assert!(mailbox.post(1, &changes, NOTES_MAX));
     }
 
     #[test]
@@ -174,26 +182,31 @@ mod tests {
         let first = changes(2);
         // The revision that fills it is noted for all its watchers.
         for number in 0..2 * NOTES_MAX as u64 {
-            mailbox.post(number, &first);
+            mailbox.post(number, &first, NOTES_MAX);
         }
         for revision in 3..10 {
-            assert!(!mailbox.post(7, &changes(revision)));
+            assert!(!mailbox.post(7, &changes(revision), NOTES_MAX));
         }
         let notes = taken(&mailbox);
         assert_eq!(notes.len(), 2 * NOTES_MAX + 1);
         assert!(notes[..2 * NOTES_MAX].iter().all(|(_, revision, held)| *revision == 2 && *held));
         assert_eq!(notes[2 * NOTES_MAX], (7, 3, false));
         let later = changes(11);
-        assert!(mailbox.post(7, &later));
+        assert!(mailbox.post(7, &later, NOTES_MAX));
         assert_eq!(taken(&mailbox), [(7, 11, true)]);
+    }
+
+    #[test]
+    fn many_streams_share_the_room() {
+        assert_eq!([0, 100, 2048, 100_000].map(room), [NOTES_MAX, NOTES_MAX, 512, NOTES_KEPT]);
     }
 
     #[test]
     fn nothing_follows_a_lost_note() {
         let (mailbox, later) = (Mailbox::default(), changes(9));
         assert!(mailbox.lose(1, Revision(5)));
-        assert!(!mailbox.post(1, &later));
-        assert!(!mailbox.post(2, &later));
+        assert!(!mailbox.post(1, &later, NOTES_MAX));
+        assert!(!mailbox.post(2, &later, NOTES_MAX));
         assert_eq!(taken(&mailbox), [(1, 5, false), (2, 9, true)]);
     }
 }
