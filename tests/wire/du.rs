@@ -1,7 +1,9 @@
 //! `kat-agent du`, and the quotas of prefixes.
 
+use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::os::unix::ffi::OsStrExt as _;
 use std::process::Output;
 
 use etcd_client::{Client, DeleteOptions, Error, GetOptions, Txn, TxnOp};
@@ -15,7 +17,7 @@ use crate::process::{Folder, free_ports};
 use crate::server::{CLIENT, Program, Server, connect};
 use crate::wait::{block_on, until};
 
-fn run(server: &Server, words: &[&str]) -> Output {
+fn run(server: &Server, words: &[impl AsRef<OsStr>]) -> Output {
     let folder = Folder::new();
     let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
     command.args(words).args(["--endpoints", &server.endpoint()]).output().unwrap()
@@ -27,7 +29,7 @@ fn text(server: &Server, words: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn du(server: &Server, prefix: &str) -> Value {
+pub(crate) fn du(server: &Server, prefix: &str) -> Value {
     serde_json::from_str(&text(server, &["du", prefix, "-o", "json"])).unwrap()
 }
 
@@ -79,6 +81,8 @@ fn du_agrees_with_a_scan_and_shows_keys_as_text() {
     assert_eq!(before["longHistories"][0]["versions"], 59);
     assert_eq!(du(&server, "/registry/pods/")["rows"].as_array().unwrap().len(), 3);
     assert_eq!(du(&server, r"/\x1b[2J\xff/")["rows"][0]["isKey"], true);
+    let raw = run(&server, &[&b"du"[..], b"/\x1b[2J\xff/"].map(OsStr::from_bytes));
+    assert!(String::from_utf8_lossy(&raw.stdout).contains(r"\xff/lock"), "{raw:?}");
     let table = text(&server, &["du"]);
     assert!(table.contains(r"/\x1b[2J\xff/lock") && !table.contains("secret"), "{table}");
     let metrics = server.http_get("/metrics").unwrap();
@@ -136,6 +140,8 @@ fn a_quota_closes_its_prefix_on_all_members_without_an_alarm() {
     });
     let status = text(&cluster[0], &["status"]);
     assert!(status.contains("prefix /a/ is closed") && status.contains("To open it"), "{status}");
+    assert!(!status.contains("quotas of prefixes differ"), "{status}");
+    assert!(text(&cluster[1], &["du"]).contains("The quotas are those of the member m1."));
     cluster[0].wait_for("prefix_closed");
     let body = r#"{"key":"L2EvbmV3"}"#;
     let answer = read(cluster[0].http_begin("POST /v3/kv/put", "", body).unwrap());

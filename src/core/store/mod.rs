@@ -97,7 +97,7 @@ pub use self::usage::group::{group_of, key_text, parse_key_text};
 pub use self::usage::growth::{Growth, SizeSample};
 pub use self::usage::limits::{OverQuota, QuotaState};
 pub use self::usage::listing::{Listing, LongHistory, PrefixRow};
-pub use self::usage::quotas::{PrefixQuotas, parse_size};
+pub use self::usage::quotas::{PrefixQuotas, parse_size, unquoted};
 pub use self::usage::sizes::Sums;
 pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};

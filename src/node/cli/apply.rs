@@ -48,6 +48,10 @@ fn text(changes: &Changes, is_dry_run: bool) -> String {
     let mut line = |line: String| writeln!(text, "{line}").expect("memory takes any text");
     if changed.is_empty() {
         line("Nothing changes: the cluster has these values already.".to_owned());
+        line(
+            "Fields that the file omits keep their values: to reset one, write its default."
+                .to_owned(),
+        );
     }
     for Change { field, from, to, effect } in changed {
         let (change, when) = (format!("{from} -> {to}"), effect.to_string());
@@ -55,6 +59,12 @@ fn text(changes: &Changes, is_dry_run: bool) -> String {
     }
     for refused in refused {
         line(format!("refused: {}: {}", refused.field, refused.why));
+    }
+    if !refused.is_empty() && !changed.is_empty() && !is_dry_run {
+        line("The other changes were applied.".to_owned());
+    }
+    if changed.iter().any(|change| change.field == "prefixQuotas") {
+        line("Nodes of 0.2.0 enforce no quotas of prefixes; the status names them.".to_owned());
     }
     let needs_restart = changed.iter().any(|change| change.effect == Effect::Restart);
     if is_dry_run {
@@ -83,6 +93,14 @@ mod tests {
         let (first, rest) = text.split_once('\n').unwrap();
         let words: Vec<_> = first.split_whitespace().collect();
         assert_eq!(words.join(" "), r#"storeProfile "default" -> "wan" when each node restarts"#);
-        assert!(rest.starts_with("refused: a: b\nNext "), "{rest}");
+        assert!(
+            rest.starts_with("refused: a: b\nThe other changes were applied.\nNext "),
+            "{rest}"
+        );
+    }
+
+    #[test]
+    fn a_file_without_changes_gets_the_way_to_reset_a_field() {
+        assert!(text(&Changes::default(), false).contains("to reset one, write its default"));
     }
 }

@@ -1,5 +1,6 @@
 //! `kat-agent du`: shows which prefixes and keys fill the store.
 
+use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use clap::Args;
@@ -7,7 +8,9 @@ use clap::Args;
 use super::endpoints::EndpointArgs;
 use super::global::{Format, Global, block_on, print};
 use super::table::table;
+use kat_core::store::key_text;
 use kat_server::errors::Failure;
+use kat_server::log::printable;
 use kat_server::member::du::{Arguments, QUERY, Report, Row};
 use kat_server::units::{duration, size};
 
@@ -42,7 +45,7 @@ pub(super) struct DuArgs {
 /// Asks one member, and prints its answer.
 pub(super) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
-    let prefix = args.prefix.clone().unwrap_or_default();
+    let prefix = args.prefix.as_deref().map(with_raw_bytes).unwrap_or_default();
     let arguments = Arguments { prefix, limit: Some(args.limit.into()) };
     let report: Report = block_on(target.ask(QUERY, &arguments, ANSWER_WITHIN))??;
     match global.format() {
@@ -52,8 +55,26 @@ pub(super) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns an argument with `\xNN` for the bytes that are no UTF-8, which the parser has replaced.
+fn with_raw_bytes(argument: &str) -> String {
+    let Some(raw) = std::env::args_os().rfind(|word| word.to_string_lossy() == argument) else {
+        return argument.to_owned();
+    };
+    let chunks = raw.as_bytes().utf8_chunks();
+    chunks.flat_map(|chunk| [chunk.valid().to_owned(), key_text(chunk.invalid())]).collect()
+}
+
+/// Escapes the characters with which a name would look like a summary row, or like another name.
+fn name(prefix: &str) -> String {
+    let prefix = prefix.strip_suffix(' ').map_or(prefix.to_owned(), |rest| format!("{rest}\\x20"));
+    match prefix.as_bytes().first() {
+        Some(first @ (b' ' | b'(')) => format!("\\x{first:02x}{}", &prefix[1..]),
+        _ => prefix,
+    }
+}
+
 fn text(report: &Report) -> String {
-    let mut rows: Vec<_> = report.rows.iter().map(|row| cells(&row.prefix, row)).collect();
+    let mut rows: Vec<_> = report.rows.iter().map(|row| cells(&name(&row.prefix), row)).collect();
     rows.extend(report.others.iter().map(|row| cells("(others)", row)));
     if rows.len() != 1 {
         rows.push(cells("(total)", &report.total));
@@ -61,7 +82,7 @@ fn text(report: &Report) -> String {
     let mut parts = vec![table(["PREFIX", "KEYS", "LIVE", "HISTORY", "LAST HOUR"], &rows)];
     let histories = report.long_histories.iter();
     let histories =
-        histories.map(|it| [it.key.clone(), count(it.versions), bytes(it.history_bytes)]);
+        histories.map(|it| [name(&it.key), count(it.versions), bytes(it.history_bytes)]);
     if !report.long_histories.is_empty() {
         parts.push(table(
             ["KEY WITH A LONG HISTORY", "VERSIONS", "HISTORY"],
@@ -71,7 +92,7 @@ fn text(report: &Report) -> String {
     let quotas = report.quotas.iter().map(|it| {
         let quota = if it.auto { "auto".to_owned() } else { bytes(it.quota_bytes) };
         let state = if it.closed { "closed" } else { "open" };
-        [it.prefix.clone(), bytes(it.live_bytes), quota, state.to_owned()]
+        [name(&it.prefix), bytes(it.live_bytes), quota, state.to_owned()]
     });
     if !report.quotas.is_empty() {
         parts.push(table(
@@ -89,6 +110,9 @@ fn notes(report: &Report) -> Vec<String> {
         format!("!  {problem}. {fix}")
     });
     let mut notes: Vec<_> = closed.collect();
+    if !report.quotas.is_empty() {
+        notes.push(format!("The quotas are those of the member {}.", printable(&report.member)));
+    }
     if report.growth_seconds < HOUR_SECONDS {
         let time = duration(report.growth_seconds);
         notes.push(format!("LAST HOUR covers the {time} since this member started."));
@@ -141,5 +165,11 @@ mod tests {
         };
         assert_eq!(cells("a/", &row(310_000_000, false)), ["a/", "1.6M", "1.4GB", "90B", "+310MB"]);
         assert_eq!(cells("a/", &row(-2500, true))[4], "~-2.5KB");
+    }
+
+    #[test]
+    fn no_key_looks_like_a_summary_or_a_blank_row() {
+        let names = ["(total)", " ", " a ", "a (b)"].map(name);
+        assert_eq!(names, ["\\x28total)", "\\x20", "\\x20a\\x20", "a (b)"]);
     }
 }

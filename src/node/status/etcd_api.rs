@@ -162,16 +162,14 @@ impl Looks {
             return Err(report("status", &refusals));
         }
         let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
+        let has_quorum = self.found.values().any(|look| matches!(look.read, Some(Ok(()))));
         for row in &mut *rows {
             row.node.is_this = this.is_some_and(|(id, _)| *id == row.node.member);
             if let Some(look) = self.found.get(&row.node.member) {
                 (row.extra.program, row.node.version) = look.program().unzip();
                 look.describe(row);
             } else {
-                let Unreached { fault, reason } = self.failure(row);
-                let node = &mut row.node;
-                (node.state, node.fault, node.reason) =
-                    (MemberState::Down, Some(fault), Some(reason));
+                mark_unreached(row, self.failure(row), has_quorum);
             }
         }
         let is_finished = |look: &Look| look.migration.as_ref().is_ok_and(|it| it.was_finished);
@@ -202,6 +200,18 @@ impl Looks {
         let Unreached { fault, reason } = io::Error::other(cause(why)).into();
         let fault = if why.code() == Code::NotFound { Fault::OtherCluster } else { fault };
         Unreached { fault, reason: format!("{url}: {reason}") }
+    }
+}
+
+/// Marks a member that has not answered. A failed TLS handshake shows that it runs. Without a
+/// confirmed quorum it counts as down all the same, so that no quorum is inferred from it.
+fn mark_unreached(row: &mut Row, Unreached { fault, reason }: Unreached, has_quorum: bool) {
+    let node = &mut row.node;
+    if fault == Fault::Untrusted && has_quorum {
+        node.fault = Some(Fault::Unreachable);
+        row.extra.notes.fact(UNCHECKED, &reason);
+    } else {
+        (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
     }
 }
 
@@ -312,5 +322,18 @@ mod tests {
         assert_eq!(read("memberID: 16  alarm: CORRUPT").as_deref(), Some("CORRUPT 10"));
         assert_eq!(read("alarm:CORRUPT").as_deref(), Some("CORRUPT 0"));
         assert_eq!(read("etcdserver: no leader"), None);
+    }
+
+    #[test]
+    fn a_member_whose_certificate_is_not_trusted_is_unchecked_beside_a_quorum() {
+        let mark = |error: &str, has_quorum| {
+            let mut row = Row::of(&pb::Member::default());
+            mark_unreached(&mut row, io::Error::other(error).into(), has_quorum);
+            (row.node.state, row.extra.notes.details.contains_key(UNCHECKED))
+        };
+        let untrusted = "tls: failed to verify certificate";
+        assert_eq!(mark(untrusted, true), (MemberState::Up, true));
+        assert_eq!(mark(untrusted, false), (MemberState::Down, false));
+        assert_eq!(mark("connection refused", true), (MemberState::Down, false));
     }
 }

@@ -9,8 +9,8 @@
 //! own facts (`own.rs`), and the command adds those of stock members (`etcd_api.rs`). Then the
 //! healthy voters are counted (`tally.rs`), and the problems are listed: general ones
 //! (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA (`authority.rs`),
-//! client certificates (`certificates.rs`) and disk space (`room.rs`). `migration.rs` describes a
-//! migration from etcd, and `setup.rs` chooses the advice.
+//! client certificates (`certificates.rs`), disk space (`room.rs`) and quotas (`quotas.rs`).
+//! `migration.rs` describes a migration from etcd, and `setup.rs` chooses the advice.
 //!
 //! - If the status reports N tolerated failures, writes continue after any N nodes stop.
 //! - The status needs no quorum: it combines the state of the members that respond.
@@ -28,6 +28,7 @@ mod monitor;
 mod moved;
 mod own;
 mod problems;
+mod quotas;
 mod remote;
 mod room;
 mod routes;

@@ -7,7 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::setup::Setup;
 use super::tally::fresh;
-use super::{certificates, cluster, migration};
+use super::voters::ADD_ENDPOINT;
+use super::{certificates, cluster, migration, quotas};
 use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, Problem, Role};
 use kat_server::member::status::{Line, Program, Row, Survey};
 
@@ -45,6 +46,7 @@ impl Verdict {
             }
         }
         problems.extend(certificates::problems(&rows, now, setup));
+        problems.extend(quotas::difference(&rows));
         let phase = migration::phase(&rows, is_compatible);
         let mut lines: Vec<_> = phase.iter().flat_map(|it| migration::lines(&rows, *it)).collect();
         lines.extend(merged_lines(&rows).into_iter().chain(unchecked_links(&rows)));
@@ -65,7 +67,11 @@ impl Verdict {
         };
         let members = rows.iter().map(fields).collect();
         let nodes = rows.into_iter().map(|row| row.node).collect();
-        let status = cluster::combine(name, uid, now, nodes, setup, problems);
+        let mut status = cluster::combine(name, uid, now, nodes, setup, problems);
+        let checked = status.nodes.iter().filter(|it| it.role == Role::Voter).filter_map(fresh);
+        if setup == Setup::EtcdApi && status.has_quorum && checked.count() <= status.voters / 2 {
+            status.summary += "; the cluster has a quorum, so more voters run than answer here";
+        }
         Verdict { status, setup, migration: phase, lines, members }
     }
 }
@@ -85,18 +91,17 @@ fn merged_lines(rows: &[Row]) -> Vec<Line> {
     parts.into_iter().map(line).collect()
 }
 
-/// A member of stock etcd that answers the other members, and not the command.
+/// A member that runs, and that the command cannot ask.
 fn unchecked(row: &Row) -> Option<Problem> {
     if row.node.state == MemberState::Down || row.node.fault != Some(Fault::Unreachable) {
         return None;
     }
     let why = row.extra.notes.details.get(UNCHECKED).and_then(Value::as_str);
     let why = why.map_or(String::new(), |why| format!(": {why}"));
-    let text =
-        format!("{} runs etcd, and cannot be checked without its client port{why}", row.name());
-    let fix = "add a client URL of it that this machine reaches to --endpoints";
+    let runs = if row.extra.program == Some(Program::Etcd) { "runs etcd" } else { "runs" };
+    let text = format!("{} {runs}, and cannot be checked without its client port{why}", row.name());
     let health = if row.node.role == Role::Voter { Health::Degraded } else { Health::Ok };
-    Some(Problem::new(health, text, fix))
+    Some(Problem::new(health, text, ADD_ENDPOINT))
 }
 
 /// Names the voters that cannot say which other voters they reach.

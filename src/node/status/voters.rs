@@ -14,7 +14,10 @@ use kat_server::units::{duration, size};
 /// The condition under which a node of a cluster without a quorum may be started.
 pub(crate) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
-/// The same for members that another supervisor runs.
+/// The advice for a member that the command cannot ask.
+pub(super) const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
+                                       --endpoints; for TLS, give --cacert, --cert and --key";
+/// The condition of `UNLESS_REPLACED` for members that another supervisor runs.
 const UNLESS_RESTORED: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
 
@@ -130,8 +133,7 @@ fn remedy(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> String {
     // A quorum that includes voters which do not answer: this may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
     if setup == Setup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
-        return "it may run: add a client URL of it that this machine reaches to --endpoints"
-            .to_owned();
+        return format!("it may run: {ADD_ENDPOINT}");
     }
     let on_node = format!("run   kat-agent status   on {name}");
     let (look, unless) =

@@ -111,7 +111,7 @@ impl Wanted {
                 continue;
             }
             let of_node = "it is a per-node field, which each node reads from its own file at \
-                           startup";
+                           startup: restart the node with this file";
             let why = (field.scope == Scope::Node).then(|| of_node.to_owned());
             if let Some(why) = why.or_else(|| refuse(field.path, &to)) {
                 changes.refused.push(Refused { field: path.clone(), why });

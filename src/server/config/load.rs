@@ -15,9 +15,11 @@ use super::fields::{FIELDS, Field, Scope, find, is_removed};
 use super::file::Text;
 use super::inputs::{Inputs, Origin, Purpose};
 use super::layers::Layers;
+use super::member::{MemberSettings, PREFIX_QUOTAS, REPAIR};
 use super::spec::{Spec, read};
 use super::value::Value;
 use super::{name, yaml};
+use kat_core::store::unquoted;
 
 /// A field on which the file and the store disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,12 +140,28 @@ impl Layers<'_> {
 
     fn environment(&mut self) {
         for field in FIELDS {
-            let text = self.inputs.environment.get(field.variable);
-            if let Some(text) = text.filter(|text| !text.is_empty() && !self.is_stored(field)) {
-                let origin = Origin::Environment(field.variable, text.clone());
-                self.lay(field, &field.shape.typed(text), origin);
+            // The store wins over this variable too, but drop-in members obey it: a difference
+            // is reported.
+            let is_read = !self.is_stored(field) || field.variable == PREFIX_QUOTAS;
+            if let Some((value, origin)) = self.variable(field).filter(|_| is_read) {
+                self.lay(field, &value, origin);
             }
         }
+        let misspelt = MemberSettings::misspelt(&self.inputs.environment);
+        self.notes.extend(misspelt.iter().map(|text| format!("warning: {text}")));
+    }
+
+    /// Returns the variable of a field, unless it is empty. Those of every member are read as the
+    /// drop-in reads them.
+    fn variable(&self, field: &Field) -> Option<(Value, Origin)> {
+        let given = self.inputs.environment.get(field.variable)?;
+        let text = match field.variable {
+            REPAIR => unquoted(given).to_ascii_lowercase(),
+            name if MemberSettings::VARIABLES.contains(&name) => unquoted(given).to_owned(),
+            _ => given.clone(),
+        };
+        let origin = Origin::Environment(field.variable, given.clone());
+        (!text.is_empty()).then(|| (field.shape.typed(&text), origin))
     }
 
     fn flags(&mut self) {
@@ -185,13 +203,10 @@ impl Layers<'_> {
 
     /// Lays `KAT_REPAIR` over the store's field: a damaged node cannot change the store.
     fn own_repair(&mut self) {
-        let (field, inputs) = (find("repair").expect("it is in the table"), self.inputs);
-        let text = inputs.environment.get(field.variable);
-        let Some(text) = text.filter(|text| !text.is_empty() && self.is_stored(field)) else {
+        let field = find("repair").expect("it is in the table");
+        let Some((value, origin)) = self.variable(field).filter(|_| self.is_stored(field)) else {
             return;
         };
-        let value = field.shape.typed(text);
-        let origin = Origin::Environment(field.variable, text.clone());
         match field.read(&value) {
             Ok(json) => {
                 self.values.insert(field.path, json);

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use kat_core::store::{PrefixQuotas, parse_size};
+use kat_core::store::{PrefixQuotas, parse_size, unquoted};
 
-const REPAIR: &str = "KAT_REPAIR";
-const PREFIX_QUOTAS: &str = "KAT_PREFIX_QUOTAS";
+pub(super) const REPAIR: &str = "KAT_REPAIR";
+pub(super) const PREFIX_QUOTAS: &str = "KAT_PREFIX_QUOTAS";
 const MEMORY_LIMIT: &str = "KAT_MEMORY_LIMIT";
 
 /// The program and the least budgets need most of this.
@@ -67,13 +67,26 @@ impl MemberSettings {
             memory_limit: variable(variables, MEMORY_LIMIT)?,
         })
     }
+
+    /// Returns a warning for each variable whose name is nearly one of these. Other names are no
+    /// mistake: Kubernetes sets `KAT_PORT` and more for a service named kat.
+    pub(crate) fn misspelt(variables: &BTreeMap<String, String>) -> Vec<String> {
+        let warning = |name: &String| {
+            let upper = name.to_ascii_uppercase();
+            let is_near = |known: &&str| strsim::levenshtein(known, &upper) <= known.len() / 4;
+            let meant =
+                Self::VARIABLES.into_iter().filter(|_| upper.starts_with("KAT")).find(is_near)?;
+            (name != meant).then(|| format!("{name:?} has no effect: did you mean {meant}?"))
+        };
+        variables.keys().filter_map(warning).collect()
+    }
 }
 
 fn variable<T: Default + FromStr<Err = String>>(
     variables: &BTreeMap<String, String>,
     name: &str,
 ) -> Result<T, String> {
-    match variables.get(name).map_or("", |text| text.trim()) {
+    match variables.get(name).map_or("", |text| unquoted(text)) {
         "" => Ok(T::default()),
         text => text.parse().map_err(|why| format!("invalid value {text:?} for {name}: {why}")),
     }
@@ -107,7 +120,7 @@ impl MemoryLimit {
     pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
         match bytes {
             0 => Ok(MemoryLimit::Auto),
-            1..MEMORY_BYTES_MIN => Err(format!("{bytes} bytes are too few: a member needs 64MiB")),
+            1..MEMORY_BYTES_MIN => Err(format!("{bytes} bytes are too few: a member needs 64MB")),
             _ => Ok(MemoryLimit::Bytes(bytes)),
         }
     }
@@ -117,6 +130,7 @@ impl FromStr for MemoryLimit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<MemoryLimit, String> {
+        let text = unquoted(text);
         match text.to_ascii_lowercase().as_str() {
             "auto" => Ok(MemoryLimit::Auto),
             "off" => Ok(MemoryLimit::Off),
@@ -146,13 +160,27 @@ mod tests {
     }
 
     #[test]
+    fn only_a_name_that_is_nearly_right_gets_a_warning() {
+        let warn = |name: &str| MemberSettings::misspelt(&[(name.into(), String::new())].into());
+        for name in ["KAT_PREFIX_QUOTA", "KAT_MEM_LIMIT", "kat_repair", "KAT_REPAIRS"] {
+            assert!(warn(name).concat().contains("did you mean KAT_"), "{name}");
+        }
+        for name in [REPAIR, "KAT_PORT", "KAT_SERVICE_HOST", "KAT_STORE_QUOTA_MIB", "MEMORY_LIMIT"]
+        {
+            assert_eq!(warn(name), [""; 0]);
+        }
+    }
+
+    #[test]
     fn a_memory_limit_is_read_as_containers_write_it() {
         for (text, limit) in [
             ("256MiB", MemoryLimit::Bytes(256 << 20)),
             ("256Mi", MemoryLimit::Bytes(256 << 20)),
             ("268435456", MemoryLimit::Bytes(256 << 20)),
             ("1.5G", MemoryLimit::Bytes(1_500_000_000)),
-            ("off", MemoryLimit::Off),
+            ("\"256 mib\"\r", MemoryLimit::Bytes(256 << 20)),
+            ("'OFF'", MemoryLimit::Off),
+            ("\"\"", MemoryLimit::Auto),
             ("0", MemoryLimit::Auto),
         ] {
             assert_eq!(read(MEMORY_LIMIT, text).unwrap().memory_limit, limit, "{text}");

@@ -101,17 +101,20 @@ impl Flags {
         for name in MemberSettings::VARIABLES {
             self.variables.extend(environment.get(name).map(|it| (name.to_owned(), it.clone())));
         }
+        let misspelt = MemberSettings::misspelt(environment).into_iter().map(Note::Warning);
         let path = match self.text("config-file") {
             "" => environment.get("ETCD_CONFIG_FILE").map_or("", String::as_str),
             path => path,
         };
         if path.is_empty() {
             self.take_variables(environment)?;
+            self.notes.extend(misspelt);
             return Ok(self);
         }
         let file::Contents { given, warnings, unknown } = file::read(path)?;
         let mut notes = vec![Note::Loaded(path.to_owned())];
         notes.extend(warnings.into_iter().map(|text| Note::Warning(format!("{path}: {text}"))));
+        notes.extend(misspelt);
         notes.extend((!unknown.is_empty()).then_some(Note::UnknownKeys(unknown)));
         let arguments = self.given.keys().filter(|name| **name != "config-file");
         let is_setting = |name: &&String| {
@@ -368,6 +371,7 @@ mod tests {
         let unknown = with(&[], "ETCD_UNHEARD_OF", "x").unwrap().notes;
         assert_eq!(unknown, [Note::Unrecognized("ETCD_UNHEARD_OF=<redacted>".into())]);
         assert_eq!(with(&[], "ETCD_VERSION", "3").unwrap().notes, []);
+        assert!(matches!(with(&[], "KAT_MEM_LIMIT", "1G").unwrap().notes[..], [Note::Warning(_)]));
     }
 
     #[test]

@@ -28,6 +28,10 @@ pub(super) fn serve(
 fn note(notes: &mut Notes, reader: &Reader) {
     let notes = notes.private();
     let quotas = quotas(reader, &[]);
+    let setting = reader.prefix_quota_setting();
+    if !setting.is_off() {
+        notes.fact("prefixQuotaSetting", &setting.to_string());
+    }
     if !quotas.is_empty() {
         notes.fact("prefixQuotas", &quotas);
     }
@@ -52,7 +56,8 @@ impl Quota {
             ),
             false => (
                 format!("it has reached its quota of {}", size(self.quota_bytes)),
-                "delete keys below it, or raise its quota in KAT_PREFIX_QUOTAS or prefixQuotas",
+                "delete keys below it, or raise its quota: in KAT_PREFIX_QUOTAS, or on nodes in \
+                 prefixQuotas with kat-agent config apply",
             ),
         };
         let fix = format!("To open it, stop its writer (see: kat-agent top) and {remedy}");

@@ -45,6 +45,8 @@ pub struct Arguments {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
+    /// The name of the member that answers.
+    pub member: String,
     /// The prefix that was asked for.
     pub prefix: String,
     /// The revision of the store.
@@ -141,7 +143,9 @@ async fn answer(
     let work = move || {
         let (reader, oldest) = (replica.reader(), samples.lock().front().cloned());
         let (taken, sample) = oldest.unwrap_or_else(|| take_sample(reader));
+        let own = reader.members().into_iter().find(|it| it.id == replica.identity().member.0);
         Report {
+            member: own.map(|member| member.name).unwrap_or_default(),
             growth_seconds: taken.elapsed().as_secs(),
             ..report(reader, &sample, &prefix, limit)
         }
@@ -173,6 +177,7 @@ fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> 
         history_bytes: it.bytes,
     });
     Report {
+        member: String::new(),
         prefix: key_text(prefix),
         revision,
         growth_seconds: 0,

@@ -37,6 +37,10 @@ fn a_directory_that_etcdutl_has_restored_is_taken_over() {
     arguments.extend(["--name=wire", name, url, "--bump-revision=1000", "--mark-compacted"]);
     run("etcdutl", &arguments);
     let mut server = builder.start();
+    // The row at the raised revision is no key.
+    let du = crate::du::du(&server, "");
+    assert!(du["total"]["keys"] == 2 && du["total"]["growthBytes"] == 0, "{du}");
+    assert_eq!(du["rows"].as_array().unwrap().len(), 2, "{du}");
     for _ in 0..2 {
         block_on(async {
             let mut client = connect(&server.endpoint()).await;

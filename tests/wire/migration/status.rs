@@ -11,7 +11,7 @@ use super::commands::finish;
 use super::members::{start, swap};
 use super::state::enable_auth;
 use crate::process::{Folder, free_ports};
-use crate::server::{EXTRA, Program};
+use crate::server::{EXTRA, PEER, Program};
 use crate::tls::certificates::Certificates;
 use crate::wait::block_on;
 
@@ -70,8 +70,12 @@ fn the_status_follows_a_cluster_from_etcd_to_kat() {
         assert!(status["nodes"][0]["facts"]["storeBytes"].as_i64() > Some(0), "{status}");
     }
     expect(&folder, &at[2], 0, &["kat on m1; etcd on m0, m2", "can still go back to etcd: m1"]);
-    let (exit, top) = run(&folder, "top", &at[1]);
-    assert!(exit == 0 && top.contains("without the load of m0: it runs etcd"), "{top}");
+    for member in [0, 1] {
+        let (exit, top) = run(&folder, "top", &at[member]);
+        assert!(exit == 0 && top.contains("without the load of m0: it runs etcd"), "{top}");
+    }
+    let peer_port = format!("--endpoints http://127.0.0.1:{}", cluster[1].port(PEER));
+    expect(&folder, &peer_port, 3, &["it is no client URL"]);
 
     for member in [0, 2] {
         swap(&mut cluster[member], Program::Kat);

@@ -52,6 +52,17 @@ fn a_full_prefix_takes_updates_up_to_a_quarter_more_and_opens_with_a_deletion() 
 }
 
 #[test]
+fn a_refusal_advises_deletions_only_if_they_make_room() {
+    let mut fixture = fixture("/a/=10KB");
+    assert!(write(&mut fixture, "/a/0", 9000));
+    for (bytes, advice) in [(9000, "delete keys below it"), (20_000, "raise its quota")] {
+        let request = put("/a/1", &"v".repeat(bytes));
+        let refusal = fixture.store.reader().may_exceed_prefix_quota(&request).unwrap();
+        assert!(refusal.to_string().ends_with(advice), "{refusal}");
+    }
+}
+
+#[test]
 fn a_txn_is_refused_only_for_the_branch_that_it_takes() {
     let reader = fixture("/a/=0").store.reader();
     let Request::Put(create) = put("/a/new", "") else { unreachable!() };

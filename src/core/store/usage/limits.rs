@@ -41,17 +41,32 @@ impl QuotaState {
     pub fn is_closed(&self) -> bool {
         self.is_auto || self.live >= self.quota
     }
+
+    /// The live bytes beyond which no write may take the prefix.
+    fn ceiling(&self) -> u64 {
+        self.quota + self.quota / 4
+    }
 }
 
 /// The reason why the quota of a prefix refuses a write. Its text is for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OverQuota(QuotaState);
+pub struct OverQuota {
+    state: QuotaState,
+    /// The live bytes that the write adds.
+    growth: u64,
+}
 
 impl fmt::Display for OverQuota {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.0;
+        let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.state;
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
         match (is_auto, is_frozen) {
+            (false, _) if self.growth > self.state.ceiling() => write!(
+                formatter,
+                "holds {live} of {quota} bytes, and has no room for a write of {} bytes even \
+                 when empty; raise its quota",
+                self.growth
+            ),
             (false, _) => write!(formatter, "holds {live} of {quota} bytes; delete keys below it"),
             (true, false) => {
                 write!(formatter, "fills the store and is closed; delete keys below it")
@@ -69,6 +84,11 @@ impl Reader {
         let policy = shared.policy.read().with(quotas);
         shared.set_policy(policy);
         shared.review_prefixes();
+    }
+
+    /// The quotas that this member was given.
+    pub fn prefix_quota_setting(&self) -> PrefixQuotas {
+        self.shared().policy.read().quotas.clone()
     }
 
     /// The prefixes that have a quota, and those that `auto` has closed.
@@ -178,9 +198,9 @@ fn check(shared: &Shared, puts: &[&PutRequest]) -> Option<OverQuota> {
             (creates, growth) = (creates || is_new, growth + bytes);
         }
         let state = limit.state(&shared.state.read());
-        let overflows = growth > 0 && state.live + growth > state.quota + state.quota / 4;
+        let overflows = growth > 0 && state.live + growth > state.ceiling();
         let is_refused = creates && state.is_closed() || overflows || state.is_frozen;
-        is_refused.then_some(OverQuota(state))
+        is_refused.then_some(OverQuota { state, growth })
     })
 }
 

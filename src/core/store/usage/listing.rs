@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use super::group::{Child, child, is_kubernetes, prefix_end};
-use super::sizes::Sums;
+use super::sizes::{FIRST_KEY, Sums};
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{Held, Stamped as _, Tree};
 use crate::store::key_range::successor;
@@ -171,7 +171,7 @@ pub(super) fn walk(
 ) -> (Sums, bool) {
     let total = Sums::of_prefix(shared.state.read().keyspace.tree(), prefix);
     let held = Held { live: total.live.cast_signed(), history: total.history.cast_signed() };
-    let mut from = prefix.to_vec();
+    let mut from = prefix.max(FIRST_KEY).to_vec();
     for step in 0..=2 * steps {
         let skip = if step <= steps { 0 } else { measure(held) / steps };
         let state = shared.state.read();

@@ -8,6 +8,9 @@ use super::group::{key_text, parse_key_text};
 /// Every write is compared with each prefix.
 const PREFIXES_MAX: usize = 256;
 const AUTO: &str = "auto";
+/// Quotes, which files of variables pass on, and invisible marks of copied text.
+const WRAPPERS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
+const SEPARATORS: [char; 3] = [',', ';', '\n'];
 /// The units of a size, in which case is ignored. The final `B` is optional, as in Kubernetes.
 const UNITS: [(&str, u64); 9] = [
     ("Ti", 1 << 40),
@@ -42,16 +45,23 @@ impl FromStr for PrefixQuotas {
 
     fn from_str(text: &str) -> Result<PrefixQuotas, String> {
         let mut quotas = PrefixQuotas::default();
-        for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        if ["off", "none"].iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
+            return Ok(quotas);
+        }
+        for item in text.split(SEPARATORS).flat_map(items) {
             if item.eq_ignore_ascii_case(AUTO) {
                 quotas.is_auto = true;
                 continue;
             }
-            let parts = item.rsplit_once('=').filter(|(prefix, _)| !prefix.is_empty());
-            let Some((name, size)) = parts else {
-                return Err(format!("{item:?} is neither PREFIX=SIZE nor {AUTO}"));
+            let parts = item.rsplit_once('=');
+            let parts = parts.map(|(name, size)| (unquoted(name).trim_end_matches('*'), size));
+            let Some((name, size)) = parts.filter(|(name, _)| !name.is_empty()) else {
+                return Err(format!(
+                    "{item:?} is neither PREFIX=SIZE nor {AUTO}; in a prefix, write a space as \
+                     \\x20, a comma as \\x2c and a semicolon as \\x3b"
+                ));
             };
-            let (prefix, size) = (parse_key_text(name.trim_end()), size.trim_start());
+            let (prefix, size) = (parse_prefix(name)?, unquoted(size));
             let bytes = parse_size(size)
                 .ok_or_else(|| format!("{size:?} is no size such as 500MiB, 1.5GB or 4096"))?;
             if quotas.prefixes.iter().any(|(known, _)| *known == prefix) {
@@ -66,10 +76,52 @@ impl FromStr for PrefixQuotas {
     }
 }
 
+/// Splits text at its spaces, except those around `=` and before a unit.
+fn items(text: &str) -> Vec<String> {
+    let mut items: Vec<String> = Vec::new();
+    for word in text.split_whitespace().map(unquoted).filter(|word| !word.is_empty()) {
+        let is_unit = word.chars().all(char::is_alphabetic) && !word.eq_ignore_ascii_case(AUTO);
+        let continues = |last: &&mut String| {
+            let has_number = last.ends_with(|it: char| it.is_ascii_digit());
+            let is_size = last.ends_with('=') && !word.contains('=');
+            is_size || word.starts_with('=') || has_number && is_unit
+        };
+        match items.last_mut().filter(continues) {
+            Some(last) => last.push_str(word),
+            None => items.push(word.to_owned()),
+        }
+    }
+    items
+}
+
+/// Reads a prefix, and refuses text that is more likely a pattern or two quotas.
+fn parse_prefix(name: &str) -> Result<Vec<u8>, String> {
+    let begins_with_size = |rest: &str| {
+        let word = rest.split(|it: char| !it.is_alphanumeric() && it != '.').next().unwrap_or(rest);
+        word.ends_with(char::is_alphabetic) && parse_size(word).is_some()
+    };
+    if name.contains('*') {
+        return Err(format!("the prefix {name:?} cannot have wildcards; \\x2a is an asterisk"));
+    }
+    if name.split('=').skip(1).any(begins_with_size) {
+        return Err(format!(
+            "the prefix {name:?} contains a quota: put a comma between two, or write = as \\x3d"
+        ));
+    }
+    Ok(parse_key_text(name))
+}
+
+/// Removes the spaces and quotes around the value of a setting.
+pub fn unquoted(text: &str) -> &str {
+    text.trim_matches(|it: char| it.is_whitespace() || WRAPPERS.contains(&it))
+}
+
 impl fmt::Display for PrefixQuotas {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let item = |(prefix, bytes): &(Vec<u8>, u64)| {
-            let escape = |letter: char| match letter == ',' || letter.is_whitespace() {
+            let is_special =
+                |it: char| ",;=*".contains(it) || it.is_whitespace() || WRAPPERS.contains(&it);
+            let escape = |letter: char| match is_special(letter) {
                 true => letter.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
                 false => letter.to_string(),
             };
@@ -90,6 +142,10 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let name = name.trim_start().strip_suffix(['B', 'b']).unwrap_or(name.trim_start());
     let (_, unit) = UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    // The dot in `500.000` may separate thousands.
+    if *unit == 1 && !fraction.is_empty() {
+        return None;
+    }
     let scaled =
         format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(u128::from(*unit))?;
     let bytes = scaled / 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
@@ -105,13 +161,34 @@ mod tests {
         for (text, written) in [
             ("", ""),
             ("/registry/events/=500MiB,auto", "/registry/events/=500MiB,auto"),
-            (" auto , a=b = 1.5 Gi, c=2kb,", "a=b=1536MiB,c=2000B,auto"),
+            (" auto , a=b = 1.5 Gi, c=2kb,", "a\\x3db=1536MiB,c=2000B,auto"),
             ("a\\x2cb\\x20=0", "a\\x2cb\\x20=0B"),
         ] {
             let quotas: PrefixQuotas = text.parse().unwrap();
             assert_eq!((quotas.to_string().as_str(), quotas.is_off()), (written, text.is_empty()));
             assert_eq!(written.parse(), Ok(quotas));
         }
+    }
+
+    #[test]
+    fn separators_quotes_and_a_final_asterisk_change_no_quota() {
+        for text in [
+            "/a/=1MiB;/b/=2MiB;auto",
+            "auto /a/=1MiB\t/b/=2097152",
+            "/a/ = 1 MiB /b/ =2\u{a0}mi AUTO",
+            "\u{feff}/a/=1MiB\r\n/b/=2MiB\r\nauto\r\n",
+            "\"/a/=1MiB,/b/=2MiB,auto\"",
+            "\"/a/\"='1MiB', “/b/=2MiB”, 'auto'",
+            "/a/*=1MiB,/b/**=2MiB,auto",
+        ] {
+            assert_eq!(text.parse::<PrefixQuotas>(), "/a/=1MiB,/b/=2MiB,auto".parse(), "{text}");
+        }
+        for text in ["off", "None", "\"\""] {
+            assert!(text.parse::<PrefixQuotas>().unwrap().is_off(), "{text}");
+        }
+        let special: PrefixQuotas = "\\x22it's\\x3b/shard=1/\\x2a=1MiB".parse().unwrap();
+        assert_eq!(special.prefixes, [(b"\"it's;/shard=1/*".to_vec(), 1 << 20)]);
+        assert_eq!(special.to_string().parse(), Ok(special));
     }
 
     #[test]
@@ -125,6 +202,12 @@ mod tests {
             ("/a/=5 apples", "is no size"),
             ("/a/=99999999999TiB", "is no size"),
             ("/a/=1,/a/=2", "two quotas"),
+            ("/a/ /b/=1MiB", "a space as \\x20"),
+            ("/a/=1MiB|/b/=1MiB", "put a comma"),
+            ("/a/= /b/=1MiB", "\"\" is no size"),
+            ("/a/*/b/=1MiB", "wildcards"),
+            ("/a/=500.000", "is no size"),
+            ("/a/=1,5GiB", "is neither"),
         ] {
             let error = text.parse::<PrefixQuotas>().unwrap_err();
             assert!(error.contains(named), "{text}: {error}");

@@ -4,6 +4,10 @@ use super::group::prefix_end;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{Held, Tree};
 
+/// The first key that a client can write. A restore that raises the revision leaves a row with the
+/// empty key before it.
+pub(super) const FIRST_KEY: &[u8] = &[0];
+
 /// The keys of a range, and the bytes that they take of the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
@@ -22,7 +26,7 @@ impl Sums {
     }
 
     pub(super) fn of_range(tree: &Tree<KeyIndex>, from: &[u8], to: Option<&[u8]>) -> Sums {
-        let (keys, Held { live, history }) = tree.sum(from, to);
+        let (keys, Held { live, history }) = tree.sum(from.max(FIRST_KEY), to);
         Sums { keys: keys as u64, live: live.unsigned_abs(), history: history.unsigned_abs() }
     }
 

@@ -155,7 +155,8 @@ fn what_etcds_api_does_not_show_is_not_taken_for_a_fault_or_for_health() {
     facts(&mut old).quota_bytes = 0;
     let verdict = judge(&[old, down(0xb), down(0xc)], Setup::EtcdApi, true);
     assert_eq!(lines(&verdict)[1], "Unchecked: the quota of a: etcd reports it from 3.6 on");
-    let ClusterStatus { has_quorum, voters_up, problems, .. } = verdict.status;
+    let ClusterStatus { has_quorum, voters_up, problems, summary, .. } = verdict.status;
+    assert!(summary.ends_with("more voters run than answer here"), "{summary}");
     assert!(has_quorum && voters_up == 1);
     assert!(problems.iter().all(|it| it.fix.starts_with("it may run: add")), "{problems:?}");
 }
@@ -231,4 +232,21 @@ fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
     assert_eq!(check(13, 365), (Health::Degraded, text("expires in 13d")));
     assert_eq!(check(2, 3), (Health::Ok, text("expires in 2d")));
     assert_eq!(check(-1, 3), (Health::Degraded, text("expired 1d ago")));
+}
+
+#[test]
+fn quotas_that_differ_are_a_notice_that_names_the_members() {
+    let with = |id, setting: &str, closed: bool| {
+        let mut row = member(id);
+        let notes = row.extra.notes.private();
+        notes.fact("prefixQuotaSetting", &setting);
+        notes.fact("prefixQuotas", &json!([{"prefix": "/q/", "closed": closed}]));
+        row
+    };
+    let rows = [with(0xa, "/q/=1MiB", false), stock(0xb), with(0xc, "/q/=10KiB", true)];
+    let status = judge(&rows, Setup::Members, true).status;
+    let text = "differ: /q/=10KiB on c (has closed /q/); /q/=1MiB on a; none on b";
+    assert!(status.health == Health::Ok && status.problems[0].text.ends_with(text), "{status:?}");
+    let rows = [with(0xa, "/q/=1B,/r/=2B", true), with(0xb, "/r/=2B,/q/=1B", false), down(0xc)];
+    assert_eq!(judge(&rows, Setup::Members, false).status.problems.len(), 1);
 }

@@ -34,6 +34,7 @@ fn the_variable_for_repairs_overrides_the_store() {
         read(&inputs, &file("")).map(|config| config.spec.member_settings().repair)
     };
     assert_eq!([repair("").unwrap(), repair("off").unwrap()], [Repair::Store, Repair::Off]);
+    assert_eq!([repair(" ").unwrap(), repair("\"Off\"\r").unwrap()], [Repair::Store, Repair::Off]);
     assert!(repair("no").unwrap_err().to_string().contains("KAT_REPAIR=no"));
 }
 
@@ -43,4 +44,22 @@ fn invalid_settings_are_reported_together() {
     for part in ["one of off, store, replace", "\"much\" is no size", "256 bytes are too few"] {
         assert!(found.contains(part), "{found}");
     }
+}
+
+#[test]
+fn a_node_reports_variables_that_have_no_effect() {
+    let stored = Some(Stored { name: "home".into(), cluster_json: "{}".into() });
+    let variables = [("KAT_PREFIX_QUOTAS", "auto"), ("KAT_MEM_LIMIT", "1GiB")];
+    let environment = variables.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
+    let inputs = Inputs { purpose: Purpose::Run, stored, environment, ..Inputs::default() };
+    let config = read(&inputs, &file("")).unwrap();
+    assert!(config.spec.member_settings().prefix_quotas.is_off());
+    assert_eq!(config.differences[0].field, "prefixQuotas");
+    assert!(config.notes.concat().contains("did you mean KAT_MEMORY_LIMIT?"));
+}
+
+#[test]
+fn a_block_has_one_quota_on_each_line() {
+    let config = read(&Inputs::default(), &file("prefixQuotas: |\n  /a/=1MiB\n  auto")).unwrap();
+    assert_eq!(config.spec.member_settings().prefix_quotas.to_string(), "/a/=1MiB,auto");
 }
