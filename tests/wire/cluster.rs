@@ -13,6 +13,7 @@ mod accounts;
 mod changing;
 mod faults;
 mod founding;
+mod half_restored;
 mod joining;
 mod leading;
 mod operating;

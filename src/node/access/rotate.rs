@@ -10,7 +10,9 @@ use super::replicate::{merge_applied, refresh, sync};
 use super::wire::{Cause, Goal, Laggard, RotationState};
 use crate::context::node::NodeContext;
 use crate::pki::{Ca, Ledger, Phase, Pki, Rotation, Step};
+use kat_core::replica::replacement::is_continued;
 use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
 
 /// Sets the goal of the rotation, and returns without waiting for other nodes.
@@ -139,7 +141,7 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
         finishes: open.is_some_and(|rotation| rotation.finishes),
         waiting: waiting(local, open, &members).await,
         clients: clients.into_iter().collect(),
-        exposed_to: exposed_to(&ledger, &members),
+        exposed_to: exposed_to(&ledger, &members, &local.replica.reader().removed_members()),
         is_unreported: ended.is_some_and(|it| it.is_unreported(Timestamp::now().as_second())),
         replaces_key: true,
         kept_keys: keeping.map(|member| member.name.clone()).collect(),
@@ -147,11 +149,16 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
 }
 
 /// The former members that have had the key of the newest CA. Those that a recovery or a restore
-/// has left behind are known only by their ids.
-fn exposed_to(ledger: &Ledger, members: &[Member]) -> Vec<String> {
+/// has left behind are known only by their ids. A node that has replaced itself is not one.
+fn exposed_to(ledger: &Ledger, members: &[Member], removed: &[MemberId]) -> Vec<String> {
+    let lives_on = |id: &str| {
+        u64::from_str_radix(id, 16).is_ok_and(|id| is_continued(MemberId(id), members, removed))
+    };
     let took_part = ledger.rotation.iter().flat_map(|rotation| rotation.members.keys());
     let lost = took_part.filter(|it| {
-        !ledger.removed.contains_key(*it) && members.iter().all(|member| id(member) != **it)
+        !ledger.removed.contains_key(*it)
+            && members.iter().all(|member| id(member) != **it)
+            && !lives_on(it)
     });
     ledger.exposed_to().into_iter().chain(lost.map(|id| format!("member {id}"))).collect()
 }
@@ -212,8 +219,17 @@ mod tests {
     #[test]
     fn a_member_that_a_recovery_left_behind_has_had_the_new_key() {
         let done = ledger(Phase::Done, &[Step::Dropped; 2]);
-        assert!(exposed_to(&done, &members(2)).is_empty());
-        assert_eq!(exposed_to(&done, &members(1)), ["member 2"]);
+        assert!(exposed_to(&done, &members(2), &[]).is_empty());
+        assert_eq!(exposed_to(&done, &members(1), &[]), ["member 2"]);
+    }
+
+    #[test]
+    fn a_node_that_has_replaced_itself_has_exposed_no_key() {
+        let (done, old) = (ledger(Phase::Done, &[Step::Dropped; 2]), MemberId(2));
+        let mut members = members(2);
+        members[1].id = MemberId::derived(&[old.to_string()], "successor").0;
+        assert!(exposed_to(&done, &members, &[old]).is_empty());
+        assert_eq!(exposed_to(&done, &members[..1], &[old]), ["member 2"]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::connection::{Connection, Login, cause, is_denied, is_unidentified, lacks_quorum};
+use kat_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kat_proto::kat::query::{QueryRequest, QueryResponse};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::ClientTls;
@@ -89,9 +90,35 @@ impl Remote {
                 outcome => return outcome.map_err(|why| vec![(last.url.clone(), why)]),
             }
         }
-        let chosen = self.choose(false).await?.connection;
+        let chosen = match self.choose(false).await {
+            Ok(chosen) => chosen.connection,
+            Err(refusals) => self.discover(refusals).await?,
+        };
         *self.chosen.lock() = Some(Arc::clone(&chosen));
         query(&chosen, name, arguments, limit).await.map_err(|why| vec![(chosen.url.clone(), why)])
+    }
+
+    /// Finds a member that serves queries in the member list of an endpoint that does not.
+    async fn discover(&self, mut refusals: Refusals) -> Result<Arc<Connection>, Refusals> {
+        let Some((url, _)) = refusals.iter().find(|(_, why)| why.code() == Code::Unimplemented)
+        else {
+            return Err(refusals);
+        };
+        let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
+        let list: Result<MemberListResponse, _> =
+            self.connect(url).call(method, request, self.timeout).await;
+        let urls = list.iter().flat_map(|list| &list.members).flat_map(|it| &it.client_ur_ls);
+        let mut pings = FuturesUnordered::new();
+        for url in urls.filter(|url| self.connections.iter().all(|known| known.url != **url)) {
+            pings.push(ping(self.connect(url), Duration::ZERO, self.timeout / 2));
+        }
+        while let Some((connection, outcome)) = pings.next().await {
+            match outcome {
+                Ok(()) => return Ok(connection),
+                Err(why) => refusals.push((connection.url.clone(), why)),
+            }
+        }
+        Err(refusals)
     }
 
     /// Returns the first endpoint that serves queries to this user, or with `takes_any` the first
@@ -156,6 +183,7 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
     let any = |is: fn(&Status) -> bool| refusals.iter().any(|(_, why)| is(why));
     let reasons = refusals.iter().map(|(url, why)| match why.code() {
         Code::Unimplemented => format!("{url}: it runs etcd or an earlier release of kat"),
+        _ if is_not_grpc(why) => format!("{url}: it is no client URL; it may be a peer port"),
         _ => format!("{url}: {}", cause(why)),
     });
     let reasons = reasons.collect::<Vec<_>>().join("\n");
@@ -170,7 +198,7 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
         Kind::NO_QUORUM.report("the cluster has no quorum, which a login needs", fix)
     } else if any(|why| why.code() == Code::Unimplemented) {
         let fix = "name a member that runs this release of kat with --endpoints";
-        Kind::UNSUPPORTED.report(format!("no endpoint can answer the query {name}"), fix)
+        Kind::UNSUPPORTED.report("no endpoint runs a release of kat that has this command", fix)
     } else if let Some((_, why)) = refusals.iter().find(|(_, why)| is_answer(why)) {
         return of_handler(name, why);
     } else {
@@ -182,7 +210,12 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
 
 /// Whether an error comes from the member, and not from the connection to it.
 fn is_answer(why: &Status) -> bool {
-    std::error::Error::source(why).is_none() && !is_lost(why)
+    std::error::Error::source(why).is_none() && !is_lost(why) && !is_not_grpc(why)
+}
+
+/// Whether an HTTP server has answered with an error page, which tonic has failed to decode.
+fn is_not_grpc(why: &Status) -> bool {
+    why.code() == Code::Internal && why.message().contains("while receiving response with status")
 }
 
 /// Reports the error of a query's handler.

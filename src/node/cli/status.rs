@@ -206,7 +206,9 @@ fn stopped(status: &StoppedStatus) -> String {
     let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
     let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);
     let mut text = String::new();
-    line(&mut text, &format!("{}   NOT RUNNING: {node}: {reason}", title(cluster, uid)));
+    let is_in_repair = cause.as_ref().is_some_and(|it| it.is(Kind::REPAIR_DUE));
+    let state = if is_in_repair { "IN REPAIR" } else { "NOT RUNNING" };
+    line(&mut text, &format!("{}   {state}: {node}: {reason}", title(cluster, uid)));
     line(&mut text, &format!("Directory  {}", data_dir.display()));
     let store = store.map_or(UNKNOWN.to_owned(), |store| store.to_string());
     line(&mut text, &format!("Store      {store}"));
@@ -216,6 +218,9 @@ fn stopped(status: &StoppedStatus) -> String {
                 line(&mut text, &format!("{:<11}{each}", if at == 0 { heading } else { "" }));
             }
         }
+    }
+    if is_in_repair {
+        return text;
     }
     line(
         &mut text,

@@ -107,7 +107,8 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
 fn restore_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
     // The start reports paths that cannot be used.
     let Ok(paths) = paths_of(inputs, look, Purpose::Look) else { return Ok(()) };
-    Ok(copy::restore(inputs, &paths)?)
+    let refusal = copy::restore(inputs, &paths)?.filter(|_| !ConfiguredJoin::is_wanted(look));
+    refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
 /// Returns the paths of the existing node, or else those in which `purpose` would create one.

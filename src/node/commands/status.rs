@@ -30,7 +30,6 @@ use crate::status::voters::UNLESS_REPLACED;
 use kat_proto::ids::{LogIndex, Term};
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, damaged, disk};
-use kat_server::member::repair::Repairs;
 use kat_server::member::{Lock, MEMBER, StoppedMember};
 use kat_server::units::size;
 
@@ -129,13 +128,15 @@ pub(crate) async fn verdict(
         Contents::Empty | Contents::ForeignFiles(_) => return Err(no_cluster(data_dir).into()),
     };
     let admin = Admin::of(data_dir);
-    match timeout(ANSWER_WITHIN, admin.get("/status")).await {
+    let repair = match timeout(ANSWER_WITHIN, admin.get("/status")).await {
         Ok(Ok(verdict)) => return Ok(Ok(verdict)),
+        Ok(Err(Failure::Other(report))) if report.is(Kind::REPAIR_DUE) => Some(*report),
         Ok(Err(failure)) if failure.exit() != Kind::UNREACHABLE.exit() => return Err(failure),
-        Ok(Err(_)) | Err(_) => {}
-    }
+        Ok(Err(_)) | Err(_) => None,
+    };
     let next = start_command(data_dir, &environment);
-    Ok(Err(Box::new(examine(&place, record, next).await?)))
+    let status = examine(&place, record, next).await?;
+    Ok(Err(Box::new(StoppedStatus { cause: repair.or(status.cause), ..status })))
 }
 
 async fn examine(place: &Place, record: &Record, next: String) -> Result<StoppedStatus, Failure> {
@@ -152,12 +153,9 @@ async fn examine(place: &Place, record: &Record, next: String) -> Result<Stopped
         warning: (record.members > 1).then(|| UNLESS_REPLACED.to_owned()),
     };
     if let Err(held) = Lock::check_free(data_dir) {
-        let fix = "if it is starting, try again; if not, read its log, and restart it unless it \
-                   reports a repair"
-            .to_owned();
+        let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
         let why = Some("that process does not answer".to_owned());
-        let silent = Report { fix, why, ..held };
-        status.cause = Some(Repairs::under_way(data_dir).unwrap_or(silent));
+        status.cause = Some(Report { fix, why, ..held });
         return Ok(status);
     }
     if record.state == State::InitRequested {

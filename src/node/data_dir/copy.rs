@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::paths::Paths;
+use super::refusals::not_replaced;
 use super::remember::recall;
 use super::state_file::{Contents, Record, State, inspect};
 use crate::pki::{Pki, Saved};
@@ -38,21 +39,30 @@ pub(crate) fn update(saved: &mut Saved, record: Record, replica: &Replica) {
 }
 
 /// Writes the files of the node into an empty data directory, if the node is to replace itself.
-pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<(), Report> {
+/// If it is not, it returns the refusal for a start that has no token.
+pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, Report> {
     let is_empty = || matches!(inspect(&paths.data_dir), Ok(Contents::Empty));
     let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {
-        return Ok(());
+        return Ok(None);
     };
-    let config = load(&Inputs { purpose: Purpose::Look, ..recall(inputs.clone(), &record) });
-    let replaces = config.is_ok_and(|it| it.spec.member_settings().repair == Repair::Replace);
-    if !replaces || Pki::open(&paths.pki_dir).is_err() {
-        return Ok(());
+    // As at a start, the newest configuration counts if it is valid.
+    let configs = record.newer_config.iter().chain([&record.cluster_config]);
+    let config = configs.cloned().find_map(|cluster_config| {
+        let recalled = recall(inputs.clone(), &Record { cluster_config, ..record.clone() });
+        load(&Inputs { purpose: Purpose::Look, ..recalled }).ok()
+    });
+    let refusal = |why| Ok(Some(not_replaced(&record, &paths.data_dir).because(why)));
+    if config.is_none_or(|it| it.spec.member_settings().repair != Repair::Replace) {
+        return refusal("it does not replace itself: its setting repair is not replace");
+    }
+    if Pki::open(&paths.pki_dir).is_err() {
+        return refusal("it does not replace itself: its keys cannot be read");
     }
     make_private(&paths.data_dir)?;
     let _lock = Lock::take(&paths.data_dir)?;
     // The directory counts as empty until it has the record.
     peers.write(&paths.data_dir)?;
-    record.write(&paths.data_dir)
+    record.write(&paths.data_dir).map(|()| None)
 }
 
 /// Tells whether the keys serve a member that has replaced that of a record.

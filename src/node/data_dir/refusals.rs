@@ -46,6 +46,19 @@ pub(crate) fn lost_data(paths: &Paths) -> Report {
     Kind::NO_CLUSTER.report(what, fix).because(format!("{} is not empty", agents.display()))
 }
 
+/// The data directory is empty, and the keys of its node are left.
+pub(crate) fn not_replaced(record: &Record, data_dir: &Path) -> Report {
+    let Record { cluster_name, node_name, .. } = record;
+    let dir = data_dir.display();
+    let what = format!("{dir} is empty, but it had {node_name} of cluster \"{cluster_name}\"");
+    let fix = format!(
+        "mount the disk with the data, if that is what is missing, and start again\n\
+         if the data is lost, start once with KAT_REPAIR=replace, or {}",
+        join_again(data_dir)
+    );
+    Kind::NO_CLUSTER.report(what, fix)
+}
+
 /// The directory holds a cluster that `init` has not completed.
 pub(crate) fn unfinished(data_dir: &Path) -> Report {
     let what = format!("the cluster in {} is only partly initialized", data_dir.display());

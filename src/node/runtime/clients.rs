@@ -5,6 +5,7 @@
 
 use tokio::time::Instant;
 
+use super::standby;
 use crate::data_dir::state_file::{Record, State};
 use kat_server::member::Lifecycle;
 use kat_server::member::repair::Repairs;
@@ -27,6 +28,7 @@ pub(super) async fn serve(
             _ = member.replica().members_changed(&[]) => true,
             _ = member.removed() => false,
             () = stop.token.cancelled() => false,
+            never = Box::pin(standby::answer(&lifecycle.repairs)) => never,
         },
         _ => true,
     };

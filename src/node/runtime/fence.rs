@@ -29,13 +29,16 @@ use tokio::time::sleep;
 use crate::access::SUCCESSORS;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage::record_replacement;
+use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::replaced;
 use crate::pki::{NODE_NAME, Pki, descendants};
 use crate::survivors::{Answer, ON_JOIN_PORT, PAGE};
+use kat_core::replica::Identity;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
+use kat_server::config::Config;
 use kat_server::errors::Report;
-use kat_wire::api::{AgentClient, ClientTls};
+use kat_wire::api::{AgentClient, ClientTls, Transport};
 
 /// The pause between two rounds of requests; shorter than an election timeout.
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -85,39 +88,66 @@ async fn ask_all(local: &NodeContext) -> Option<String> {
     let me = local.replica.identity().member.0;
     let mut members = local.replica.reader().members();
     members.retain(|it| it.id != me && local.peers.active_since(MemberId(it.id)).is_none());
-    let mut requests = FuturesUnordered::new();
-    for member in &members {
-        for url in member.peer_ur_ls.iter().filter(|url| is_authenticated(url)) {
-            requests.push(ask(local, member, url));
-        }
-    }
-    while let Some(answer) = requests.next().await {
-        if answer.is_some() {
-            return answer;
-        }
-    }
-    None
+    let asker = Asker { peers: &local.peers, config: &local.config, paths: &local.paths };
+    asker.replacement(local.replica.identity(), &members).await
 }
 
-async fn ask(local: &NodeContext, member: &Member, url: &str) -> Option<String> {
-    let own = local.replica.identity();
-    let path = format!("{PAGE}{}?{}", own.cluster, own.member);
-    let body = match local.peers.read_route(url, &path, ANSWER_WITHIN).await {
-        // The kind of a failed handshake.
-        Err(why) if why.kind() == ErrorKind::InvalidData => ask_after_rotation(local, url).await,
-        answer => answer.ok()?,
-    };
-    Answer::parse(&body?, member).ok()?.replacement(member)
+/// The parts of a node with which it asks. Its member may be closed.
+#[derive(Clone, Copy)]
+pub(super) struct Asker<'a> {
+    pub(super) peers: &'a Transport,
+    pub(super) config: &'a Config,
+    pub(super) paths: &'a Paths,
 }
 
-/// Asks the node beside a peer URL, if its CA descends from one that this node trusts.
-async fn ask_after_rotation(local: &NodeContext, peer_url: &str) -> Option<Bytes> {
-    let url = local.config.api_url_beside(peer_url)?.to_string();
-    let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;
-    let trusted = Pki::open(&local.paths.pki_dir).and_then(|pki| pki.trusted()).ok()?;
-    let later = descendants(trusted, &serde_json::from_slice(&successors).ok()?);
-    let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_NAME);
-    get(tls, &url, &format!("{ON_JOIN_PORT}{}", local.replica.identity().cluster)).await
+impl Asker<'_> {
+    /// Asks these members, and returns the first proof of a replacement.
+    pub(super) async fn replacement(self, own: Identity, members: &[Member]) -> Option<String> {
+        let mut requests = FuturesUnordered::new();
+        for member in members {
+            for url in member.peer_ur_ls.iter().filter(|url| is_authenticated(url)) {
+                requests.push(self.ask(own, member, url));
+            }
+        }
+        while let Some(answer) = requests.next().await {
+            if answer.is_some() {
+                return answer;
+            }
+        }
+        None
+    }
+
+    /// Tells whether a member has removed this node, and revoked its certificate.
+    pub(super) async fn is_expelled(self, own: Identity, member: &Member) -> bool {
+        for url in &member.peer_ur_ls {
+            if is_authenticated(url) && self.peers.is_expelled_at(url, own, ANSWER_WITHIN).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn ask(self, own: Identity, member: &Member, url: &str) -> Option<String> {
+        let path = format!("{PAGE}{}?{}", own.cluster, own.member);
+        let body = match self.peers.read_route(url, &path, ANSWER_WITHIN).await {
+            // The kind of a failed handshake.
+            Err(why) if why.kind() == ErrorKind::InvalidData => {
+                self.ask_after_rotation(own, url).await
+            }
+            answer => answer.ok()?,
+        };
+        Answer::parse(&body?, member).ok()?.replacement(member)
+    }
+
+    /// Asks the node beside a peer URL, if its CA descends from one that this node trusts.
+    async fn ask_after_rotation(self, own: Identity, peer_url: &str) -> Option<Bytes> {
+        let url = self.config.api_url_beside(peer_url)?.to_string();
+        let successors = get(ClientTls::anonymous(None).ok()?, &url, SUCCESSORS).await?;
+        let trusted = Pki::open(&self.paths.pki_dir).and_then(|pki| pki.trusted()).ok()?;
+        let later = descendants(trusted, &serde_json::from_slice(&successors).ok()?);
+        let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_NAME);
+        get(tls, &url, &format!("{ON_JOIN_PORT}{}", own.cluster)).await
+    }
 }
 
 async fn get(tls: ClientTls, url: &str, path: &str) -> Option<Bytes> {

@@ -15,8 +15,9 @@ use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
+use super::fence::{self, Asker};
 use super::web_routes::web_routes;
-use super::{clients, fence, tasks};
+use super::{clients, standby, tasks};
 use crate::context::location::Location;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
@@ -99,7 +100,7 @@ pub(crate) fn start_log(config: &Config, paths: &Paths) {
         };
         let diff = config.differences.iter().map(differ).collect::<Vec<_>>().join("; ");
         let hint = "kat-agent config print --show-origin   shows what is in effect";
-        let text = "the file differs from the store, whose values are in effect";
+        let text = "the file or a variable differs from the store, whose values are in effect";
         tracing::warn!(event = "config_differs", diff, hint, "{text}");
     }
 }
@@ -157,6 +158,7 @@ impl Node {
             environment,
             config,
             location: Arc::clone(&local.location),
+            access: Arc::clone(&local.access),
             paths,
             record,
             lifecycle: &lifecycle,
@@ -235,10 +237,16 @@ async fn open(
     let others = transport.clone();
     let open = move || Member::open(&data_dir, &options, api.clone(), others.clone());
     let Listeners { clients, peers, metrics } = &served.member;
+    let asker = Asker { peers: &transport, config, paths };
     let member = tokio::select! {
         opened = repairs.open(Sockets { clients, peers, metrics }, &transport, open) => opened,
+        never = standby::answer(&repairs) => never,
+        refusal = Box::pin(standby::left_behind(&repairs, asker, record)) => Err(refusal?),
         () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
     };
+    if repairs.is_removed() {
+        return Err(standby::on_removed(record, paths)?);
+    }
     let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
     upkeep.repairs = repairs;
     Ok(Some(Opened { member: member.map_err(advise)?, tls, served, upkeep }))
@@ -249,6 +257,7 @@ struct Serving<'a> {
     environment: BTreeMap<String, String>,
     config: Config,
     location: Arc<Location>,
+    access: Arc<Access>,
     paths: Paths,
     record: Record,
     lifecycle: &'a Lifecycle,
@@ -467,6 +476,8 @@ impl Serving<'_> {
                 },
                 () = keys::changed(state, self.seen) => if self.sync_keys(state).await {
                     self.record.write(&self.paths.data_dir)?;
+                    // The copy of the record lies with the keys.
+                    self.access.changed.notify_one();
                 },
                 Ok(()) = moves.changed() => {
                     let ip = self.location.config().address.ip;

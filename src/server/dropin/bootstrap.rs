@@ -105,8 +105,11 @@ impl Bootstrap {
             self.members = srv.members().await?;
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
-        repairs.stand_by_empty(sockets, Origin::founded(own, &self.members, &self.token).identity);
-        let Some((list, old)) = lost::find(transport, &self.name, &self.members).await else {
+        let identity = Origin::founded(own, &self.members, &self.token).identity;
+        repairs.stand_by_empty(sockets, identity);
+        let founds = (!self.is_joining).then_some(identity.cluster);
+        let Some((list, old)) = lost::find(transport, &self.name, &self.members, founds).await
+        else {
             return self.origin(transport).await;
         };
         let others = list.members.into_iter().filter(|member| member.id != old.0);

@@ -3,34 +3,60 @@
 //!
 //! Initial members bootstrap a cluster only when each of them answers that it is empty too. A
 //! silent one may have the data, and two empty members of three would be a quorum without it.
+//! The same holds for one that answers for another cluster, or for a restored one.
+
+use std::time::Duration;
 
 use futures::future::join_all;
 
 use crate::member::NamedMembers;
 use crate::member::repair::WaitLog;
 use kat_proto::etcdserverpb::Member;
-use kat_proto::ids::MemberId;
+use kat_proto::ids::{ClusterId, MemberId};
 use kat_wire::api::{MemberList, Transport};
+use kat_wire::transport::Program;
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// The cluster of another member.
+struct Listed {
+    list: MemberList,
+    /// Whether its members began with a snapshot, which a founder lacks.
+    is_restored: bool,
+    /// Whether a founder would begin a second cluster beside it.
+    is_foreign: bool,
+}
 
 /// Waits until another member lists its cluster, or all are empty. Returns that list and this
-/// member's id in it, if the member is lost.
+/// member's id in it, if the member is lost. `founds` is the cluster that it would bootstrap.
 pub(super) async fn find(
     transport: &Transport,
     name: &str,
     members: &NamedMembers,
+    founds: Option<ClusterId>,
 ) -> Option<(MemberList, MemberId)> {
     let others: Vec<_> = members.iter().filter(|(other, _)| *other != name).collect();
     let mut log = WaitLog::default();
     loop {
-        let lists = join_all(others.iter().map(|(_, urls)| transport.members_and_program(urls)));
+        let lists = join_all(others.iter().map(|(_, urls)| listed(transport, urls, founds)));
         let empty = join_all(others.iter().map(|(_, urls)| transport.is_empty_at(urls)));
         let (lists, empty) = tokio::join!(lists, empty);
-        // A new learner has no list yet.
-        let lists = lists.into_iter().flatten().filter(|(list, _)| !list.members.is_empty());
-        if let Some((newest, _)) = lists.max_by_key(|(list, _)| list.applied) {
-            let own = newest.members.iter().find(|member| is_lost(member, name, &members[name]));
-            let own = MemberId(own?.id);
-            return Some((newest, own));
+        let lists = others.iter().zip(lists).filter_map(|((name, _), it)| Some((name, it?)));
+        if let Some((other, newest)) = lists.max_by_key(|(_, it)| it.list.applied) {
+            let mut rows = newest.list.members.iter();
+            let own = rows.find(|it| is_lost(it, name, &members[name], newest.is_restored));
+            if let Some(own) = own.map(|own| MemberId(own.id)) {
+                return Some((newest.list, own));
+            }
+            if !newest.is_foreign {
+                return None;
+            }
+            let reason = format!("{other} has the data of a cluster that lacks this member");
+            let hint = "restore all members from the same snapshot, with the same \
+                        --initial-cluster; or add this one with `etcdctl member add`, and start \
+                        it with the flags that this prints";
+            log.pause(reason, hint).await;
+            continue;
         }
         let silent = others.iter().zip(empty).filter(|(_, is_empty)| !is_empty);
         let silent: Vec<_> = silent.map(|((name, _), _)| name.as_str()).collect();
@@ -45,10 +71,28 @@ pub(super) async fn find(
     }
 }
 
-/// Tells whether a listed member is this one, and has served or is being replaced. One that an
-/// operator has added has no name before its first start.
-fn is_lost(member: &Member, name: &str, peer_urls: &[String]) -> bool {
+/// Asks the member at these URLs. A new learner has no list yet.
+async fn listed(
+    transport: &Transport,
+    urls: &[String],
+    founds: Option<ClusterId>,
+) -> Option<Listed> {
+    let answer = transport.members_and_program(urls).await.ok();
+    let (list, program) = answer.filter(|(list, _)| !list.members.is_empty())?;
+    // Any other member takes its log from the raft leader.
+    let Some(founds) = founds.filter(|_| program == Program::Finished) else {
+        return Some(Listed { list, is_restored: false, is_foreign: false });
+    };
+    let origins = join_all(urls.iter().map(|url| transport.origin_at(url, ANSWER_WITHIN))).await;
+    let (_, history) = origins.into_iter().flatten().next()?;
+    let is_restored = history.is_some_and(|history| history.revision != 0);
+    Some(Listed { is_foreign: is_restored || list.cluster != founds, is_restored, list })
+}
+
+/// Tells whether a listed member is this one, and has served, is being replaced, or should have
+/// been restored. One that an operator has added has no name before its first start.
+fn is_lost(member: &Member, name: &str, peer_urls: &[String], is_restored: bool) -> bool {
     member.name == name
         && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
-        && (member.is_learner || !member.client_ur_ls.is_empty())
+        && (is_restored || member.is_learner || !member.client_ur_ls.is_empty())
 }

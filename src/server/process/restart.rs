@@ -20,7 +20,7 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
-/// The thread that restarts after a panic meets the panicking one here, before and after its attempt.
+/// The thread that restarts after a panic meets the panicking one here, before and after it tries.
 static RESTARTER: OnceLock<&Barrier> = OnceLock::new();
 
 /// Sets the arguments that start the member of this process again. Without them, it never restarts.

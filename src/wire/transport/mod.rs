@@ -30,6 +30,7 @@
 
 mod activity;
 mod agreement;
+mod callers;
 mod calls;
 mod codec;
 mod finish;
@@ -61,6 +62,7 @@ mod repair;
 mod replacement;
 mod roles;
 mod routes;
+mod secret;
 mod snapshot;
 mod stock;
 mod survey;
@@ -71,10 +73,11 @@ mod transport;
 mod urls;
 mod version_route;
 
+pub use self::callers::OldCluster;
 pub use self::calls::{MemberList, Versions};
 pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
-pub use self::old_cluster::{OldCluster, is_new_cluster};
+pub use self::old_cluster::is_new_cluster;
 pub use self::queries::Queries;
 pub use self::query::{Answered, Unanswered};
 pub(crate) use self::refused::UNDER_REPAIR;

@@ -10,16 +10,14 @@
 //! - The caller passes the TLS of the peer port, and answers at its own peer URL with a member list
 //!   that has this member: at one of its peer URLs, and under its name or its id.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::body::Body;
 use http::{HeaderMap, Method};
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use super::callers::OldCluster;
 use super::transport::Transport;
 use super::{history, identity, members};
 use crate::net::client::request;
@@ -30,27 +28,6 @@ use kat_proto::ids::{ClusterId, MemberId};
 /// How long a caller may take to list its members, and how many of its URLs are tried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const URLS_MAX: usize = 4;
-
-/// The cluster that counts this member as one of its own.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct OldCluster {
-    /// Its id.
-    pub cluster: u64,
-    /// The id of this member there.
-    pub member: u64,
-    /// The peer URLs of its other members.
-    pub peer_urls: Vec<String>,
-}
-
-/// The state of the watch for an old cluster.
-#[derive(Default)]
-pub(super) struct Callers {
-    is_watched: AtomicBool,
-    /// Held while a caller is checked. Other unknown callers wait, each on its connection.
-    turn: Mutex<()>,
-    found: watch::Sender<Option<OldCluster>>,
-}
 
 /// Tells whether the cluster of a member began without data, and still has its initial members.
 pub fn is_new_cluster(replica: &Replica) -> bool {

@@ -1,9 +1,8 @@
-//! [`Proof`]: verifies that a request on the peer port comes from a member.
+//! Verifies that a request on the peer port comes from a member.
 //!
 //! A peer port may have no TLS while clients need a password, and queries name keys and clients.
 //! So the caller presents a secret, and the process at its peer URL must announce that one's hash.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -11,12 +10,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::request::Builder;
 use http::{HeaderMap, HeaderName};
-use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::identity::{member_id, text};
 use super::transport::Transport;
-use kat_proto::ids::MemberId;
 
 /// The route with the hash of a member's secret.
 pub(super) const PROOF: &str = "/kat/proof";
@@ -24,20 +21,6 @@ pub(super) const PROOF: &str = "/kat/proof";
 const SECRET: HeaderName = HeaderName::from_static("x-kat-secret");
 /// The time that the sender has to confirm its secret.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-
-/// The secret of this process, and the confirmed hash of each other member.
-pub(super) struct Proof {
-    secret: String,
-    confirmed: Mutex<BTreeMap<MemberId, String>>,
-}
-
-impl Proof {
-    pub(super) fn new() -> Proof {
-        let mut secret = [0; 16];
-        getrandom::fill(&mut secret).expect("the system has random numbers");
-        Proof { secret: hex::encode(secret), confirmed: Mutex::default() }
-    }
-}
 
 fn hash(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))

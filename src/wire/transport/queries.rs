@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::proof::Proof;
+use super::secret::Proof;
 use kat_core::refusals;
 
 /// The size limit of the arguments.

@@ -69,6 +69,8 @@ pub enum Verdict {
     NoMajority(String),
     /// The operator has to act.
     Denied(String),
+    /// The member was removed, and has no successor that it could become.
+    Removed,
     /// The member was replaced too often.
     Limit(String),
 }
@@ -109,6 +111,7 @@ impl From<Denial> for Verdict {
     fn from(denial: Denial) -> Verdict {
         match denial {
             Denial::Limit => Verdict::Limit(denial.to_string()),
+            Denial::Removed => Verdict::Removed,
             Denial::NoQuorum => Verdict::NoMajority(denial.to_string()),
             _ if denial.may_pass() => Verdict::Wait(denial.to_string()),
             _ => Verdict::Denied(denial.to_string()),
@@ -184,9 +187,7 @@ impl Transport {
         failures.sort_unstable();
         of_follower.unwrap_or_else(|| match has_older {
             true => Verdict::Denied(OLDER.to_owned()),
-            false => {
-                Verdict::NoMajority(format!("no other member answers: {}", failures.join("; ")))
-            }
+            false => Verdict::NoMajority(format!("no member can decide: {}", failures.join("; "))),
         })
     }
 

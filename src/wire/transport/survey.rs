@@ -12,11 +12,13 @@ use http::request::Builder;
 use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::identity::{APPLIED, CLUSTER, FROM, member_id, text};
+use super::history;
+use super::identity::{self, APPLIED, CLUSTER, FROM, member_id, text};
 use super::refused::UNDER_REPAIR;
 use super::transport::Transport;
 use crate::net::client::{Answer, request};
 use crate::net::version::KAT;
+use kat_core::replica::{History, Identity};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The process that serves a peer URL.
@@ -58,6 +60,29 @@ impl Transport {
             member: id(FROM),
             applied: LogIndex(applied.unwrap_or_default()),
             release: text(&headers, &KAT).map(str::to_owned),
+        })
+    }
+
+    /// Returns the cluster of the member that serves a peer URL, and its history if it names one.
+    #[doc(hidden)]
+    pub async fn origin_at(
+        &self,
+        url: &str,
+        limit: Duration,
+    ) -> Option<(ClusterId, Option<History>)> {
+        let Answer { headers, .. } = self.survey(url, "/members", limit).await.ok()?;
+        let cluster = text(&headers, &CLUSTER).and_then(member_id)?;
+        Some((ClusterId(cluster.0), history::parse(&headers)))
+    }
+
+    /// Tells whether the member at a peer URL has removed this one, and revoked its certificate.
+    /// One that is replacing itself is removed too, and keeps its certificate.
+    #[doc(hidden)]
+    pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
+        let head = request(Method::GET).header(FROM, identity::hex(own.member.0));
+        self.send_to_url(head, url, "/members", limit).await.is_ok_and(|answer| {
+            answer.status == StatusCode::GONE
+                && text(&answer.headers, &CLUSTER) == Some(&own.cluster.to_string())
         })
     }
 

@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use super::callers::Callers;
 use super::codec::Channel;
 use super::history::Differing;
 use super::identity;
 use super::known::{self, Exclusion, Known};
 use super::local::Local;
 use super::metrics::Metrics;
-use super::old_cluster::Callers;
 use super::outgoing::Outgoing;
 use super::peer::{Peer, Tasks};
 use super::posts;

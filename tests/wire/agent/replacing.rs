@@ -88,3 +88,57 @@ fn a_new_cluster_on_the_keys_of_a_node_gives_way_to_the_old_one() {
     until("the node has the UID of its cluster", || (host.record()["uid"] == uid).then_some(()));
     check(&host);
 }
+
+#[test]
+fn a_node_without_a_log_reports_its_wait_and_stops_if_it_was_left_behind() {
+    let host = Host::for_nodes("home");
+    let (b, c) = (node(&host, B), node(&host, C));
+    let (mut first, mut second, mut third) = (host.init(), b.join(), c.join());
+    let stops = |node: &mut Process, code| {
+        assert_eq!(node.end().code(), Some(13), "{}", node.log());
+        assert!(node.log().contains(code) && node.log().contains("kat-agent join URL"));
+    };
+    third.kill();
+    must(&host.output(&["member", "remove", "node-c", "--confirm", "home"]));
+    first.wait_for("node_revoked");
+    second.wait_for("node_revoked");
+    fs::remove_dir_all(c.data_dir().join("member")).unwrap();
+    stops(&mut c.run(), "KAT-E0106");
+
+    let mut third = c.join();
+    first.kill();
+    second.kill();
+    fs::remove_dir_all(b.data_dir().join("member")).unwrap();
+    let mut second = b.run();
+    second.wait_for("repair_waits");
+    let data = b.data_dir().display().to_string();
+    until("the status has the wait", || {
+        let said = String::from_utf8(host.output(&["status", "--data-dir", &data]).stdout).unwrap();
+        said.contains("IN REPAIR: node-b: the member waits").then_some(())
+    });
+    third.kill();
+    must(&host.output(&["recover", "--confirm", "home"]));
+    let mut first = host.start("run.log", &["run"]);
+    first.wait_for("Became leader: node-a");
+    stops(&mut second, "KAT-E0509");
+    b.join().stop();
+    b.run().wait_for(SERVES);
+}
+
+#[test]
+fn an_emptied_node_obeys_a_setting_that_it_has_not_started_with() {
+    let host = Host::for_nodes("home");
+    let b = node(&host, B);
+    let (_first, mut second) = (host.init(), b.join());
+    let text = fs::read_to_string(host.path("cluster.kat")).unwrap();
+    fs::write(host.path("new.kat"), format!("{text}  repair: store\n")).unwrap();
+    must(&host.output(&["config", "apply", "new.kat"]));
+    until("the copy has the setting", || {
+        let copy = fs::read_to_string(b.data_dir().join("pki/access.json")).ok()?;
+        copy.contains(r#"\"repair\":\"store\""#).then_some(())
+    });
+    lose(Loss::Emptied, &b.data_dir(), &b.endpoint(), || second.kill());
+    let mut second = b.run();
+    assert_eq!(second.end().code(), Some(6), "{}", second.log());
+    assert!(second.log().contains("its setting repair is not replace"), "{}", second.log());
+}

@@ -66,7 +66,7 @@ pub(crate) fn id(endpoint: &str) -> u64 {
     })
 }
 
-fn put(endpoint: &str, key: &str) {
+pub(super) fn put(endpoint: &str, key: &str) {
     block_on(async {
         let client = connect(endpoint).await;
         until_async("a write succeeds", async || client.clone().put(key, "x", None).await.ok())
@@ -191,20 +191,20 @@ fn founders(count: usize, variables: &[(&str, &str)]) -> Vec<Builder> {
     members
 }
 
-fn start(count: usize) -> Cluster {
+pub(super) fn start(count: usize) -> Cluster {
     Cluster::found(Program::Kat, &founders(count, &REPLACE))
 }
 
-fn data(member: &Server) -> PathBuf {
+pub(super) fn data(member: &Server) -> PathBuf {
     member.path(member.setup().value("data-dir").unwrap())
 }
 
-fn endpoints(cluster: &Cluster) -> Vec<String> {
+pub(super) fn endpoints(cluster: &Cluster) -> Vec<String> {
     cluster.iter().map(Server::endpoint).collect()
 }
 
 /// Kills a member, and moves its data directory away, as if its volume was not mounted.
-fn unmount(member: &mut Server) {
+pub(super) fn unmount(member: &mut Server) {
     member.kill();
     fs::rename(data(member), data(member).with_extension("volume")).unwrap();
 }

@@ -22,6 +22,7 @@ use super::rebuild::Declined;
 use super::repairs::Repairs;
 use super::replace::Lost;
 use super::standby::Sockets;
+use super::start::not_repaired;
 use crate::config::Repair;
 use crate::errors::{Kind, Report, disk, quoted};
 use crate::member::data_dir::MEMBER;
@@ -112,10 +113,7 @@ impl Repairs {
         let origin = match self.claim(transport, lost).await {
             Ok(origin) => origin,
             Err(Declined::Failed(report)) => return Err(report),
-            Err(Declined::Because(why)) => {
-                let called = refusal.why.clone().unwrap_or_default();
-                return Err(refusal.because(format!("{called}; it is not repaired: {why}")));
-            }
+            Err(Declined::Because(why)) => return Err(not_repaired(refusal, &why)),
         };
         let own = self.clone();
         let renew = move || {

@@ -12,6 +12,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::files::{Known, Pending};
@@ -29,6 +30,8 @@ use kat_wire::transport::Surveyed;
 /// How long the member waits for a majority and a source before it refuses to start.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const ASK_EVERY: Duration = Duration::from_millis(200);
+/// How long a member may take to name its cluster.
+const STRANGER_WITHIN: Duration = Duration::from_secs(1);
 /// Transfers that may fail before it refuses to start.
 const FAILURES_MAX: usize = 6;
 /// The pause after the first of them, and the limit up to which it doubles.
@@ -130,7 +133,10 @@ impl Rebuild<'_> {
         let (mut deadline, mut logged) = (Instant::now() + WAIT_MAX, None);
         loop {
             let obstacle = match self.sources().await? {
-                Ok(sources) if beacon.state() == State::Fetching => return Ok(sources),
+                Ok(sources) if beacon.state() == State::Fetching => {
+                    self.repairs.0.wait.lock().take();
+                    return Ok(sources);
+                }
                 Ok(_) => {
                     beacon.set(State::Fetching);
                     continue;
@@ -143,27 +149,73 @@ impl Rebuild<'_> {
             if self.repairs.is_service() || matches!(obstacle, Obstacle::Turn(_)) {
                 deadline = Instant::now() + WAIT_MAX;
             }
+            let (reason, hint) = self.explain(obstacle).await;
             if obstacle.is_final() || deadline <= Instant::now() {
-                return Err(Declined::Because(obstacle.to_string()));
+                return Err(Declined::Because(format!("{reason}; {hint}")));
             }
-            if logged.replace(obstacle) != Some(obstacle) {
-                tracing::warn!(event = "repair_waits", "the repair waits: {obstacle}");
+            if logged.replace(reason.clone()).as_ref() != Some(&reason) {
+                tracing::warn!(event = "repair_waits", hint, "the repair waits: {reason}");
             }
+            *self.repairs.0.wait.lock() = Some((reason, hint));
             sleep(ASK_EVERY).await;
         }
+    }
+
+    /// Returns an obstacle in words, and the step that removes it.
+    async fn explain(&self, obstacle: Obstacle) -> (String, &'static str) {
+        let hint = match obstacle {
+            Obstacle::NoMajority { .. } => {
+                let strangers = self.strangers().await;
+                if !strangers.is_empty() {
+                    let urls = strangers.join(", ");
+                    let reason = format!("{obstacle}; another cluster answers at {urls}");
+                    let hint = "if the others were restored or recovered, restore this member \
+                                too, or join it again";
+                    return (reason, hint);
+                }
+                "start the other members, and keep this one running or start it again"
+            }
+            Obstacle::NoSource => {
+                "start the other members, and keep this one running or start it again. One of \
+                 release 0.2.0 cannot send its store"
+            }
+            Obstacle::Older => "upgrade one of them",
+            Obstacle::Alone => "restore a backup",
+            Obstacle::Migration => "remove this member, and add it again with a new directory",
+            Obstacle::Quorum | Obstacle::Turn(_) | Obstacle::Closed(_) => {
+                "wait: the repair begins by itself"
+            }
+        };
+        (obstacle.to_string(), hint)
+    }
+
+    /// Returns the peer URLs at which members of another cluster or history answer.
+    async fn strangers(&self) -> Vec<String> {
+        let Intact { identity, history, .. } = self.log;
+        let transport = self.transport;
+        let stranger = |url: String| async move {
+            let (cluster, theirs) = transport.origin_at(&url, STRANGER_WITHIN).await?;
+            let differs = history.zip(theirs).is_some_and(|(own, it)| own.conflicts_with(it));
+            (differs || cluster != identity.cluster).then_some(url)
+        };
+        join_all(self.peer_urls().into_iter().map(stranger)).await.into_iter().flatten().collect()
+    }
+
+    fn peer_urls(&self) -> Vec<String> {
+        self.known.as_ref().map_or_else(|| self.repairs.peer_urls(), Known::peer_urls)
     }
 
     /// Asks the other members once.
     async fn sources(&mut self) -> Result<Result<Vec<Surveyed>, Obstacle>, Declined> {
         let Intact { identity, history, cut, .. } = self.log;
-        let urls = self.known.as_ref().map_or_else(|| self.repairs.peer_urls(), Known::peer_urls);
+        let urls = self.peer_urls();
         let answers = self.transport.repair_states(identity, history, &urls).await;
         let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
         if let Some(newest) = lists.max_by_key(|it| it.peer.applied) {
             // The store that was cut at that index has listed this member.
             if newest.members.iter().all(|member| member.id != identity.member.0) {
                 let why = format!("member {} does not list this one any more", newest.peer.id);
-                return Err(Declined::Because(why));
+                return Err(self.repairs.on_removed(why));
             }
             self.known = Some(Known::new(identity, newest.members.clone(), false));
         }
@@ -212,7 +264,8 @@ impl Rebuild<'_> {
             tracing::warn!(event = "damaged_store_deleted", "{text}");
             return fs::remove_dir_all(&damaged).map_err(failed);
         }
-        let why = format!("a new store takes {}, and {} are free", size(bytes), size(free()));
+        let (bytes, free) = (size(bytes), size(free()));
+        let why = format!("a new store takes {bytes} and a margin of 4 to 64 MiB; {free} are free");
         let fix = "free space on that file system, and start again: the repair continues";
         Err(Kind::NO_SPACE.report("the disk has no room to repair the store", fix).because(why))
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::files::{self, Entry, Finding, Known, PEERS, Pending, RECORD};
+use super::files::{self, Entry, Finding, Known, KnownMember, PEERS, Pending, RECORD};
 use super::kept;
 use crate::config::Repair;
 use crate::errors::{Kind, Report, damaged, disk, quoted};
@@ -17,6 +17,7 @@ use crate::member::data_dir::{LOG, MEMBER, STATE};
 use crate::process::{Reaction, on_disk_failure};
 use kat_core::replica::Identity;
 use kat_core::replica::repair::Fault;
+use kat_proto::etcdserverpb as pb;
 use kat_wire::transport::{Beacon, Claimant};
 
 /// The repairs in a day after which a damaged member stays down.
@@ -58,6 +59,9 @@ pub(super) struct Inner {
     pub(super) found: watch::Sender<Option<Finding>>,
     /// The reason for which its repair waits.
     pub(super) obstacle: Mutex<Option<String>>,
+    /// The reason for which the closed member waits, and the advice.
+    pub(super) wait: Mutex<Option<(String, &'static str)>>,
+    pub(super) is_removed: AtomicBool,
     /// Set while the member is opened: a panic of the engine then returns as an error.
     is_opening: AtomicBool,
     /// Set once the member is closed for a repair, with its ids if it knows them.
@@ -101,7 +105,8 @@ impl Repairs {
         self.0.setting.unwrap_or(Repair::Off)
     }
 
-    pub(crate) fn data_dir(&self) -> &Path {
+    /// Returns the data directory.
+    pub fn data_dir(&self) -> &Path {
         &self.0.host.data_dir
     }
 
@@ -118,9 +123,38 @@ impl Repairs {
 
     /// Tells whether the setting and the cluster allow the repair of a part.
     pub fn is_possible(&self, fault: Fault) -> bool {
-        let needed = if fault == Fault::Store { Repair::Store } else { Repair::Replace };
-        let has_peers = self.known().map(|known| known.can_repair());
-        needed <= self.setting() && has_peers.unwrap_or_else(|| !self.peer_urls().is_empty())
+        self.hindrance(fault).is_none()
+    }
+
+    /// Returns the reason why they do not.
+    pub(super) fn hindrance(&self, fault: Fault) -> Option<&'static str> {
+        let known = self.known();
+        let has_peers = known.as_ref().map_or(!self.peer_urls().is_empty(), Known::can_repair);
+        Some(match self.setting() {
+            _ if self.0.host.is_forced => "it was started with --force-new-cluster",
+            _ if known.is_some_and(|it| it.is_compatible) => {
+                "the migration from etcd is not finished"
+            }
+            _ if !has_peers => "it knows no other voter",
+            Repair::Off => "the setting for repairs is off",
+            Repair::Store if fault == Fault::Log => {
+                "a raft log needs the setting replace, and a node also needs its keys"
+            }
+            Repair::Store | Repair::Replace => return None,
+        })
+    }
+
+    /// Returns the ids of the member, and the other members with their peer URLs, as recorded.
+    pub fn recorded(&self) -> Option<(Identity, Vec<pb::Member>)> {
+        let known = self.known()?;
+        let own = known.identity();
+        let others = known.members.into_iter().filter(|it| it.id != own.member.0);
+        let row = |it: KnownMember| pb::Member {
+            id: it.id,
+            peer_ur_ls: it.peer_urls,
+            ..pb::Member::default()
+        };
+        Some((own, others.map(row).collect()))
     }
 
     /// Takes damage of the running member, which closes for a repair as soon as its cluster can do
@@ -236,12 +270,14 @@ impl Repairs {
         entries.last().filter(|entry| entry.ended.is_none()).map(|entry| entry.finding.clone())
     }
 
-    /// Describes the repair that has begun in a data directory, for another process.
-    pub fn under_way(data_dir: &Path) -> Option<Report> {
-        let last = files::read::<Vec<Entry>>(&data_dir.join(RECORD))?.pop()?;
+    /// Describes the repair of the closed member.
+    pub fn progress(&self) -> Report {
+        if let Some((reason, hint)) = self.0.wait.lock().clone() {
+            return Kind::REPAIR_DUE.report("the member waits for a repair", hint).because(reason);
+        }
         let fix = "wait: it serves again by itself. Its log shows the progress";
-        let report = Kind::REPAIR_DUE.report("the member is being repaired", fix);
-        last.ended.is_none().then(|| report.because(last.finding.text))
+        let why = self.0.entries.lock().last().map(|entry| entry.finding.text.clone());
+        Report { why, ..Kind::REPAIR_DUE.report("the member is being repaired", fix) }
     }
 
     /// Records that a repair begins. One that was interrupted continues, and counts once.
@@ -353,14 +389,28 @@ mod tests {
         let finding = Finding { fault: Fault::Store, text: "a bad block".to_owned() };
         for _repair in 0..2 {
             (0..3).for_each(|_kill| start().begin(&finding).unwrap());
-            assert_eq!(Repairs::under_way(folder.path()).unwrap().why.unwrap(), finding.text);
+            assert_eq!(start().unfinished().as_ref(), Some(&finding));
             start().finish().unwrap();
-            assert!(Repairs::under_way(folder.path()).is_none());
+            assert!(start().unfinished().is_none());
         }
         assert_eq!(start().begin(&finding).unwrap_err().code, "KAT-E0313");
         let repairs = start();
         repairs.update(|all| all[0].ended = all[0].ended.map(|it| it - 25 * 3600)).unwrap();
         start().begin(&finding).unwrap();
+    }
+
+    #[test]
+    fn a_repair_that_is_not_possible_has_a_reason() {
+        let folder = tempfile::tempdir().unwrap();
+        let why = |setting, fault| open(folder.path(), setting).hindrance(fault);
+        assert!(why(Repair::Off, Fault::Store).unwrap().contains("off"));
+        assert!(why(Repair::Store, Fault::Log).unwrap().contains("replace"));
+        assert_eq!(why(Repair::Store, Fault::Store), None);
+        for (is_forced, reason) in [(false, "no other voter"), (true, "--force-new-cluster")] {
+            let host = Host { data_dir: folder.path().to_owned(), is_forced, ..Host::default() };
+            let repairs = Repairs::new(Repair::Replace, host);
+            assert!(repairs.hindrance(Fault::Store).unwrap().contains(reason));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -123,6 +124,7 @@ impl Repairs {
             let reason = match transport.claim(&self.0.claimant, &claim, cluster, &urls).await {
                 Verdict::Admitted { cluster, member } => break (cluster, member),
                 Verdict::Denied(why) => return Err(Declined::Because(why)),
+                Verdict::Removed => return Err(self.on_removed(Denial::Removed.to_string())),
                 Verdict::Limit(why) => return Err(replaced_too_often(&why).into()),
                 Verdict::NoMajority(_) if is_one_of_two => {
                     return Err(Declined::Because(Denial::TooFewVoters.to_string()));
@@ -137,14 +139,28 @@ impl Repairs {
                 }
             };
             let hint = "mount the volume of this member if it is missing, and start the other \
-                        members. If a majority has lost its data: stop this member, and recover \
-                        the cluster from one that has data, or from a snapshot";
+                        members. If they run as a restored cluster: restore this member too, or \
+                        join it again. If a majority has lost its data: stop this member, and \
+                        recover the cluster from one that has data, or from a snapshot";
+            *self.0.wait.lock() = Some((reason.clone(), hint));
             log.pause(reason, hint).await;
         };
+        self.0.wait.lock().take();
         self.begin(&finding)?;
         let id = MemberId(member);
         tracing::info!(event = "member_admitted", member = %id, "joining as a new learner");
         Ok(Origin::joined(id, ClusterId(cluster)))
+    }
+
+    /// Notes that the cluster has removed the closed member.
+    pub(super) fn on_removed(&self, why: String) -> Declined {
+        self.0.is_removed.store(true, Ordering::SeqCst);
+        Declined::Because(why)
+    }
+
+    /// Tells whether a repair was declined because the cluster has removed the member.
+    pub fn is_removed(&self) -> bool {
+        self.0.is_removed.load(Ordering::SeqCst)
     }
 
     /// Waits until another member misses acknowledged entries where the start has removed a torn

@@ -40,18 +40,18 @@ impl Repairs {
                         Ok(member) => return Ok(self.on_opened(sockets, member)),
                         Err(refusal) => refusal,
                     };
-                    let Some(finding) = self.examine(&refusal).await else { return Err(refusal) };
+                    let finding = match self.examine(&refusal).await {
+                        Ok(Some(finding)) => finding,
+                        Ok(None) => return Err(refusal),
+                        Err(why) => return Err(not_repaired(refusal, why)),
+                    };
                     (Pending { finding, generation: None }, refusal)
                 }
             };
             match Box::pin(self.repair(sockets, transport, pending)).await {
                 Ok(()) => {}
                 Err(Declined::Failed(report)) => return Err(report),
-                Err(Declined::Because(why)) => {
-                    let damage = refusal.why.as_deref().unwrap_or_default();
-                    let why = Some(format!("{damage}; it is not repaired: {why}"));
-                    return Err(Report { why, ..refusal });
-                }
+                Err(Declined::Because(why)) => return Err(not_repaired(refusal, &why)),
             }
         }
     }
@@ -79,20 +79,29 @@ impl Repairs {
         member
     }
 
-    /// Finds the damage behind the refusal of a start, if it is of a kind that is repaired.
-    async fn examine(&self, refusal: &Report) -> Option<Finding> {
-        if !refusal.is_damage() || !self.is_possible(Fault::Store) {
-            return None;
-        }
-        let (text, member_dir) = (refusal.why.clone()?, self.member_dir());
+    /// Finds the damage behind the refusal of a start, if it is of a kind that is repaired. The
+    /// error is the reason why this member cannot repair it.
+    async fn examine(&self, refusal: &Report) -> Result<Option<Finding>, &'static str> {
+        let Some(text) = refusal.why.clone().filter(|_| refusal.is_damage()) else {
+            return Ok(None);
+        };
+        self.hindrance(Fault::Store).map_or(Ok(()), Err)?;
+        let member_dir = self.member_dir();
         let names_log = text.contains(&*member_dir.join(LOG).to_string_lossy());
         let fault = match self.blocking(move || Ok(diagnose(&inspect_engines(&member_dir)?))).await
         {
             // The log can be read and not written: a new store would not help.
-            Ok(Fault::Store) if names_log => return None,
+            Ok(Fault::Store) if names_log => return Ok(None),
             Ok(fault) => fault,
-            Err(report) => report.is_damage().then_some(Fault::Log)?,
+            Err(report) if report.is_damage() => Fault::Log,
+            Err(_) => return Ok(None),
         };
-        self.is_possible(fault).then_some(Finding { fault, text })
+        self.hindrance(fault).map_or(Ok(Some(Finding { fault, text })), Err)
     }
+}
+
+/// Adds to the refusal of a start why no repair follows.
+pub(super) fn not_repaired(refusal: Report, why: &str) -> Report {
+    let damage = refusal.why.as_deref().unwrap_or_default();
+    Report { why: Some(format!("{damage}; it is not repaired: {why}")), ..refusal }
 }

@@ -1,0 +1,79 @@
+//! The part of a node that runs while its member is closed for a repair: it answers local commands,
+//! and notices that the cluster has gone on without this node.
+
+use std::fs;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::get;
+use futures::future::join_all;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::fence::Asker;
+use crate::admin::{Refusal, listener};
+use crate::certificates::delete_if_removed;
+use crate::data_dir::lineage::record_replacement;
+use crate::data_dir::paths::Paths;
+use crate::data_dir::refusals::{removed, replaced};
+use crate::data_dir::state_file::{Record, State};
+use kat_server::errors::{Kind, Report, disk};
+use kat_server::member::MEMBER;
+use kat_server::member::repair::Repairs;
+use kat_wire::api::serve_pages;
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// Answers on the admin socket once the member is closed, until it is dropped. It never returns.
+pub(super) async fn answer<T>(repairs: &Repairs) -> T {
+    repairs.closed().await;
+    let (own, other) = (repairs.clone(), repairs.clone());
+    let refuse = async move || {
+        let Report { what, why, fix, .. } = other.progress();
+        Refusal::from(Report { why, ..Kind::UNREACHABLE.report(what, fix) })
+    };
+    let routes = Router::new()
+        .route("/status", get(async move || Refusal::from(own.progress())))
+        .fallback(refuse);
+    let stop = CancellationToken::new();
+    let _ends_connections = stop.clone().drop_guard();
+    match listener(repairs.data_dir()) {
+        Ok(listener) => serve_pages(listener, routes, stop).await,
+        Err(Report { what, why, .. }) => tracing::warn!(why, "{what}"),
+    }
+    std::future::pending().await
+}
+
+/// Returns the refusal of a closed node once it learns that it was removed, or that its cluster was
+/// replaced. No repair can follow then. It records both as a running node does.
+pub(super) async fn left_behind(
+    repairs: &Repairs,
+    asker: Asker<'_>,
+    record: &Record,
+) -> Result<Report, Report> {
+    let closed = repairs.closed().await;
+    let Some((own, others)) = repairs.recorded().filter(|(own, _)| closed == Some(*own)) else {
+        return std::future::pending().await;
+    };
+    let data_dir = &asker.paths.data_dir;
+    loop {
+        if let Some(by) = asker.replacement(own, &others).await {
+            let member_dir = data_dir.join(MEMBER);
+            fs::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
+            record_replacement(data_dir, &by)?;
+            return Ok(replaced(&by, data_dir));
+        }
+        if join_all(others.iter().map(|it| asker.is_expelled(own, it))).await.contains(&true) {
+            return on_removed(record, asker.paths);
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+/// Records that the cluster has removed a closed node, deletes its keys, and returns the refusal.
+pub(super) fn on_removed(record: &Record, paths: &Paths) -> Result<Report, Report> {
+    let record = Record { state: State::Removed, election_key: None, ..record.clone() };
+    record.write(&paths.data_dir)?;
+    delete_if_removed(paths);
+    Ok(removed(&record, &paths.data_dir))
+}
