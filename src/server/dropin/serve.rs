@@ -220,6 +220,8 @@ async fn serve_clients(
     }
     maybe_defragment(settings, member).await;
     log_published(settings, member);
+    // A script connects as soon as it sees the line, and must not reach the standby.
+    lifecycle.repairs.on_serving_clients();
     log_ready(&listeners);
     lifecycle.serve_clients(listeners);
     Ok(())

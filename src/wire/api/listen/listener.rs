@@ -194,7 +194,12 @@ impl Listener {
         let mut pause = ACCEPT_PAUSE;
         loop {
             let next = async { (open.acquire().await, self.accept().await) };
-            let Some((slot, accepted)) = stop.run_until_cancelled(next).await else { break };
+            // After the stop, a connection belongs to any other listener on the same socket.
+            let (slot, accepted) = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                next = next => next,
+            };
             match accepted.and_then(|accepted| spawn(&connections, accepted, slot, stop.clone())) {
                 Ok(()) => pause = ACCEPT_PAUSE,
                 Err(error) if is_of_one_connection(&error) => {
