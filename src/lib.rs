@@ -93,7 +93,7 @@
 //! | threads, batching, timeouts | `core/replica/` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
 //! | the scrub | `server/member/scrub/`, `core/replica/scrub.rs` |
-//! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard.rs`, `salvage.rs`) |
+//! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
 //! | a command or its help | `node/cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |
 //! | the steps of `init` | `node/commands/init.rs` |

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
-use crate::table::{Outcome, middle, short, spread, verdict};
+use crate::table::{Outcome, middle, short, spread};
 use crate::{fairness, workloads};
 
 const END: &str = "<!-- end -->";
