@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::clients::fill_with;
 use crate::rows::{Bench, MIB, Metric, Row, Sample, Target, stores};
-use crate::servers::{Group, Side, rest};
+use crate::servers::{Group, Side, program, rest};
 use crate::workloads::TITLE;
 
 /// The pause in which the server finishes its flushes.
@@ -43,7 +43,7 @@ fn measure(bench: &Bench, group: &mut Group) -> Result<Sample> {
     group.forget_peak()?;
     let (before, mut slowest) = (group.usage()?, Duration::ZERO);
     for prefix in ["", "/users/", "/registry/pods/", "/registry/pods/ns-500/"] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
+        let mut command = Command::new(program(Side::Kat)?.0);
         let endpoint = format!("http://{}", group.members[0].endpoint());
         command.args(["du", prefix, "-o", "json", "--endpoints", &endpoint]);
         let began = Instant::now();

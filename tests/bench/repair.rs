@@ -96,7 +96,10 @@ fn rebuild(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let is_idle = |member: &Member| member.metric("kat_scrub_running") == Some(0.0);
     wait("the scrub", TIMEOUT, || Ok(group.members.iter().all(is_idle).then_some(())))?;
     let member = &mut group.members[place];
-    bench.runtime.block_on(remove(&others, &endpoint[0]))?;
+    // As in etcd, members change only after all have been connected for five seconds.
+    wait("the removal", TIMEOUT, || {
+        Ok(bench.runtime.block_on(remove(&others, &endpoint[0])).ok())
+    })?;
     member.forget_data()?;
     let peer_ur_ls = vec![member.flag("--initial-advertise-peer-urls")?.to_owned()];
     let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
