@@ -93,6 +93,12 @@
 //! | threads, batching, timeouts | `core/replica/` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
 //! | the scrub | `server/member/scrub/`, `core/replica/scrub.rs` |
+//! | the repair of a store | `server/member/repair/`, `core/replica/repair/` |
+//! | the replacement of a member | `core/replica/replacement.rs`, `wire/transport/replacement.rs` |
+//! | `du`, and quotas for prefixes | `core/store/usage/` |
+//! | what `top` counts | `wire/api/load/` |
+//! | fairness between connections | `core/replica/fair/`, `core/replica/proposals/admission.rs` |
+//! | sizes under a memory limit | `core/budget.rs`, `wire/api/memory/` |
 //! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
 //! | a command or its help | `node/cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |

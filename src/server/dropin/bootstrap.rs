@@ -1,9 +1,9 @@
 //! [`Bootstrap`]: how a member without data gets its cluster: it founds one with the members
 //! that the flags name, or joins one that exists.
 //!
-//! A founder first asks the others whether it has been a member before. A member that has
+//! An initial member first asks the others whether it has been a member before. A member that has
 //! lost its data must not vote a second time, so it is refused or replaced; etcd refuses only
-//! founders.
+//! initial members.
 //! If another member runs stock etcd or is compatible, this one becomes compatible too, and gets
 //! its log from the leader even if it is an initial member.
 //! Deliberately not here: members that have data. They ignore these flags, as in etcd.

@@ -21,9 +21,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The cluster of another member.
 struct Listed {
     list: MemberList,
-    /// Whether its members began with a snapshot, which a founder lacks.
+    /// Whether its members began with a snapshot, which a member without data lacks.
     is_restored: bool,
-    /// Whether a founder would begin a second cluster beside it.
+    /// Whether an initial member would bootstrap a second cluster beside it.
     is_foreign: bool,
 }
 
