@@ -233,7 +233,8 @@ async fn may_join(
             return Ok(replaced);
         }
         let Some(first) = down.first() else {
-            let Some(stuck) = voters_stuck(local).await.pop() else { return Ok(replaced) };
+            let stuck = voters_stuck(local, replaced.as_slice()).await?.pop();
+            let Some(stuck) = stuck else { return Ok(replaced) };
             let otherwise = "\nor accept the risk: --allow-degraded";
             return Err(refuse_for_stuck("a new member could cost the quorum", &stuck, otherwise));
         };

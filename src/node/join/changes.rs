@@ -19,10 +19,6 @@ const CHANGE_WITHIN: Duration = Duration::from_secs(15);
 /// Changes the members, as the agent: users and roles of the store do not apply.
 pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Report> {
     let changed = timeout(CHANGE_WITHIN, replica.change_members(&Caller::agent(), request)).await;
-    let no_quorum = |why: &dyn std::fmt::Display| {
-        let what = "the members cannot be changed: the cluster has no quorum";
-        Kind::NO_QUORUM.report(what, "start enough nodes for a quorum, and try again").because(why)
-    };
     match changed {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(Failure::Rejected(why))) => {
@@ -34,21 +30,30 @@ pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Re
     }
 }
 
+fn no_quorum(why: &dyn std::fmt::Display) -> Report {
+    let what = "the members cannot be changed: the cluster has no quorum";
+    Kind::NO_QUORUM.report(what, "start enough nodes for a quorum, and try again").because(why)
+}
+
 /// The voters that this member cannot reach.
 pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
     let members = replica.reader().members().into_iter().filter(|member| !member.is_learner);
     members.filter(|member| !is_up(replica, peers, member.id)).collect()
 }
 
-/// The voters that this member reaches, but that `status` does not count.
-pub(super) async fn voters_stuck(local: &NodeContext) -> Vec<Member> {
-    let stuck = stuck_voters(local).await;
+/// The voters that `status` does not count, apart from those that the caller has `known` to be down.
+/// One that loses its connections during the checks is among them.
+pub(super) async fn voters_stuck(
+    local: &NodeContext,
+    known: &[Member],
+) -> Result<Vec<Member>, Report> {
+    let stuck = stuck_voters(local).await.ok_or_else(|| no_quorum(&"too few voters replicate"))?;
     let mut members = local.replica.reader().members();
     members.retain(|member| {
-        let is_voting = !member.is_learner && is_up(&local.replica, &local.peers, member.id);
-        is_voting && stuck.contains(&format!("{:x}", member.id))
+        let is_known = known.iter().any(|it| it.id == member.id);
+        !member.is_learner && !is_known && stuck.contains(&format!("{:x}", member.id))
     });
-    members
+    Ok(members)
 }
 
 /// Refuses a change that would rely on a stuck voter.

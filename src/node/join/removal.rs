@@ -55,7 +55,7 @@ pub(crate) async fn remove(
     };
     let down = voters_down(&local.replica, &local.peers);
     let mut tolerates = check(member, now, then, &down)?;
-    let mut stuck = voters_stuck(local).await;
+    let mut stuck = voters_stuck(local, &down).await?;
     stuck.retain(|voter| voter.id != member.id);
     if let Some(first) = stuck.first() {
         let change = format!("without {} the cluster would lose its quorum", name(member));

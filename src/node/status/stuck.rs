@@ -1,25 +1,50 @@
-//! Finds the voters that run and still cannot be part of a quorum, for changes of the members.
+//! Finds the voters that cannot be part of a quorum, for changes of the members.
 
 use super::monitor::status;
-use crate::context::facts::{Fault, NodeStatus};
+use crate::context::facts::{Fault, MemberState, NodeStatus};
 use crate::context::node::NodeContext;
 
-/// Returns the ids, in hex, of the voters that are behind or partitioned in two checks in a row.
-/// Without a quorum no voter replicates, and none is named.
-pub(crate) async fn stuck_voters(local: &NodeContext) -> Vec<String> {
-    let mut stuck = check(local).await;
-    if !stuck.is_empty() {
-        let again = check(local).await;
-        stuck.retain(|member| again.contains(member));
+/// Returns the ids, in hex, of the members that are silent, behind or partitioned in two checks in
+/// a row. Without a quorum no voter replicates, so such a check clears none: if both are such,
+/// the result is `None`.
+pub(crate) async fn stuck_voters(local: &NodeContext) -> Option<Vec<String>> {
+    let first = check(local).await;
+    if first.as_ref().is_some_and(Vec::is_empty) {
+        return first;
     }
-    stuck
+    common(first, check(local).await)
 }
 
-async fn check(local: &NodeContext) -> Vec<String> {
-    let is_stuck =
-        |node: &NodeStatus| matches!(node.fault, Some(Fault::Behind | Fault::Partitioned));
-    let status = status(local).await.ok().map(|verdict| verdict.status);
-    let status = status.filter(|status| status.has_quorum);
-    let nodes = status.into_iter().flat_map(|status| status.nodes);
-    nodes.filter(is_stuck).map(|node| node.member).collect()
+fn common(first: Option<Vec<String>>, second: Option<Vec<String>>) -> Option<Vec<String>> {
+    match (first, second) {
+        (Some(first), Some(second)) => {
+            Some(first.into_iter().filter(|member| second.contains(member)).collect())
+        }
+        (first, second) => first.or(second),
+    }
+}
+
+async fn check(local: &NodeContext) -> Option<Vec<String>> {
+    // A member whose disk hangs can keep its connections, and still miss the time for its answer.
+    let is_stuck = |node: &NodeStatus| {
+        node.state != MemberState::Up
+            || matches!(node.fault, Some(Fault::Behind | Fault::Partitioned))
+    };
+    let status = status(local).await.ok()?.status;
+    let stuck = status.nodes.into_iter().filter(is_stuck).map(|node| node.member);
+    status.has_quorum.then(|| stuck.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_check_with_a_quorum_clears_a_voter() {
+        let found = |ids: &[&str]| Some(ids.iter().map(|&id| id.to_owned()).collect::<Vec<_>>());
+        assert_eq!(common(found(&["b", "c"]), found(&["c"])), found(&["c"]));
+        assert_eq!(common(found(&["c"]), None), found(&["c"]));
+        assert_eq!(common(None, found(&["c"])), found(&["c"]));
+        assert_eq!(common(None, None), None);
+    }
 }
