@@ -25,6 +25,7 @@ use kat_server::member::repair::{PEERS, RECORD as REPAIRS};
 use kat_server::member::{
     LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
 };
+use kat_server::process::may_block;
 use kat_wire::api::Exclusion;
 
 /// The next version of the file, until it is renamed.
@@ -229,7 +230,7 @@ impl Record {
         let text = self.encode();
         [NODE_RECORD, RECORD_COPY].iter().try_for_each(|name| {
             let path = data_dir.join(name);
-            synced::replace(&path, &new, text.as_bytes(), 0o600)
+            may_block(|| synced::replace(&path, &new, text.as_bytes(), 0o600))
                 .map_err(|why| disk("write", &path, &why))
         })
     }

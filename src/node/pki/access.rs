@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use jiff::Timestamp;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 
@@ -23,6 +23,7 @@ use super::reports::{delete, retired_authority};
 use super::saved::{Saved, spooled};
 use super::{rotation, signer, succession};
 use kat_server::errors::Report;
+use kat_server::process::may_block;
 use kat_wire::api::{OnRevoked, Revocations};
 
 /// The ledger of a node.
@@ -72,7 +73,7 @@ impl Access {
 
     /// A copy of the state.
     pub(crate) fn saved(&self) -> Saved {
-        self.state.lock().saved.clone()
+        self.lock().saved.clone()
     }
 
     /// A copy of the ledger.
@@ -87,7 +88,12 @@ impl Access {
 
     /// Changes the state. An error means that the change is in force, but not on disk.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Saved)) -> Result<(), Report> {
-        self.update_locked(&mut self.state.lock(), change)
+        self.update_locked(&mut self.lock(), change)
+    }
+
+    /// The holder of the lock may be waiting for the disk.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.try_lock().unwrap_or_else(|| may_block(|| self.state.lock()))
     }
 
     fn update_locked(
@@ -149,7 +155,7 @@ impl Access {
 
     /// Renews the CA and the certificate of the node if they are due.
     pub(crate) fn renew(&self, node: &Subject) -> Result<(), Report> {
-        let state = self.state.lock();
+        let state = self.lock();
         let authority = signer::keep_valid(&self.dir, Timestamp::now());
         let mut pki = Pki::open(&self.dir)?;
         pki.renew_if_due(node).and(authority)?;
@@ -162,7 +168,7 @@ impl Access {
     /// Replaces the key of a node that is a member, if a revocation covers it: the files of a
     /// restored node may be those of a removed one.
     pub(crate) fn renew_if_revoked(&self, node: &Subject) -> Result<(), Report> {
-        let state = self.state.lock();
+        let state = self.lock();
         match Pki::open(&self.dir) {
             Ok(pki) if state.saved.ledger.revokes(pki.node()) => {
                 replace_key(&self.dir, node, Timestamp::now())
@@ -178,7 +184,7 @@ impl Access {
 
     /// Begins a rotation with a new CA.
     pub(crate) fn begin_rotation(&self, cluster: &str) -> Result<(), Report> {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         let rotation = rotation::begin(&self.dir, cluster, &state.saved.ledger)?;
         self.update_locked(&mut state, |saved| saved.ledger.merge_rotation(rotation))
     }
@@ -189,7 +195,7 @@ impl Access {
         node: &Subject,
         member: &str,
     ) -> Result<Option<Step>, Report> {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         // First the records that need the old keys.
         let key = rotation::old_key(&self.dir, &state.saved.ledger);
         let endorsement = succession::endorse(&self.dir, &state.saved.ledger);
@@ -203,7 +209,7 @@ impl Access {
     /// Creates a CA if that of this node is retired: its files are an old copy. Only a node that is
     /// alone may do that.
     pub(crate) fn replace_retired_ca(&self, cluster: &str, node: &Subject) -> Result<(), Report> {
-        let state = self.state.lock();
+        let state = self.lock();
         match signer::current(&self.dir) {
             Ok(ca) if state.saved.ledger.has_retired(&ca.key) => {
                 rotation::start_over(&self.dir, cluster, node)
@@ -226,7 +232,7 @@ impl Access {
     /// Notes a step in the ledger, and the keys that the node has given up. The other nodes then
     /// close the connections that use them.
     pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         let key = Pki::open(&self.dir)?.node_key();
         self.update_locked(&mut state, |Saved { ledger, .. }| {
             let replaced = ledger.kept_keys(member).into_iter().filter(|old| *old != key);
@@ -255,14 +261,14 @@ impl Access {
 
     /// The key of the new CA as PEM, if a rotation is open and this node has the key.
     pub(crate) fn new_key(&self) -> Result<Option<String>, Report> {
-        let state = self.state.lock();
+        let state = self.lock();
         let new = state.saved.ledger.open_rotation().and_then(|it| Ca::parse(&it.new).ok());
         new.map_or(Ok(None), |new| rotation::key_of_new(&self.dir, &new))
     }
 
     /// Stores the key of the new CA, which another node has sent.
     pub(crate) fn receive_key(&self, key: &str) -> Result<(), Report> {
-        let state = self.state.lock();
+        let state = self.lock();
         rotation::receive(&self.dir, &state.saved.ledger, key)?;
         self.changed.notify_one();
         Ok(())

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use kat_core::engine::synced;
 use kat_proto::small_file;
+use kat_server::process::may_block;
 
 /// The size limit of a file of the directory.
 const BYTES_MAX: u64 = 16 << 20;
@@ -33,10 +34,10 @@ pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
             Ok(()) | Err(_) => {}
         }
-        synced::create(&new, text.as_bytes(), *mode)?;
+        may_block(|| synced::create(&new, text.as_bytes(), *mode))?;
     }
     files.iter().try_for_each(|(path, ..)| fs::rename(staged(path), path))?;
-    synced::sync_directory(directory)
+    may_block(|| synced::sync_directory(directory))
 }
 
 /// The name of a file while it is written.

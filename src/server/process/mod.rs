@@ -4,12 +4,14 @@
 //! - `default_action.rs`: they also end a command without a handler that is process 1.
 //! - `notify.rs`: reports readiness to systemd.
 //! - `open_files.rs`: raises the open file limit.
+//! - `blocking.rs`: keeps a wait for a disk from stopping other tasks.
 //! - `cgroup.rs`: finds the memory limit.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
 //! - `restart.rs`: replaces the process by a new run, for a repair.
 //! - `service.rs`: the node that systemd runs, and how a stopped node is started.
 
+mod blocking;
 mod cgroup;
 mod default_action;
 mod notify;
@@ -20,6 +22,7 @@ mod restart;
 mod service;
 mod signals;
 
+pub use blocking::may_block;
 pub(crate) use cgroup::Cgroups;
 pub use default_action::{exit_on_signals, take_over_signals};
 pub use notify::notify;

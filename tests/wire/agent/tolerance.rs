@@ -44,7 +44,7 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     let (host, disk) = (Host::for_nodes("home"), SlowDisk::new());
     let (a, b, mut c) = (host.init(), node(&host, B).join(), node(&host, C).join());
     c.stop();
-    assert!(running(&host, &[&a])[0].takes_write());
+    until("a write without node-c", || running(&host, &[&a])[0].takes_write().then_some(()));
     // The disk of node-c hangs after its start, and before it gets the entries that it lacks.
     [&a, &b].iter().for_each(|process| process.signal(Signal::STOP));
     let manager = UnixDatagram::bind(host.path("notify")).unwrap();
