@@ -41,8 +41,8 @@ pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
     members.filter(|member| !is_up(replica, peers, member.id)).collect()
 }
 
-/// The voters that `status` does not count, apart from those that the caller has `known` to be down.
-/// One that loses its connections during the checks is among them.
+/// The voters that `status` does not count, apart from those `known` to be down. One that loses its
+/// connections during the checks is among them.
 pub(super) async fn voters_stuck(
     local: &NodeContext,
     known: &[Member],
