@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::stub::{self, ENTRIES, META};
 use crate::engine::failure::{Failure, free_bytes};
@@ -40,6 +40,8 @@ pub struct RaftLog {
     pub(super) writing: Mutex<Option<Vec<Batch>>>,
     /// Locked for writing only to replace it, after `writing`.
     pub(super) backend: RwLock<Backend>,
+    /// Held while RocksDB is open beside the segments. Locked after `writing`.
+    pub(super) stub: Mutex<()>,
     /// False while the log is only inspected: it takes no write then.
     pub(super) is_resumed: AtomicBool,
     pub(super) failure: Failure,
@@ -52,6 +54,13 @@ pub(super) enum Backend {
     Segments(Box<Segments>),
     /// Segments that are only inspected.
     Found(Box<Found>),
+}
+
+/// The backend that a move has replaced. It is closed before the lock is released.
+pub(super) struct Replaced<'a> {
+    backend: Backend,
+    store: Option<Bytes>,
+    _stub: MutexGuard<'a, ()>,
 }
 
 impl RaftLog {
@@ -98,6 +107,7 @@ impl RaftLog {
             _ => None,
         });
         let Some(store) = stores.last() else { return segments.write(batch, sync) };
+        let _stub = self.stub.lock();
         let rocks = stub::open(&self.path, self.options).map_err(io::Error::other)?;
         stub::mark(&rocks, self.store_row, Some(b""));
         segments.write(batch, true)?;
@@ -130,7 +140,7 @@ impl RaftLog {
     }
 
     /// Adds the collected batches to a copy, and makes it the log. Writes wait meanwhile.
-    pub(super) fn switch(&self, copy: io::Result<Segments>) -> io::Result<()> {
+    pub(super) fn switch(&self, copy: io::Result<Segments>) -> io::Result<Replaced<'_>> {
         let mut writing = self.writing.lock();
         let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
         collected.iter().try_for_each(|batch| segments.write(batch, false))?;
@@ -143,11 +153,15 @@ impl RaftLog {
             stub::mark(rocks, self.store_row, store.as_deref());
         }
         let old = std::mem::replace(&mut *self.backend.write(), Backend::Segments(segments.into()));
-        // It is closed before the next write, which may open it again.
-        if let Backend::Rocks(rocks) = old {
-            stub::write(&rocks, self.store_row, store.as_deref());
+        Ok(Replaced { backend: old, store, _stub: self.stub.lock() })
+    }
+
+    /// Deletes the entries in RocksDB. Writes continue: it takes many syncs, and its compaction
+    /// waits for those of the store.
+    fn empty(&self, replaced: &Replaced<'_>) {
+        if let Backend::Rocks(rocks) = &replaced.backend {
+            stub::write(rocks, self.store_row, replaced.store.as_deref());
         }
-        Ok(())
     }
 }
 
@@ -297,7 +311,10 @@ impl Engine for RaftLog {
             Backend::Segments(_) | Backend::Found(_) => return,
         };
         match self.switch(copy) {
-            Ok(()) => tracing::info!(event = "log_upgraded", "moved the raft log to segment files"),
+            Ok(replaced) => {
+                self.empty(&replaced);
+                tracing::info!(event = "log_upgraded", "moved the raft log to segment files");
+            }
             Err(error) => {
                 remove_copy(&self.path).ok();
                 let text = "cannot move the raft log to segment files; it will be tried again";

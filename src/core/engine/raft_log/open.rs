@@ -103,6 +103,7 @@ impl RaftLog {
             options,
             store_row,
             writing: Mutex::default(),
+            stub: Mutex::default(),
             backend: RwLock::new(backend),
             is_resumed: AtomicBool::new(false),
             failure: Failure::default(),

@@ -54,15 +54,28 @@ fn writes_during_the_move_are_kept() {
     append(&log, 0..100);
     let copied = copy(&log);
     append(&log, 100..110);
-    log.switch(copied).unwrap();
+    let replaced = log.switch(copied).unwrap();
     append(&log, 110..120);
+    // As after a crash before RocksDB was emptied.
+    drop(replaced);
     assert_holds(&log, 120);
     assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Locked(_))));
     drop(log);
-    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
     let log = open(folder.path());
     assert!(!log.can_upgrade());
     assert_holds(&log, 120);
+    drop(log);
+    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
+}
+
+#[test]
+fn a_move_leaves_no_entries_in_rocksdb() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..100);
+    log.upgrade();
+    drop(log);
+    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
 }
 
 #[test]
