@@ -14,6 +14,7 @@ const FILES: &[&str] = &[
     "kat/etcd_log.proto",
     "kat/migration.proto",
     "kat/query.proto",
+    "kat/archive.proto",
 ];
 const FOLDERS: &[&str] = &["files/etcd", "files/grpc", "files/kat"];
 
@@ -28,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("descriptors.bin"), prost_bytes(&descriptors))?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".kat.archive")
         .build_client(true)
         .build_server(true)
         .compile_fds(descriptors)?;

@@ -69,6 +69,10 @@ pub mod kat {
     pub mod migration {
         tonic::include_proto!("kat.migration");
     }
+    /// The objects of an archive.
+    pub mod archive {
+        tonic::include_proto!("kat.archive");
+    }
     /// The queries of an administrator.
     pub mod query {
         tonic::include_proto!("kat.query");

@@ -58,7 +58,7 @@ const ORDER: &[(&str, &[&str])] = &[
     (
         "wire::net",
         &[
-            "agent_client forwarder",
+            "agent_client forwarder outside",
             "channel client",
             "connector",
             "dial",

@@ -162,7 +162,7 @@ impl Applier {
     fn apply(&mut self, entry: &Committed) {
         let shared = &self.shared;
         let began = shared.now();
-        let applied = self.store.apply(entry.index, entry.term, &entry.data);
+        let applied = shared.journal.apply(&mut self.store, entry);
         let now = shared.now();
         let took = now.saturating_sub(began);
         shared.counters.applies.observe(took.as_secs_f64());

@@ -13,7 +13,7 @@ use crate::store::stock::Release;
 use crate::store::{self, Caller, MIGRATED_FORMAT, Membership, Rejection, Request};
 use kat_proto::etcdserverpb::LeaseRevokeRequest;
 use kat_proto::ids::{MemberId, ProposalId};
-use kat_proto::kat::log::ClusterVersion;
+use kat_proto::kat::log::{ClusterVersion, Stamp};
 
 /// The likely size of a command: one allocation is enough for most.
 const COMMAND_BYTES: usize = 512;
@@ -26,18 +26,35 @@ impl Shared {
         caller: &Caller,
         request: Request,
     ) -> Result<Proposal, Rejection> {
+        self.encode_stamped(count, caller, request, self.journal.stamp().as_ref())
+    }
+
+    /// Does the same with a given stamp. An entry of etcd has no place for it.
+    pub(super) fn encode_stamped(
+        &self,
+        count: u64,
+        caller: &Caller,
+        request: Request,
+        stamp: Option<&Stamp>,
+    ) -> Result<Proposal, Rejection> {
         if !self.reader.is_compatible() {
-            return Ok(self.encode_own(count, caller, request));
+            return Ok(self.encode_own(count, caller, request, stamp));
         }
         let id = self.migration.request_id(count);
         let command = store::stock::encode(&self.reader, id, caller, request)?;
         Ok(Proposal { count, command, is_etcd: true })
     }
 
-    fn encode_own(&self, count: u64, caller: &Caller, request: Request) -> Proposal {
+    fn encode_own(
+        &self,
+        count: u64,
+        caller: &Caller,
+        request: Request,
+        stamp: Option<&Stamp>,
+    ) -> Proposal {
         let id = ProposalId { member: self.identity.member, boot: self.boot, count };
         let mut command = Vec::with_capacity(COMMAND_BYTES);
-        store::append_command(&mut command, id, caller, request);
+        store::append_stamped(&mut command, id, caller, request, stamp);
         Proposal { count, command, is_etcd: false }
     }
 
@@ -134,7 +151,7 @@ impl Replica {
             shared.pending.register(answer, shared.now() + shared.timings.request_timeout)?;
         let (format, writer) = (MIGRATED_FORMAT, env!("CARGO_PKG_VERSION").to_owned());
         let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
-        let proposal = shared.encode_own(count, &Caller::default(), request);
+        let proposal = shared.encode_own(count, &Caller::default(), request, None);
         shared.inbox.push(Input::Finish(members, proposal));
         Ok(outcome)
     }

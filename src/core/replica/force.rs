@@ -2,7 +2,8 @@
 //!
 //! Every change is a command in the log, so the store stays a function of the log.
 
-use crate::consensus::{Change, Committed, Damaged, Log};
+use super::journal::Journal;
+use crate::consensus::{Change, Damaged, Log};
 use crate::store::{self, Caller, Membership, Request, Store};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, ProposalId, Term};
@@ -11,12 +12,12 @@ use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 /// Applies the committed entries after a position, and returns the last applied one.
 pub(super) fn replay(
     log: &Log,
-    store: &mut Store,
+    (store, journal): (&mut Store, &Journal),
     mut position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), Damaged> {
-    log.replay(position.0, &mut |Committed { index, term, data, .. }| {
-        store.apply(index, term, &data);
-        position = (index, term);
+    log.replay(position.0, &mut |entry| {
+        journal.apply(store, &entry);
+        position = (entry.index, entry.term);
     })?;
     Ok(position)
 }
@@ -28,7 +29,7 @@ pub(super) fn replay(
 /// no peer URLs until it publishes them.
 pub(super) fn force_new_cluster(
     log: &mut Log,
-    store: &mut Store,
+    (store, journal): (&mut Store, &Journal),
     position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), Damaged> {
     let reader = store.reader();
@@ -37,7 +38,7 @@ pub(super) fn force_new_cluster(
         return Ok(position);
     }
     log.commit_tail();
-    let position = replay(log, store, position)?;
+    let position = replay(log, (store, journal), position)?;
     let Membership { voters, learners } = reader.membership();
     let mut own = log.identity().member;
     let mut changes = Vec::new();
@@ -69,7 +70,7 @@ pub(super) fn force_new_cluster(
         (change, entry)
     };
     log.force_as(own, changes.into_iter().map(encode).collect());
-    replay(log, store, position)
+    replay(log, (store, journal), position)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@
 //! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads.rs` and
 //! `read_groups.rs` order linearizable reads, `watchers/` sends events, and `tokens.rs` holds
 //! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
-//! `counters.rs` and `families.rs` hold and register metrics.
+//! `counters.rs` and `families.rs` hold and register metrics; `journal.rs` feeds the archive.
 //! `compatible.rs` proposes to a cluster with stock etcd, and `stock/` converts its files.
 //!
 //! - The driver, writer and applier are `turn` functions. [`start`] runs them on threads; the
@@ -53,6 +53,7 @@ mod history;
 #[cfg(any(test, feature = "testing"))]
 mod in_memory;
 mod inbox;
+mod journal;
 mod lag;
 mod leases;
 mod marks;
@@ -94,6 +95,7 @@ pub use self::fair::{Flow, Lane, Ticket};
 #[cfg(any(test, feature = "testing"))]
 pub use self::in_memory::{found_in_memory, join_in_memory, start_in_memory};
 pub use self::inbox::{Inbox, Input, Proposal};
+pub use self::journal::Journal;
 pub use self::leases::lessor::{Lessor, Remaining};
 pub use self::open::{
     Engines, FoundError, GENESIS, Parts, Unusable, found, found_from, open, rename_cluster,

@@ -16,6 +16,7 @@ use super::driver::Driver;
 use super::force::{force_new_cluster, replay};
 use super::history::OwnHistory;
 use super::inbox::Inbox;
+use super::journal::Journal;
 use super::leases::lessor::Lessor;
 use super::marks::Scrubs;
 use super::migration::Migration;
@@ -223,22 +224,23 @@ fn load(engines: &Engines, options: &store::Options, limits: Limits) -> Result<L
     let (mut log, mut store, generation) = open_checked(engines, options)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
-    let durable = reader.applied();
+    let (durable, journal) = (reader.applied(), Journal::default());
     log.set_members(&reader.voters(), &[]);
     let applied = (durable, log.term_at(durable).map_err(damaged)?);
-    let mut applied = replay(&log, &mut store, applied).map_err(damaged)?;
+    let mut applied = replay(&log, (&mut store, &journal), applied).map_err(damaged)?;
     // A sole voter writes its commit index lazily.
     if reader.voters() == [log.identity().member] {
         log.commit_all();
-        applied = replay(&log, &mut store, applied).map_err(damaged)?;
+        applied = replay(&log, (&mut store, &journal), applied).map_err(damaged)?;
     }
-    Ok(Loaded { log, store, generation, durable, applied })
+    Ok(Loaded { log, store, journal, generation, durable, applied })
 }
 
 /// A log, and a store with the committed entries of that log.
 struct Loaded {
     log: Log,
     store: Store,
+    journal: Journal,
     generation: u64,
     /// The last entry that the store held on disk.
     durable: LogIndex,
@@ -296,10 +298,10 @@ pub(super) fn open_with_limits(
     options: &Options,
     etcd_limits: Limits,
 ) -> Result<Parts, Unusable> {
-    let Loaded { mut log, mut store, generation, durable, applied: mut place } =
+    let Loaded { mut log, mut store, journal, generation, durable, applied: mut place } =
         load(&engines, &options.store, etcd_limits)?;
     if options.force_new_cluster {
-        place = force_new_cluster(&mut log, &mut store, place).map_err(damaged)?;
+        place = force_new_cluster(&mut log, (&mut store, &journal), place).map_err(damaged)?;
     }
     let (reader, identity, boot) = (store.reader(), log.identity(), log.boot());
     store.catch_up();
@@ -329,6 +331,7 @@ pub(super) fn open_with_limits(
         progress: Progress::new(place.0, place.1),
         read_groups: ReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
+        journal,
         scrubs: Scrubs::new(&engines.log),
         tokens: Tokens::new(),
         watchers: Watchers::new(reader.clone()),

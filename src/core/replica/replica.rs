@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::counters::Counters;
 use super::failure::{Failure, Outcome, Unavailable};
 use super::inbox::Input;
+use super::journal::Journal;
 use super::leases::lessor::Remaining;
 use super::shared::Shared;
 use super::status::Status;
@@ -78,6 +79,12 @@ impl Replica {
     /// The raft state of the member.
     pub fn status(&self) -> Status {
         self.shared.status()
+    }
+
+    /// The writes that the archive does not have yet.
+    #[doc(hidden)]
+    pub fn journal(&self) -> &Journal {
+        &self.shared.journal
     }
 
     /// What it counts.

@@ -12,6 +12,7 @@ use super::counters::Counters;
 use super::crash::Crash;
 use super::history::OwnHistory;
 use super::inbox::Inbox;
+use super::journal::Journal;
 use super::leases::lessor::Lessor;
 use super::marks::Scrubs;
 use super::migration::Migration;
@@ -55,6 +56,7 @@ pub(super) struct Shared {
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,
     pub(super) lessor: Lessor,
+    pub(super) journal: Journal,
     pub(super) scrubs: Scrubs,
     pub(super) tokens: Tokens,
     pub(super) watchers: Arc<Watchers>,

@@ -17,6 +17,7 @@ use super::read::range::header;
 use super::reader::Reader;
 use super::rejection::Rejection;
 use super::schema::{META, meta, pair_row};
+use super::stamp;
 use super::stock::{Limits, Rules, is_etcd_entry};
 use super::txn::{Decided, check_put};
 use super::view::{Current, Published, Shared};
@@ -24,6 +25,7 @@ use super::work::Work;
 use super::write::Write;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, Term};
+use kat_proto::kat::archive::Revision;
 
 /// What a member may set for itself; nothing in here changes an outcome.
 #[derive(Clone, Debug)]
@@ -83,6 +85,17 @@ impl Store {
     /// Carries out an entry: one engine batch. `data` is empty for the entry
     /// with which a raft leader begins.
     pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
+        self.apply_stamped(index, term, data, &mut Vec::new())
+    }
+
+    /// Does the same, and adds time and author of each revision whose command has a stamp.
+    pub(crate) fn apply_stamped(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        data: &Bytes,
+        authors: &mut Vec<Revision>,
+    ) -> Applied {
         let before = self.shared.state.read().published;
         assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
         let mut work = Work::default();
@@ -97,13 +110,21 @@ impl Store {
         // The rows of puts are about as long as their commands.
         work.batch.reserve(data.len() + 32 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
-        for (id, request) in commands {
+        for (id, request, stamp) in commands {
             let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));
+            let stamped = stamp.zip(request.as_ref());
+            let author = stamped.map(|(it, (caller, request))| stamp::author(it, caller, request));
+            let known = work.applied.changes.len();
             let outcome = match request {
                 Some((caller, request)) => self.carry_out(index, &caller, request, &mut work),
                 None => Err(Rejection::Malformed),
             };
             work.applied.answers.push(Answer { id, operation, outcome });
+            if let Some(author) = author {
+                let made = work.applied.changes[known..].iter();
+                authors
+                    .extend(made.map(|it| Revision { revision: it.revision.0, ..author.clone() }));
+            }
         }
         self.publish(index, term, before, work)
     }

@@ -6,7 +6,9 @@
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 
+use super::stamp;
 use super::stock::{is_etcd_entry, is_readable};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{MemberId, ProposalId};
@@ -113,6 +115,8 @@ pub(super) fn operation(request: &Request) -> &'static str {
 
 /// The format of entries.
 const FORMAT: u32 = 1;
+/// The number of the field `commands` in an entry.
+const COMMANDS_TAG: u32 = 2;
 
 /// The first bytes of an entry (`kat.log.Entry`): its format.
 pub fn begin_entry() -> Vec<u8> {
@@ -122,6 +126,17 @@ pub fn begin_entry() -> Vec<u8> {
 /// Appends a command to the bytes of an entry, or to an empty vector: the
 /// result is the encoded `commands` field, so that entries are concatenations.
 pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, request: Request) {
+    append_stamped(out, id, caller, request, None);
+}
+
+/// Does the same for a command that may have a stamp.
+pub(crate) fn append_stamped(
+    out: &mut Vec<u8>,
+    id: ProposalId,
+    caller: &Caller,
+    request: Request,
+    stamp: Option<&log::Stamp>,
+) {
     let command = log::Command {
         id: Some(log::ProposalId { member: id.member.0, boot: id.boot, count: id.count }),
         user: caller.user.clone(),
@@ -129,9 +144,12 @@ pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, reques
         is_agent: caller.is_agent,
         request: Some(request),
     };
-    // Format 0 takes no bytes.
-    let entry = log::Entry { format: 0, commands: vec![command] };
-    entry.encode(out).expect("a vector grows");
+    let length = stamp.map_or(0, Message::encoded_len) + command.encoded_len();
+    out.reserve(length + 8);
+    encode_key(COMMANDS_TAG, WireType::LengthDelimited, out);
+    encode_varint(length as u64, out);
+    let stamped = stamp.map_or(Ok(()), |stamp| stamp.encode(out));
+    stamped.and_then(|()| command.encode(out)).expect("a vector grows");
 }
 
 /// An entry whose commands are still bytes.
@@ -151,7 +169,7 @@ struct Named {
 }
 
 /// What a command holds: its name, and who asks for what, if that can be read at all.
-type Command = (ProposalId, Option<(Caller, Request)>);
+type Command = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
 
 /// Whether an entry is one that this version can carry out. All members end that meet
 /// another one in their logs, so a raft leader takes none from a newer member, or from one
@@ -179,7 +197,7 @@ fn parse_entry(data: &Bytes) -> Result<Vec<Command>, String> {
 fn read_command(bytes: Bytes) -> Result<Command, String> {
     let Ok(command) = log::Command::decode(bytes.clone()) else {
         let named = Named::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
-        return Ok((name(named.id), None));
+        return Ok((name(named.id), None, None));
     };
     // Members that skip what they do not know would no longer be alike.
     let is_known = match &command.request {
@@ -191,7 +209,7 @@ fn read_command(bytes: Bytes) -> Result<Command, String> {
     let request = request.ok_or("unknown command: a newer member wrote it")?;
     let log::Command { user, auth_revision, is_agent, .. } = command;
     let caller = Caller { user, auth_revision, is_agent };
-    Ok((name(command.id), Some((caller, request))))
+    Ok((name(command.id), Some((caller, request)), stamp::read(&bytes)))
 }
 
 fn name(id: Option<log::ProposalId>) -> ProposalId {

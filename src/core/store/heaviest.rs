@@ -16,7 +16,7 @@ pub(crate) fn heaviest_command(data: &Bytes) -> Option<(Bytes, String)> {
     if is_etcd_entry(data) {
         return None;
     }
-    let commands = read_entry(data).into_iter().filter_map(|(_, command)| command);
+    let commands = read_entry(data).into_iter().filter_map(|(_, command, _)| command);
     let ranked = commands.filter_map(|(caller, request)| {
         let (is_range, key) = match &request {
             Request::Put(put) => (false, &put.key),

@@ -41,6 +41,7 @@ mod command;
 mod outcome;
 mod rejection;
 mod schema;
+mod stamp;
 
 // Applying an entry.
 mod apply;
@@ -90,6 +91,7 @@ pub(crate) use self::read::digest::{has_mark, mark_request};
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::read::weight::Weight;
+pub use self::snapshot::cut::{Cut, WriteSnapshot};
 pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, Imported};
 pub use self::snapshot::verify::verify_snapshot;
@@ -101,6 +103,7 @@ pub use self::usage::quotas::{PrefixQuotas, parse_size, unquoted};
 pub use self::usage::sizes::Sums;
 pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};
+pub(crate) use command::append_stamped;
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };

@@ -119,7 +119,7 @@ impl Reader {
         range::single(Some(body), request, revision)
     }
 
-    fn pace(&self) -> &Pace {
+    pub(super) fn pace(&self) -> &Pace {
         self.pace.as_deref().unwrap_or(&|| true)
     }
 

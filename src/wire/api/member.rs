@@ -12,7 +12,7 @@ use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::net::blocking::run_blocking;
 use crate::transport::Transport;
-use kat_core::replica::{self, Failure, Holder, Replica, Ticket, Unavailable, WatchOptions};
+use kat_core::replica::{self, Failure, Flow, Holder, Replica, Ticket, Unavailable, WatchOptions};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -247,7 +247,7 @@ impl Member {
         let (begin, replica) = (Begin::of(self), self.replica.clone());
         let turn = self.await_turn(&caller, &request, &begin).await?;
         let work = async move { (replica.propose_in_turn(&caller, request, turn).await, share) };
-        let done = tokio::spawn(work).await;
+        let done = tokio::spawn(Flow::current().scope(work)).await;
         let (reply, share) = done.map_err(|error| Status::internal(error.to_string()))?;
         Ok((reply.map_err(|failure| self.explain(failure, &begin))?, share))
     }

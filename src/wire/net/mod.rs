@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!               forwarder ── channel ─┬─ connector ─┬─ dial ── resolver
-//!             agent_client ── client ─┘             └─ tls/ ── dns
+//!    outside, agent_client ── client ─┘             └─ tls/ ── dns
 //! ```
 //!
 //! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `respond.rs`
@@ -22,6 +22,7 @@ pub mod dns;
 #[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod forwarder;
 pub(crate) mod io;
+pub mod outside;
 pub(crate) mod resolver;
 pub(crate) mod respond;
 pub mod tls;

@@ -6,11 +6,12 @@
 //! for calls that it cancels.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The calls of one connection. The default is the flow of the member itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Flow(u64);
+pub struct Flow(u64, Option<IpAddr>);
 
 tokio::task_local! {
     static CURRENT: Flow;
@@ -20,7 +21,18 @@ impl Flow {
     /// Returns a flow that no connection had before.
     pub fn unique() -> Flow {
         static LAST: AtomicU64 = AtomicU64::new(0);
-        Flow(LAST.fetch_add(1, Ordering::Relaxed) + 1)
+        Flow(LAST.fetch_add(1, Ordering::Relaxed) + 1, None)
+    }
+
+    /// Adds the address of the connection's client.
+    #[must_use]
+    pub fn of_client(self, address: Option<IpAddr>) -> Flow {
+        Flow(self.0, address)
+    }
+
+    /// Returns the address of the client, if it has one.
+    pub fn address(self) -> Option<IpAddr> {
+        self.1
     }
 
     /// Returns the flow of the call that is being polled.

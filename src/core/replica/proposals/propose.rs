@@ -1,5 +1,6 @@
 //! Proposes a command, and waits for its outcome.
 
+use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -34,8 +35,12 @@ impl Replica {
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
         let count = shared.pending.register_with(answer, deadline, ticket)?;
-        let accepted = match shared.encode(count, caller, request) {
-            Ok(it) if it.command.len() > shared.request_bytes_max => Err(Failure::TooLarge),
+        let stamp = shared.journal.stamp().filter(|_| !shared.reader.is_compatible());
+        // The limit of a request is the same with an archive.
+        let bytes_max =
+            shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));
+        let accepted = match shared.encode_stamped(count, caller, request, stamp.as_ref()) {
+            Ok(it) if it.command.len() > bytes_max => Err(Failure::TooLarge),
             Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
             Err(rejection) => Err(rejection.into()),
         };

@@ -129,7 +129,7 @@ impl Rows<'_> {
         file.bucket(b"meta", |file| self.meta(&members, recipient, file))
     }
 
-    fn each(
+    pub(super) fn each(
         self,
         family: Family,
         visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -151,7 +151,7 @@ impl Rows<'_> {
         outcome
     }
 
-    fn number(self, family: Family, name: &[u8]) -> Option<i64> {
+    pub(super) fn number(self, family: Family, name: &[u8]) -> Option<i64> {
         self.0.get(family, name).and_then(|row| number(&row))
     }
 
@@ -188,7 +188,7 @@ impl Rows<'_> {
         keys.iter().try_for_each(|key| file.put(key, &[]))
     }
 
-    fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
+    pub(super) fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
         if self.0.get(AUTH, auth::ON).is_some() {
             file.put(b"authEnabled", &[1])?;
         }
@@ -197,7 +197,7 @@ impl Rows<'_> {
         file.put(b"authRevision", &revision.to_be_bytes())
     }
 
-    fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
+    pub(super) fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
         let mut rows = Vec::new();
         self.each_from(AUTH, kind.as_bytes(), |key, row| {
             rows.extend(key.strip_prefix(kind.as_bytes()).map(|it| names::export(kind, it, row)));

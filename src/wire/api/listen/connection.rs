@@ -219,6 +219,7 @@ pub(crate) async fn serve<I>(
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let is_secured = client.is_secured;
+    let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);
     let received_bytes = Arc::new(AtomicU64::new(0));
@@ -226,7 +227,6 @@ pub(crate) async fn serve<I>(
         Metered { io, received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
     let responses = Responses::default();
     let io = responses.connection(io);
-    let flow = Flow::unique();
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
         async move { Ok::<_, Infallible>(due.with(flow.scope(connection.respond(request)).await)) }
