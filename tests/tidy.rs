@@ -24,6 +24,7 @@ use scanner::{File, Finding, read_house, words};
 const LAYERS: &[(&str, &[&str])] = &[
     ("node", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
     ("server", &["state", "api", "transport", "net", "refusals", "replica", "store", "engine"]),
+    ("archive", &["net", "replica", "store", "engine"]),
     ("fuzz", &["api", "transport", "net", "replica", "store", "engine"]),
     ("api", &["transport", "net", "refusals", "replica", "store"]),
     ("state", &[]),
@@ -84,6 +85,9 @@ const WRAPPERS: &[(&str, &[&str])] = &[
         &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/server/", "src/node/"],
     ),
     ("saphyr_parser", &["src/server/config/"]),
+    ("age", &["src/archive/codec.rs"]),
+    ("zstd", &["src/archive/codec.rs"]),
+    ("object_store", &["src/archive/bucket.rs", "src/archive/credentials.rs"]),
     ("clap", &["src/node/cli/"]),
     ("etcd_client", &["src/wire/state/"]),
     (
@@ -105,6 +109,8 @@ const WRAPPERS: &[(&str, &[&str])] = &[
         "tokio",
         &[
             "src/main.rs",
+            "src/archive/bucket.rs",
+            "src/archive/tests/",
             "src/server/",
             "src/node/",
             "src/wire/state/",
@@ -500,8 +506,7 @@ fn manifest(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| file.path.ends_with("Cargo.toml")) {
         for (dependency, _) in WRAPPERS.iter().filter(|_| file.path == "Cargo.toml") {
-            let line = format!("\n{} = ", dependency.replace('_', "-"));
-            if !file.text.contains(&line) {
+            if !file.text.replace('-', "_").contains(&format!("\n{dependency} = ")) {
                 found.push(file.at(0, format!("`{dependency}` is gone: remove it from WRAPPERS")));
             }
         }

@@ -1,0 +1,119 @@
+//! [`Codec`]: compresses with zstd and encrypts with age, so that their own programs open a base.
+
+use std::io::{self, BufReader, Read, Write};
+use std::iter;
+use std::path::Path;
+
+use age::secrecy::ExposeSecret as _;
+use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, pq, x25519};
+
+use crate::error::{Error, Fault, Result};
+use crate::names::Name;
+use crate::settings::Key;
+use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
+
+/// The fastest ordinary level: the archive shares the processors with the store.
+const LEVEL: i32 = 1;
+
+/// The keys of a file. The first one encrypts, and all decrypt.
+pub(crate) struct Codec(Vec<(Box<dyn Identity>, Box<dyn Recipient>)>);
+
+/// Returns the text of a new key file, as `age-keygen` writes it.
+#[expect(deprecated, reason = "age opens post-quantum keys only from 1.3 on, and Debian has 1.1")]
+pub fn new_key() -> Option<String> {
+    let key = x25519::Identity::generate();
+    Some(format!("# public key: {}\n{}\n", key.to_public(), key.to_string().expose_secret()))
+}
+
+impl Codec {
+    /// Reads the key file, which may have changed since the last time.
+    pub(crate) fn of(key: &Key) -> Result<Codec> {
+        let Key::File(path) = key else { return Ok(Codec(Vec::new())) };
+        let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| unusable(path, why))?;
+        Codec::parse(&text).map_err(|why| unusable(path, why))
+    }
+
+    /// The error has no part of the text.
+    pub(crate) fn parse(text: &str) -> std::result::Result<Codec, String> {
+        let lines = (1..).zip(text.lines().map(kat_core::store::unquoted));
+        let keys = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let keys = keys.map(|(number, line)| {
+            match (line.parse::<x25519::Identity>(), line.parse::<pq::Identity>()) {
+                (Ok(key), _) => Ok(pair(key.to_public(), key)),
+                (_, Ok(key)) => Ok(pair(key.to_public(), key)),
+                _ if line.starts_with("age1") => Err(format!("line {number} is a public key")),
+                _ => Err(format!("line {number} is no key that begins with AGE-SECRET-KEY-")),
+            }
+        });
+        let keys = keys.collect::<std::result::Result<Vec<_>, _>>()?;
+        if keys.is_empty() { Err("it has no key".to_owned()) } else { Ok(Codec(keys)) }
+    }
+
+    /// Writes all that `fill` writes to a sink.
+    pub(crate) fn encode(
+        &self,
+        sink: &mut dyn Write,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut compress = |sink: &mut dyn Write| {
+            let mut encoder = zstd::Encoder::new(sink, LEVEL)?;
+            encoder.include_checksum(true)?;
+            fill(&mut encoder)?;
+            encoder.finish().map(drop)
+        };
+        let Some((_, recipient)) = self.0.first() else { return compress(sink) };
+        let encryptor = Encryptor::with_recipients(iter::once(&**recipient));
+        let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(sink)?;
+        compress(&mut encrypted)?;
+        encrypted.finish().map(drop)
+    }
+
+    /// Returns the content of an object. It is authentic only once it is read to its end.
+    pub(crate) fn decode<'a>(
+        &self,
+        name: &Name,
+        source: Box<dyn Read + 'a>,
+    ) -> Result<Box<dyn Read + 'a>> {
+        // A client of the bucket that lacks the key must not be able to add data.
+        if !name.is_encrypted && !self.0.is_empty() {
+            let what = format!("a key is set, but the object {name} is not encrypted");
+            return Err(Fault::Key
+                .error(what, "if this timeline was written without a key: --key-file none"));
+        }
+        let source = if name.is_encrypted { self.decrypt(name, source)? } else { source };
+        let decoder = zstd::Decoder::new(source).map_err(|why| Error::damaged(name, why))?;
+        Ok(Box::new(decoder))
+    }
+
+    fn decrypt<'a>(&self, name: &Name, source: Box<dyn Read + 'a>) -> Result<Box<dyn Read + 'a>> {
+        let fix =
+            "name the key of this archive in KAT_ARCHIVE_KEY_FILE, archive.keyFile or --key-file";
+        if self.0.is_empty() {
+            return Err(Fault::Key.error("the archive is encrypted, and no key file is set", fix));
+        }
+        let decryptor = Decryptor::new_buffered(BufReader::with_capacity(128 << 10, source));
+        match decryptor.and_then(|it| it.decrypt(self.0.iter().map(|(key, _)| &**key))) {
+            Ok(reader) => Ok(Box::new(reader)),
+            Err(DecryptError::NoMatchingKeys) => {
+                let what = format!("the key is wrong for {name}, or its header is damaged");
+                Err(Fault::Key.error(what, fix))
+            }
+            Err(DecryptError::Io(why)) => {
+                Err(Error::inside(&why).unwrap_or_else(|| Error::damaged(name, why)))
+            }
+            Err(_) => Err(Error::damaged(name, "its header is invalid")),
+        }
+    }
+}
+
+fn pair(
+    public: impl Recipient + 'static,
+    secret: impl Identity + 'static,
+) -> (Box<dyn Identity>, Box<dyn Recipient>) {
+    (Box::new(secret), Box::new(public))
+}
+
+fn unusable(path: &Path, why: impl std::fmt::Display) -> Error {
+    let fix = "name a file of age-keygen or of: kat-agent archive keygen FILE";
+    Fault::Key.error(format!("cannot use the key file {}: {why}", path.display()), fix)
+}

@@ -1,0 +1,120 @@
+//! Finds the credentials for a bucket. The metadata service is asked only if the settings say so.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use object_store::CredentialProvider;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Variable, AwsCredential};
+
+use crate::error::{Fault, Result};
+use crate::settings::Credentials;
+use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
+
+/// A file in the form of `~/.aws/credentials`, which is read for each request.
+#[derive(Debug)]
+struct CredentialsFile {
+    path: PathBuf,
+    profile: String,
+}
+
+/// Returns a variable without the quotes and the line end that a file of variables may leave.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    let value = std::env::var(name).ok()?;
+    Some(kat_core::store::unquoted(&value).to_owned()).filter(|value| !value.is_empty())
+}
+
+/// Returns a builder with the variables `AWS_*` and a source of credentials.
+pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    // Sorted, so that the same one of two names for a setting wins at each start.
+    let names: std::collections::BTreeSet<_> = names.filter(|it| it.starts_with("AWS_")).collect();
+    let builder = names.iter().fold(AmazonS3Builder::new(), |builder, name| {
+        match (name.to_ascii_lowercase().parse(), variable(name)) {
+            (Ok(key), Some(value)) => builder.with_config(key, value),
+            _ => builder,
+        }
+    });
+    let has = |key: Variable| builder.get_config_value(&key).is_some();
+    // In these cases the crate does not fall back to the metadata service.
+    let is_configured = has(Variable::AccessKeyId)
+        || has(Variable::SecretAccessKey)
+        || has(Variable::WebIdentityTokenFile) && has(Variable::RoleArn)
+        || has(Variable::ContainerCredentialsRelativeUri)
+        || has(Variable::ContainerCredentialsFullUri)
+            && has(Variable::ContainerAuthorizationTokenFile);
+    let path = match credentials {
+        Credentials::File(path) => path.clone(),
+        Credentials::Metadata => return Ok(builder),
+        Credentials::Environment if is_configured => return Ok(builder),
+        Credentials::Environment => default_file().ok_or_else(|| {
+            let fix = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set \
+                       KAT_ARCHIVE_CREDENTIALS to a file or to metadata";
+            Fault::Denied.error("there are no credentials for the bucket", fix)
+        })?,
+    };
+    let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+    Ok(builder.with_credentials(Arc::new(CredentialsFile { path, profile })))
+}
+
+fn default_file() -> Option<PathBuf> {
+    let in_home = || Some(Path::new(&variable("HOME")?).join(".aws/credentials"));
+    let named = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
+    named.or_else(|| in_home().filter(|path| path.exists()))
+}
+
+/// Reads one profile. Lines before any profile count too, so a file of variables will do.
+pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
+    let (mut values, mut is_wanted) = (BTreeMap::new(), true);
+    for line in text.lines().map(str::trim) {
+        if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
+            is_wanted = section.trim().trim_start_matches("profile ") == profile;
+        } else if let Some((name, value)) = line.split_once('=').filter(|_| is_wanted) {
+            let name = name.trim_start_matches("export ").trim().to_ascii_lowercase();
+            let value = value.split(" #").next().unwrap_or(value);
+            values.insert(name, kat_core::store::unquoted(value).to_owned());
+        }
+    }
+    // The signer panics on what a header cannot hold.
+    values.retain(|_, value| !value.is_empty() && value.bytes().all(|it| it.is_ascii_graphic()));
+    Some(AwsCredential {
+        key_id: values.remove("aws_access_key_id")?,
+        secret_key: values.remove("aws_secret_access_key")?,
+        token: values.remove("aws_session_token"),
+    })
+}
+
+#[async_trait::async_trait]
+impl CredentialProvider for CredentialsFile {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let CredentialsFile { path, profile } = self;
+        let lacks =
+            || format!("it has no aws_access_key_id and aws_secret_access_key in [{profile}]");
+        let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| why.to_string());
+        let found = text.and_then(|text| parse(&text, profile).ok_or_else(lacks));
+        found.map(Arc::new).map_err(|why| {
+            let what = format!("cannot read the credentials in {}: {why}", path.display());
+            let source = Box::new(Fault::Denied.error(what, "correct the file"));
+            object_store::Error::Generic { store: "S3", source }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_or_a_file_of_variables_is_read() {
+        let profiles = "[other]\naws_access_key_id=x\naws_session_token=t\n[default] # ours\n\
+                        aws_access_key_id = id\n#aws_session_token=t\naws_secret_access_key = a/b=";
+        let variables = "export AWS_ACCESS_KEY_ID=\"id\"\nAWS_SECRET_ACCESS_KEY='a/b=' # new\n";
+        for text in [profiles, variables] {
+            let found = parse(text, "default").unwrap();
+            assert_eq!((&*found.key_id, &*found.secret_key, found.token), ("id", "a/b=", None));
+        }
+        assert!(parse(profiles, "other").is_none());
+    }
+}

@@ -1,0 +1,171 @@
+//! [`Directory`]: an archive in a file system, which several members may share.
+
+use std::fs::{self, DirBuilder, DirEntry, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tempfile::TempPath;
+
+use crate::error::{Error, Result};
+use crate::names::{Entry, Name, number_of};
+use crate::room::Guarded;
+use crate::storage::{Storage, Upload};
+use kat_core::engine::synced::sync_directory;
+
+/// The start of the name of a file that is being written.
+const PARTIAL: &str = ".partial-";
+/// A partial file that has not changed for so long was left by a crash.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+/// A file is synced in steps, so that the syncs of the raft log do not wait for a whole base.
+const SYNC_BYTES: u64 = 8 << 20;
+
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
+    /// The free bytes that new objects leave.
+    pub(crate) reserve: Arc<AtomicU64>,
+}
+
+struct Partial {
+    file: Guarded,
+    temporary: TempPath,
+    path: PathBuf,
+    bytes: u64,
+}
+
+/// Lists a directory, which need not exist.
+fn children(path: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs::read_dir(path) {
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.collect(),
+    }
+}
+
+fn cannot_read(name: &Name, why: &io::Error) -> Error {
+    match why.kind() {
+        ErrorKind::NotFound => Error::damaged(name, "it is gone"),
+        _ => Error::io(format_args!("read {name}"), why),
+    }
+}
+
+impl Directory {
+    fn files(&self) -> io::Result<Vec<(String, DirEntry)>> {
+        let mut files = Vec::new();
+        for timeline in children(&self.path)? {
+            let name = timeline.file_name().to_string_lossy().into_owned();
+            if number_of(&name).is_some() {
+                let named = |it: DirEntry| (format!("{name}/{}", it.file_name().display()), it);
+                files.extend(children(&timeline.path())?.into_iter().map(named));
+            }
+        }
+        Ok(files)
+    }
+
+    fn begin(&self, name: &Name) -> io::Result<Partial> {
+        let directory = self.path.join(&*name.timeline);
+        if !directory.exists() {
+            DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+            sync_directory(&self.path)?;
+            // The parent may belong to another user.
+            self.path.parent().map(sync_directory);
+        }
+        let (file, temporary) =
+            tempfile::Builder::new().prefix(PARTIAL).tempfile_in(&directory)?.into_parts();
+        let file = Guarded::new(file, self.reserve.load(Ordering::Relaxed));
+        Ok(Partial { file, temporary, path: self.path.join(name.to_string()), bytes: 0 })
+    }
+
+    fn failed(&self, action: &str, why: &io::Error) -> Error {
+        Error::io(format_args!("{action} the archive {}", self.path.display()), why)
+    }
+}
+
+impl Storage for Directory {
+    fn list(&self) -> Result<Vec<Entry>> {
+        let files = self.files().map_err(|why| self.failed("list", &why))?;
+        let entry = |(name, file): (String, DirEntry)| match (
+            Name::parse(&name)?,
+            fs::metadata(file.path()),
+        ) {
+            (name, Ok(metadata)) => Some(Ok(Entry { name, bytes: metadata.len() })),
+            // It has just been deleted. Without any other object, an older state would look newest.
+            (_, Err(why)) if why.kind() == ErrorKind::NotFound && !file.path().is_symlink() => None,
+            (name, Err(why)) => Some(Err(cannot_read(&name, &why))),
+        };
+        files.into_iter().filter_map(entry).collect()
+    }
+
+    fn has_objects(&self) -> Result<bool> {
+        let files = self.files().map_err(|why| self.failed("list", &why))?;
+        Ok(files.iter().any(|(name, _)| Name::parse(name).is_some()))
+    }
+
+    fn open(&self, Entry { name, .. }: &Entry) -> Result<Box<dyn Read + '_>> {
+        let file = File::open(self.path.join(name.to_string()));
+        Ok(Box::new(file.map_err(|why| cannot_read(name, &why))?))
+    }
+
+    fn read_all(&self, entries: &[&Entry]) -> Result<Vec<Bytes>> {
+        let read = |entry: &&Entry| {
+            let mut bytes = Vec::new();
+            let read = self.open(entry)?.take(entry.bytes).read_to_end(&mut bytes);
+            read.map(|_| bytes.into()).map_err(|why| cannot_read(&entry.name, &why))
+        };
+        entries.iter().map(read).collect()
+    }
+
+    fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>> {
+        Ok(Box::new(self.begin(name).map_err(|why| self.failed("write to", &why))?))
+    }
+
+    /// Also deletes what crashes have left.
+    fn delete(&self, names: &[Name]) -> Result<()> {
+        let is_abandoned = |(name, file): &(String, DirEntry)| {
+            let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
+            name.contains(PARTIAL) && age().is_some_and(|age| age > ABANDONED_AFTER)
+        };
+        let partial = self.files().unwrap_or_default().into_iter().filter(is_abandoned);
+        let paths = names.iter().map(|name| self.path.join(name.to_string()));
+        for path in paths.chain(partial.map(|(_, file)| file.path())) {
+            match fs::remove_file(path) {
+                Err(why) if why.kind() != ErrorKind::NotFound => {
+                    return Err(self.failed("delete from", &why));
+                }
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Write for Partial {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let (before, written) = (self.bytes, self.file.write(bytes)?);
+        self.bytes += written as u64;
+        if self.bytes / SYNC_BYTES > before / SYNC_BYTES {
+            self.file.file.sync_data()?;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Upload for Partial {
+    fn finish(self: Box<Self>) -> Result<u64> {
+        let Partial { file, temporary, path, bytes } = *self;
+        let publish = || {
+            file.file.sync_all()?;
+            temporary.persist_noclobber(&path)?;
+            path.parent().map_or(Ok(()), sync_directory)
+        };
+        publish().map_err(|why| Error::io(format_args!("write {}", path.display()), &why))?;
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,84 @@
+//! [`Error`]: the failures of the archive, by what the operator has to do.
+
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// A setting or an argument is wrong.
+    Usage,
+    /// The bucket or the cluster does not answer.
+    Unreachable,
+    /// The credentials or the permissions do not suffice.
+    Denied,
+    /// A disk, the bucket or the store is full.
+    Full,
+    /// The key is missing or wrong.
+    Key,
+    /// An object is missing, damaged or another one, or the archive differs from the store.
+    Damaged,
+    /// The archive does not have the time or the revision.
+    NotCovered,
+    /// The state of the cluster does not allow the undo.
+    Unsafe,
+    Interrupted,
+    Io,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Error {
+    pub fault: Fault,
+    pub what: String,
+    pub fix: String,
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+impl Fault {
+    pub fn error(self, what: impl Into<String>, fix: impl Into<String>) -> Error {
+        Error { fault: self, what: what.into(), fix: fix.into() }
+    }
+}
+
+impl Error {
+    /// The failure to do something with a file. An error of this crate passes through readers and
+    /// writers unchanged.
+    pub fn io(action: impl fmt::Display, why: &io::Error) -> Error {
+        use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+        let (fault, fix) = match why.kind() {
+            StorageFull | QuotaExceeded => (Fault::Full, "free space there"),
+            PermissionDenied | ReadOnlyFilesystem => (Fault::Denied, "correct the permissions"),
+            _ => (Fault::Io, "check the path and its disk"),
+        };
+        Error::inside(why).unwrap_or_else(|| fault.error(format!("cannot {action}: {why}"), fix))
+    }
+
+    pub(crate) fn inside(why: &io::Error) -> Option<Error> {
+        why.get_ref()?.downcast_ref::<Error>().cloned()
+    }
+
+    pub(crate) fn damaged(name: impl fmt::Display, why: impl fmt::Display) -> Error {
+        let fix = "put the object back, or choose a revision that does not need it: see \
+                   kat-agent archive status";
+        Fault::Damaged.error(format!("the object {name} is damaged: {why}"), fix)
+    }
+
+    pub(crate) fn interrupted() -> Error {
+        Fault::Interrupted.error("the work on the archive was interrupted", "try again")
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        io::Error::other(error)
+    }
+}

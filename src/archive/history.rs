@@ -1,0 +1,287 @@
+//! The query `history`: the revisions that changed a key or a prefix, with times and authors.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use similar::TextDiff;
+
+use crate::error::{Fault, Result};
+use crate::moment::Moment;
+use crate::past::{Past, range_of};
+use crate::restore::SKEW_MILLIS;
+use kat_core::store::{KeyRange, key_text};
+use kat_proto::kat::archive::{Cause, Revision};
+use kat_proto::mvccpb::KeyValue;
+
+pub const QUERY: &str = "history";
+/// The search ends after this time, and says how far it has come.
+const SEARCH_FOR: Duration = Duration::from_secs(60);
+const ROWS_MAX: usize = 10_000;
+/// The keys of a revision that have a diff, the largest value in one, and the most of all.
+const DIFF_KEYS_MAX: usize = 20;
+const DIFF_BYTES_MAX: usize = 256 << 10;
+const DIFFS_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// `\xNN` stands for any byte.
+    pub key: String,
+    pub prefix: bool,
+    pub since: Option<Moment>,
+    pub until: Option<Moment>,
+    /// A user or an IP address.
+    pub client: Option<String>,
+    pub diff: bool,
+    pub limit: usize,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// The oldest first.
+    pub rows: Vec<Row>,
+    /// The revision at which older changes may follow.
+    pub more_until: Option<i64>,
+    /// The limits of this answer.
+    pub notes: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Row {
+    pub revision: i64,
+    pub millis: Option<i64>,
+    /// The one key, or the common prefix of several.
+    pub key: String,
+    pub puts: usize,
+    pub deletes: usize,
+    pub user: Option<String>,
+    pub address: Option<IpAddr>,
+    /// The change and its author, in words.
+    pub change: String,
+    pub by: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub diffs: Vec<Diff>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Diff {
+    pub key: String,
+    pub lines: Vec<String>,
+}
+
+/// Answers the query.
+///
+/// # Errors
+/// The archive cannot be read.
+pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
+    let Arguments { key, prefix, since, until, client, diff, limit } = arguments;
+    if key.is_empty() && !prefix {
+        return Err(
+            Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
+        );
+    }
+    let (range, began) = (range_of(key, *prefix), Instant::now());
+    let (first, since) = match *since {
+        Some(Moment::Revision(revision)) => (revision, i64::MIN),
+        Some(Moment::Time(time)) => (0, time),
+        None => (0, i64::MIN),
+    };
+    let last =
+        until.and_then(|it| past.revision_at(it).ok()).map_or(i64::MAX, |(revision, _)| revision);
+    let until = if let Some(Moment::Time(time)) = *until { time } else { i64::MAX };
+    let (mut report, mut shown, mut bytes) = (Report::default(), Vec::new(), 0);
+    let gaps =
+        past.newest_first(&range, (first, last.min(past.newest())), &mut |revision, latest| {
+            if latest.is_some_and(|latest| latest.saturating_add(SKEW_MILLIS) < since) {
+                return ControlFlow::Break(());
+            }
+            let is_in_time =
+                latest.is_none_or(|latest| latest >= since) && revision.millis <= until;
+            let row = (is_in_time && !revision.keys.is_empty()).then(|| row(&revision));
+            let row = row.filter(|row| client.as_deref().is_none_or(|client| is_by(row, client)));
+            let is_full =
+                report.rows.len() >= (*limit).clamp(1, ROWS_MAX) || bytes > DIFFS_BYTES_MAX;
+            if is_full && row.is_some() || began.elapsed() > SEARCH_FOR {
+                report.more_until = Some(revision.revision);
+                return ControlFlow::Break(());
+            }
+            if *diff && row.is_some() {
+                let keys: Vec<_> =
+                    revision.keys.iter().take(DIFF_KEYS_MAX).map(Value::of).collect();
+                bytes += keys.iter().map(|(key, value)| key.len() + value.bytes()).sum::<usize>();
+                shown.push(keys);
+            }
+            report.rows.extend(row);
+            ControlFlow::Continue(())
+        })?;
+    report.rows.reverse();
+    shown.reverse();
+    if *diff && let Err(why) = add_diffs(past, &range, &mut report.rows, &shown) {
+        report.notes.push(format!("There are no diffs: {why}."));
+    }
+    report.notes.extend(notes(past, &report, &gaps));
+    Ok(report)
+}
+
+fn notes(past: &Past, report: &Report, gaps: &[(i64, i64)]) -> Vec<String> {
+    let gap = |(from, to): &(i64, i64)| match from {
+        2 => format!("The changes up to revision {to} are not kept."),
+        _ => format!("The changes of revisions {from} to {to} are not kept."),
+    };
+    let mut notes: Vec<_> = gaps.iter().take(10).map(gap).collect();
+    if past.archive.is_some() && report.rows.iter().any(|row| row.millis.is_none()) {
+        let unknown = "Time and author are unknown before the archive began, during a migration, \
+                       and for writes through a member without an archive.";
+        notes.push(unknown.to_owned());
+    }
+    notes
+}
+
+fn is_by(row: &Row, client: &str) -> bool {
+    row.by == client
+        || row.user.as_deref() == Some(client)
+        || row.address.is_some() && client.parse().ok() == row.address
+}
+
+pub(crate) fn row(revision: &Revision) -> Row {
+    let keys = &revision.keys;
+    let deletes = keys.iter().filter(|kv| kv.version == 0).count();
+    let (puts, first) = (keys.len() - deletes, keys.first().map_or(&[][..], |kv| &kv.key));
+    let common = |kv: &KeyValue| first.iter().zip(&kv.key).take_while(|(a, b)| a == b).count();
+    let mut key = &first[..keys.iter().map(common).min().unwrap_or(0)];
+    if keys.len() > 1 {
+        key = key.iter().rposition(|byte| *byte == b'/').map_or(key, |slash| &key[..=slash]);
+    }
+    let key = key_text(&key[..key.len().min(2048)]);
+    let change = match (puts, deletes) {
+        (1, 0) => format!("put {key}"),
+        (0, 1) => format!("delete {key}"),
+        (_, 0) => format!("put {key}, {puts} keys"),
+        (0, _) => format!("delete {key}, {deletes} keys"),
+        _ => format!("txn {key}, {puts} put, {deletes} deleted"),
+    };
+    let bytes = &revision.address[..];
+    let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
+    let address = v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from));
+    let user = Some(key_text(revision.user.as_bytes())).filter(|user| !user.is_empty());
+    let names =
+        user.iter().cloned().chain(address.map(|it| it.to_string())).collect::<Vec<_>>().join(" ");
+    let by = match revision.cause() {
+        _ if revision.millis == 0 => "unknown".to_owned(),
+        Cause::LeaseExpired => "(lease expired)".to_owned(),
+        Cause::LeaseRevoked => format!("{names} (lease revoked)").trim_start().to_owned(),
+        Cause::Agent => format!("({})", user.as_deref().unwrap_or("the member")),
+        Cause::Client if names.is_empty() => "(a local client)".to_owned(),
+        Cause::Client => names,
+    };
+    let millis = Some(revision.millis).filter(|millis| *millis != 0);
+    Row {
+        revision: revision.revision,
+        millis,
+        key,
+        puts,
+        deletes,
+        user,
+        address,
+        change,
+        by,
+        diffs: Vec::new(),
+    }
+}
+
+/// A value, as far as a diff needs it.
+#[derive(Clone, Default)]
+enum Value {
+    #[default]
+    Absent,
+    Text(String),
+    /// Of so many bytes, which are no text or too many.
+    Other(usize),
+}
+
+impl Value {
+    fn of(kv: &KeyValue) -> (Bytes, Value) {
+        let is_text =
+            |text: &&str| !text.contains(|c: char| c.is_control() && !"\n\r\t".contains(c));
+        let value = match str::from_utf8(&kv.value)
+            .ok()
+            .filter(|it| it.len() <= DIFF_BYTES_MAX)
+            .filter(is_text)
+        {
+            _ if kv.version == 0 => Value::Absent,
+            Some(text) => Value::Text(text.to_owned()),
+            None => Value::Other(kv.value.len()),
+        };
+        (Bytes::copy_from_slice(&kv.key), value)
+    }
+
+    fn bytes(&self) -> usize {
+        if let Value::Text(text) = self { text.len() } else { 0 }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Value::Absent => String::new(),
+            Value::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
+            Value::Other(bytes) => format!("({bytes} bytes, binary or too large to show)\n"),
+        }
+    }
+}
+
+/// Finds the value before each change. Changes that are not shown may lie between those that are.
+fn add_diffs(
+    past: &Past,
+    range: &KeyRange,
+    rows: &mut [Row],
+    shown: &[Vec<(Bytes, Value)>],
+) -> Result<()> {
+    let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(()) };
+    let (first, last) = (first.revision, last.revision);
+    let places: BTreeMap<_, _> =
+        rows.iter().zip(shown).map(|(row, keys)| (row.revision, keys)).collect();
+    // The revision that waits for the earlier value of a key.
+    let mut waiting: BTreeMap<Bytes, i64> = BTreeMap::new();
+    let mut before = BTreeMap::new();
+    let gaps = past.newest_first(range, (first, last), &mut |revision, _| {
+        for kv in revision.keys.iter().rev() {
+            before.extend(
+                waiting.remove_entry(&kv.key).map(|(key, of)| ((of, key), Value::of(kv).1)),
+            );
+        }
+        let keys = places.get(&revision.revision).into_iter().flat_map(|keys| keys.iter());
+        let older = keys.zip(&revision.keys).filter(|(_, kv)| kv.version != 1);
+        waiting.extend(older.map(|((key, _), _)| (key.clone(), revision.revision)));
+        ControlFlow::Continue(())
+    })?;
+    if !gaps.is_empty() {
+        return Err(Fault::NotCovered.error("the changes span a gap; narrow them with --since", ""));
+    }
+    for (key, kv) in past.values(&waiting, first - 1)? {
+        before.insert((waiting[&key], key), Value::of(&kv).1);
+    }
+    for (row, keys) in rows.iter_mut().zip(shown) {
+        let diff = |(key, new): &(Bytes, Value)| {
+            let old = before.get(&(row.revision, key.clone())).cloned().unwrap_or_default();
+            Diff { key: key_text(key), lines: lines(&old, new) }
+        };
+        row.diffs = keys.iter().map(diff).collect();
+    }
+    Ok(())
+}
+
+fn lines(old: &Value, new: &Value) -> Vec<String> {
+    let (before, after) = (old.text(), new.text());
+    if matches!((old, new), (Value::Other(_), Value::Other(_))) {
+        return vec![format!("-{}", before.trim_end()), format!("+{}", after.trim_end())];
+    }
+    let diff = TextDiff::configure().timeout(Duration::from_millis(50)).diff_lines(&before, &after);
+    let text = diff.unified_diff().context_radius(2).to_string();
+    // The first line would be the place of the first hunk.
+    text.lines().skip(1).map(str::to_owned).collect()
+}

@@ -1,0 +1,134 @@
+//! [`Name`]: the name of an object, which says what it holds.
+//!
+//! ```text
+//! TIMELINE/changes-FROM-TO-INDEX-TIME.zst    revisions FROM to TO; none if FROM is TO + 1
+//! TIMELINE/base-REVISION-INDEX-TIME.db.zst   an etcd snapshot
+//! TIMELINE/state-REVISION-INDEX-TIME.zst     its leases and users; written last, it commits a base
+//! TIMELINE/files-REVISION-INDEX-TIME.zst     the CA and the revocations
+//! TIMELINE/verified-REVISION-INDEX-TIME.zst  a restore from the base at INDEX was right; or failed
+//! ```
+//!
+//! An encrypted object ends in `.age`. A timeline is `NUMBER-CLUSTER-HISTORY`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+const TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
+/// As in the store: there is room to add to a revision.
+pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Base,
+    State,
+    Changes,
+    Files,
+    Verified,
+    Failed,
+}
+
+const KINDS: [(Kind, &str); 6] = [
+    (Kind::Base, "base"),
+    (Kind::State, "state"),
+    (Kind::Changes, "changes"),
+    (Kind::Files, "files"),
+    (Kind::Verified, "verified"),
+    (Kind::Failed, "failed"),
+];
+
+/// The order of the fields is that in which a restore applies objects.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name {
+    pub(crate) timeline: Arc<str>,
+    /// The last revision.
+    pub(crate) to: i64,
+    /// The raft index at which leases and users were read.
+    pub(crate) index: u64,
+    /// No revision of the object was written later, apart from the skew of the clocks.
+    pub(crate) time: i64,
+    pub(crate) kind: Kind,
+    /// The first revision of changes; otherwise `to + 1`.
+    pub(crate) from: i64,
+    pub(crate) is_encrypted: bool,
+}
+
+/// An object and its size.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    pub(crate) name: Name,
+    pub(crate) bytes: u64,
+}
+
+impl Name {
+    /// Reads a name; `None` for any other file.
+    pub(crate) fn parse(text: &str) -> Option<Name> {
+        let (timeline, file) = text.split_once('/').filter(|(it, _)| number_of(it).is_some())?;
+        let mut parts = file.split_inclusive('Z').next()?.split('-');
+        let word = parts.next()?;
+        let (kind, _) = KINDS.into_iter().find(|(_, name)| *name == word)?;
+        let mut revision =
+            || parts.next()?.parse().ok().filter(|it| (1..REVISION_MAX).contains(it));
+        let from = if kind == Kind::Changes { Some(revision()?) } else { None };
+        let to = revision()?;
+        let (from, index) = (from.unwrap_or(to + 1), parts.next()?.parse().ok()?);
+        let time =
+            DateTime::strptime(TIME, parts.next()?).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?;
+        let (time, is_encrypted) = (time.timestamp().as_millisecond(), text.ends_with(".age"));
+        let name = Name { timeline: timeline.into(), to, index, time, kind, from, is_encrypted };
+        (from <= to + 1 && name.to_string() == text).then_some(name)
+    }
+
+    pub(crate) fn with(&self, kind: Kind) -> Name {
+        Name { kind, ..self.clone() }
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Name { timeline, to, index, kind, from, .. } = self;
+        write!(f, "{timeline}/{}-", KINDS[*kind as usize].1)?;
+        if *kind == Kind::Changes {
+            write!(f, "{from:012}-")?;
+        }
+        let time = Timestamp::from_millisecond(self.time).unwrap_or_default().strftime(TIME);
+        let database = if *kind == Kind::Base { ".db" } else { "" };
+        let age = if self.is_encrypted { ".age" } else { "" };
+        write!(f, "{to:012}-{index}-{time}{database}.zst{age}")
+    }
+}
+
+/// Names a timeline. Members that begin one at the same time choose the same name.
+pub(crate) fn timeline_name(number: u32, cluster: u64, history: u32) -> Arc<str> {
+    format!("{number:04}-{cluster:016x}-{history:08x}").into()
+}
+
+/// Returns the number and the cluster of a timeline.
+pub(crate) fn number_of(timeline: &str) -> Option<(u32, u64)> {
+    let mut parts = timeline.split('-');
+    let number = parts.next()?.parse().ok().filter(|number| *number < u32::MAX)?;
+    let cluster = u64::from_str_radix(parts.next()?, 16).ok()?;
+    let history = u32::from_str_radix(parts.next()?, 16).ok()?;
+    (*timeline_name(number, cluster, history) == *timeline).then_some((number, cluster))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_our_own_names_are_read() {
+        let of = |file: &str| Name::parse(&format!("0001-0000000000000ca7-00000000/{file}"));
+        let changes = "changes-000000000002-000000000009-14-20261226T140735.120Z.zst.age";
+        let name = of(changes).unwrap();
+        assert_eq!((name.from, name.to, name.index, name.time % 1000), (2, 9, 14, 120));
+        assert!(of("base-000000000009-14-20261226T140735.000Z.db.zst").is_some());
+        let others =
+            [format!("{changes}.part"), format!("._{changes}"), changes.replace("02-", "11-")];
+        assert!(others.iter().all(|other| of(other).is_none()));
+        assert_eq!(Name::parse(&format!("../{changes}")), None);
+    }
+}

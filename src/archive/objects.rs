@@ -1,0 +1,328 @@
+//! [`Archive`]: reads and writes the objects of an archive, and checks each one that it reads.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
+use sha2::{Digest as _, Sha256};
+use tokio_util::sync::CancellationToken;
+
+use crate::codec::Codec;
+use crate::directory::Directory;
+use crate::error::{Error, Fault, Result};
+use crate::moment::now_millis;
+use crate::names::{Entry, Kind, Name, REVISION_MAX, number_of};
+use crate::settings::{Key, Location, Settings};
+use crate::storage::Storage;
+use crate::timeline::Timeline;
+use kat_proto::kat::archive::Object;
+
+const FORMAT: u32 = 1;
+/// The size limit of an object other than a base, before compression.
+pub(crate) const OBJECT_BYTES_MAX: u64 = 256 << 20;
+/// The limit of its revisions, keys, leases and users together: each takes about 100 bytes of
+/// memory, even if it has 2 in the object.
+pub(crate) const OBJECT_FIELDS_MAX: usize = 4 << 20;
+/// So many objects are fetched at a time, unless they have more bytes.
+const BATCH_OBJECTS: usize = 16;
+const BATCH_BYTES: u64 = 4 << 20;
+const HASH_BYTES: usize = 32;
+
+/// An archive; cheap to clone.
+#[derive(Clone)]
+pub struct Archive {
+    pub settings: Settings,
+    pub(crate) storage: Arc<dyn Storage>,
+    /// The free bytes that a directory leaves on its disk.
+    pub(crate) reserve: Arc<AtomicU64>,
+    /// The bytes of objects that a restore has to read, and has read.
+    pub progress: [Arc<AtomicU64>; 2],
+    stop: CancellationToken,
+}
+
+impl Archive {
+    /// Prepares the access, and sends no request. All work on the archive ends soon after `stop`.
+    ///
+    /// # Errors
+    /// The key or the credentials are missing.
+    pub fn open(settings: &Settings, stop: CancellationToken) -> Result<Archive> {
+        Codec::of(&settings.key)?;
+        let reserve = Arc::new(AtomicU64::new(0));
+        let storage: Arc<dyn Storage> = match &settings.location {
+            Location::Local => {
+                let what = "a local archive is in a data directory, and none is known";
+                return Err(Fault::Usage.error(what, "name it with --data-dir"));
+            }
+            Location::Directory(path) => {
+                Arc::new(Directory { path: path.clone(), reserve: Arc::clone(&reserve) })
+            }
+            #[cfg(feature = "full")]
+            Location::Bucket { name, prefix } => {
+                let (credentials, stop) = (&settings.credentials, stop.clone());
+                Arc::new(crate::bucket::Bucket::new((name, prefix), credentials, stop)?)
+            }
+            #[cfg(not(feature = "full"))]
+            Location::Bucket { .. } => return Err(crate::codec::absent()),
+        };
+        Ok(Archive {
+            settings: settings.clone(),
+            storage,
+            reserve,
+            progress: Default::default(),
+            stop,
+        })
+    }
+
+    /// Tells whether a directory holds an archive.
+    pub fn is_in(directory: &Path) -> bool {
+        let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.any(|entry| number_of(&entry.file_name().to_string_lossy()).is_some())
+    }
+
+    /// Lists the timelines, the oldest first.
+    ///
+    /// # Errors
+    /// Those of the directory or the bucket.
+    pub fn timelines(&self) -> Result<Vec<Timeline>> {
+        Ok(Timeline::of(self.storage.list()?))
+    }
+
+    /// Tells whether it has any object. This is quick also for a large archive.
+    ///
+    /// # Errors
+    /// Those of the directory or the bucket.
+    pub fn has_objects(&self) -> Result<bool> {
+        self.storage.has_objects()
+    }
+
+    /// Checks that the key opens the newest object of a timeline.
+    ///
+    /// # Errors
+    /// It does not, or the archive cannot be read.
+    pub fn check_access(&self, timeline: &Timeline) -> Result<()> {
+        timeline.tip().map_or(Ok(()), |tip| self.read(tip).map(drop))
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        matches!(self.settings.key, Key::File(_))
+    }
+
+    pub(crate) fn check_stop(&self) -> Result<()> {
+        if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
+    }
+
+    /// Names an object of this moment without revisions.
+    pub(crate) fn name(&self, timeline: &Arc<str>, kind: Kind, to: i64, index: u64) -> Name {
+        let (timeline, is_encrypted) = (Arc::clone(timeline), self.is_encrypted());
+        Name { timeline, to, index, time: now_millis(), kind, from: to + 1, is_encrypted }
+    }
+
+    pub(crate) fn write(&self, name: Name, object: Object) -> Result<Entry> {
+        let bytes = Object { format: FORMAT, name: name.to_string(), ..object }.encode_to_vec();
+        self.upload(name, &mut |sink| sink.write_all(&bytes))
+    }
+
+    /// Writes a snapshot with its hash at the end, and returns that hash too.
+    pub(crate) fn write_base(
+        &self,
+        name: Name,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(Entry, Bytes)> {
+        let mut hash = Bytes::new();
+        let entry = self.upload(name, &mut |sink| {
+            hash = self.hashed(sink, fill)?;
+            Ok(())
+        })?;
+        Ok((entry, hash))
+    }
+
+    /// Appends the SHA-256 of all that `fill` writes, as a snapshot of etcd has it.
+    pub(crate) fn hashed(
+        &self,
+        sink: &mut dyn Write,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<Bytes> {
+        let hashing = Hashing { archive: self, sink, hash: Sha256::new() };
+        let mut buffered = io::BufWriter::with_capacity(256 << 10, hashing);
+        fill(&mut buffered)?;
+        let Hashing { sink, hash, .. } =
+            buffered.into_inner().map_err(io::IntoInnerError::into_error)?;
+        let hash = Bytes::copy_from_slice(&hash.finalize());
+        sink.write_all(&hash).map(|()| hash)
+    }
+
+    fn upload(
+        &self,
+        name: Name,
+        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<Entry> {
+        let (codec, mut upload) = (Codec::of(&self.settings.key)?, self.storage.create(&name)?);
+        let encoded = codec.encode(&mut upload, fill);
+        let place = &self.settings.location;
+        encoded.map_err(|why| Error::io(format_args!("write to the archive {place}"), &why))?;
+        Ok(Entry { name, bytes: upload.finish()? })
+    }
+
+    pub(crate) fn read(&self, entry: &Entry) -> Result<Object> {
+        let mut found = Object::default();
+        self.read_each(&[entry], &mut |_, object| {
+            found = object;
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok(found)
+    }
+
+    /// Reads objects in their order, until `visit` breaks.
+    pub(crate) fn read_each(
+        &self,
+        mut entries: &[&Entry],
+        visit: &mut dyn FnMut(&Name, Object) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let codec = Codec::of(&self.settings.key)?;
+        while !entries.is_empty() {
+            let mut bytes = 0_u64;
+            let fits = |entry: &&&Entry| {
+                bytes = bytes.saturating_add(entry.bytes);
+                bytes <= BATCH_BYTES
+            };
+            let count = entries.iter().take(BATCH_OBJECTS).take_while(fits).count();
+            let (batch, rest) = entries.split_at(count.max(1));
+            if batch[0].bytes > 2 * OBJECT_BYTES_MAX {
+                return Err(Error::damaged(&batch[0].name, "it is too large"));
+            }
+            for (entry, bytes) in batch.iter().zip(self.storage.read_all(batch)?) {
+                self.check_stop()?;
+                self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
+                if visit(&entry.name, decode(&codec, &entry.name, &bytes)?)?.is_break() {
+                    return Ok(());
+                }
+            }
+            entries = rest;
+        }
+        Ok(())
+    }
+
+    /// Copies the snapshot of a base, and checks that it is the one that its state names. zstd has
+    /// checked the content.
+    pub(crate) fn read_base(
+        &self,
+        base: &Entry,
+        state: &Object,
+        sink: &mut dyn Write,
+    ) -> Result<()> {
+        let source = Counted(self.storage.open(base)?, &self.progress[1]);
+        let mut source = Codec::of(&self.settings.key)?.decode(&base.name, Box::new(source))?;
+        let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
+        loop {
+            self.check_stop()?;
+            let count = source.read(&mut buffer).map_err(|why| unreadable(&base.name, &why))?;
+            if count == 0 {
+                let is_named = tail == state.base_sha256;
+                return if is_named { Ok(()) } else { Err(Error::damaged(&base.name, SWAPPED)) };
+            }
+            sink.write_all(&buffer[..count]).map_err(|why| Error::io("copy a base", &why))?;
+            tail.extend_from_slice(&buffer[count.saturating_sub(HASH_BYTES)..count]);
+            tail.drain(..tail.len().saturating_sub(HASH_BYTES));
+        }
+    }
+}
+
+const SWAPPED: &str = "it has the content of another object";
+
+pub(crate) fn unreadable(name: &Name, why: &io::Error) -> Error {
+    match why.raw_os_error() {
+        Some(_) => Error::io(format_args!("read {name}"), why),
+        None => Error::inside(why).unwrap_or_else(|| Error::damaged(name, why)),
+    }
+}
+
+pub(crate) fn decode(codec: &Codec, name: &Name, bytes: &[u8]) -> Result<Object> {
+    let mut plain = Vec::new();
+    let mut source = codec.decode(name, Box::new(bytes))?.take(OBJECT_BYTES_MAX + 1);
+    source.read_to_end(&mut plain).map_err(|why| unreadable(name, &why))?;
+    if source.limit() == 0 {
+        return Err(Error::damaged(name, "it is too large"));
+    }
+    parse(name, plain.into())
+}
+
+/// Decodes an object, and checks it against its name.
+pub(crate) fn parse(name: &Name, plain: Bytes) -> Result<Object> {
+    if count_fields(&plain, &[]) > OBJECT_FIELDS_MAX {
+        return Err(Error::damaged(name, "it is too large"));
+    }
+    let object = Object::decode(plain).map_err(|why| Error::damaged(name, why))?;
+    if object.format > FORMAT {
+        let what = format!("a newer release of kat wrote the object {name}");
+        return Err(Fault::Usage.error(what, "use that release"));
+    }
+    if object.name != name.to_string() {
+        return Err(Error::damaged(name, SWAPPED));
+    }
+    let revisions = &object.revisions;
+    let mut keys = revisions.iter().flat_map(|it| &it.keys);
+    let is_count = |count: &i64| (0..REVISION_MAX).contains(count);
+    let is_valid = revisions.is_sorted_by(|a, b| a.revision < b.revision)
+        && revisions.iter().all(|it| (name.from..=name.to).contains(&it.revision))
+        && keys.all(|kv| [kv.create_revision, kv.mod_revision, kv.version].iter().all(is_count));
+    if is_valid { Ok(object) } else { Err(Error::damaged(name, "its revisions are invalid")) }
+}
+
+/// Counts the length-delimited fields of a message of an object, at a path of field numbers, and
+/// those of the messages in it that have lists. It stops at the first error, as decoding does.
+fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
+    let mut count = 0;
+    while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
+        let mut content = bytes;
+        if skip_field(wire_type, tag, &mut bytes, DecodeContext::default()).is_err() {
+            break;
+        }
+        if wire_type == WireType::LengthDelimited {
+            let length = prost::decode_length_delimiter(&mut content).unwrap_or(0);
+            // A revision, the state, and its accounts.
+            let has_lists = matches!((path, tag), ([], 3 | 5) | ([5], 4));
+            let inside = if has_lists {
+                count_fields(&content[..length], &[path, &[tag]].concat())
+            } else {
+                0
+            };
+            count += 1 + inside;
+        }
+    }
+    count
+}
+
+struct Hashing<'a> {
+    archive: &'a Archive,
+    sink: &'a mut dyn Write,
+    hash: Sha256,
+}
+
+impl Write for Hashing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.archive.check_stop()?;
+        let written = self.sink.write(bytes)?;
+        self.hash.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Counted<'a>(Box<dyn Read + 'a>, &'a AtomicU64);
+
+impl Read for Counted<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}

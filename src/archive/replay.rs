@@ -1,0 +1,169 @@
+//! Reads a base and the changes after it up to a revision: every state comes from here.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Fault, Result};
+use crate::names::{Entry, Kind, Name};
+use crate::objects::{Archive, unreadable};
+use crate::room::Scratch;
+use crate::timeline::Timeline;
+use kat_core::engine::bolt::{self, Item};
+use kat_proto::kat::archive::{Accounts, Object, Revision, State};
+
+/// The length of the key of a row in etcd's bucket `key`. That of a deletion has a byte more.
+pub(crate) const ROW_KEY_BYTES: usize = 17;
+
+/// Takes the bucket, the key and the value of a row.
+type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> io::Result<()> + 'a;
+
+/// The objects of one state.
+pub(crate) struct Replay<'a> {
+    archive: &'a Archive,
+    pub(crate) base: &'a Entry,
+    changes: Vec<&'a Entry>,
+    /// The snapshot of the base.
+    file: File,
+    revision: i64,
+    until: i64,
+    pub(crate) held: Held,
+}
+
+/// The leases and users so far.
+#[derive(Default)]
+pub(crate) struct Held {
+    index: u64,
+    pub(crate) leases: BTreeMap<i64, i64>,
+    /// The TTLs of all leases that were met, also of those that have ended.
+    pub(crate) ttls: BTreeMap<i64, i64>,
+    pub(crate) accounts: Accounts,
+}
+
+impl<'a> Replay<'a> {
+    /// Fetches the base for a revision. Leases and users will be those of the time `until`.
+    pub(crate) fn begin(
+        archive: &'a Archive,
+        timeline: &'a Timeline,
+        (revision, until): (i64, i64),
+        scratch: &Scratch,
+    ) -> Result<Replay<'a>> {
+        let spans = timeline.spans();
+        let span = spans.iter().find(|it| (it.from_revision..=it.to_revision).contains(&revision));
+        let first = span.ok_or_else(|| not_covered(timeline, &format!("revision {revision}")))?;
+        let bases =
+            || timeline.bases().filter(|it| (first.from_revision..=revision).contains(&it.name.to));
+        let base = bases().rfind(|it| it.name.time <= until).or_else(|| bases().next());
+        let base = base.expect("a span begins with a base");
+        let is_needed = |it: &&Entry| {
+            (it.name.to, it.name.index) > (base.name.to, base.name.index)
+                && (it.name.from <= revision || it.name.to == revision)
+        };
+        let changes: Vec<_> = timeline.all(Kind::Changes).filter(is_needed).collect();
+        let total = changes.iter().fold(base.bytes, |sum, it| sum.saturating_add(it.bytes));
+        archive.progress[0].store(total, Ordering::Relaxed);
+        let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
+        let state = archive.read(state)?;
+        let mut file = scratch.file()?;
+        archive.read_base(base, &state, &mut file)?;
+        let mut held = Held::default();
+        held.apply(&base.name, state.state.unwrap_or_default())?;
+        Ok(Replay { archive, base, changes, file: scratch.close(file)?, revision, until, held })
+    }
+
+    /// Visits each row of the base.
+    pub(crate) fn scan_base(&self, visit: &mut VisitRow<'_>) -> Result<()> {
+        let (mut bucket, mut rows) = (Vec::new(), 0_u64);
+        let read = bolt::read(&self.file, |item| {
+            rows += 1;
+            if rows.is_multiple_of(1024) {
+                self.archive.check_stop()?;
+            }
+            match item {
+                Item::Bucket(name) => name.clone_into(&mut bucket),
+                Item::Row(key, value) => visit(&bucket, key, value)?,
+                Item::End => bucket.clear(),
+            }
+            Ok(())
+        });
+        read.map_err(|why| unreadable(&self.base.name, &why))
+    }
+
+    /// Visits the revisions after the base, each once.
+    pub(crate) fn apply_changes(
+        &mut self,
+        visit: &mut dyn FnMut(Revision) -> Result<()>,
+    ) -> Result<()> {
+        let (mut reached, last, until) = (self.base.name.to, self.revision, self.until);
+        let held = &mut self.held;
+        self.archive.read_each(&self.changes, &mut |name, object| {
+            let Object { revisions, used, state, .. } = object;
+            // Otherwise a later object covers these revisions.
+            if name.from <= reached + 1 {
+                let is_new = |it: &Revision| (reached + 1..=last).contains(&it.revision);
+                revisions.into_iter().filter(is_new).try_for_each(&mut *visit)?;
+                reached = name.to;
+            }
+            held.ttls.extend(used.iter().map(|lease| (lease.id, lease.ttl)));
+            let is_due = name.to < last || name.to == last && name.time <= until;
+            if let Some(state) = state.filter(|_| is_due && name.index > held.index) {
+                held.apply(name, state)?;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        assert!(reached >= last, "the span has revision {last}, and its objects end at {reached}");
+        Ok(())
+    }
+}
+
+impl Held {
+    fn apply(&mut self, name: &Name, state: State) -> Result<()> {
+        if state.since > self.index {
+            let what =
+                format!("the object with the index {} before {name} is missing", state.since);
+            return Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision"));
+        }
+        if state.since == 0 {
+            self.leases.clear();
+        }
+        for id in state.ended {
+            self.leases.remove(&id);
+        }
+        for lease in state.granted {
+            self.leases.insert(lease.id, lease.ttl);
+            self.ttls.insert(lease.id, lease.ttl);
+        }
+        self.accounts = state.accounts.unwrap_or_else(|| std::mem::take(&mut self.accounts));
+        self.index = name.index;
+        Ok(())
+    }
+}
+
+/// The fields of a `KeyValue` that decide whether it lives.
+#[derive(prost::Message)]
+pub(crate) struct Head {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) key: Bytes,
+    #[prost(int64, tag = "6")]
+    pub(crate) lease: i64,
+}
+
+/// Says that a timeline lacks a revision or a time, and what it has.
+pub(crate) fn not_covered(timeline: &Timeline, wanted: &str) -> Error {
+    const SPANS_MAX: usize = 5;
+    let show = crate::moment::show_time;
+    let spans = timeline.spans();
+    let spans = spans[spans.len().saturating_sub(SPANS_MAX)..].iter().map(|it| {
+        let (from, to) = (show(it.from_millis + 999), show(it.to_millis));
+        format!("\n  revisions {} to {}, from {from} to {to}", it.from_revision, it.to_revision)
+    });
+    let fix = match spans.collect::<String>() {
+        none if none.is_empty() => "wait for its first base, or name another timeline".to_owned(),
+        spans => format!("choose from what timeline {} has:{spans}", timeline.name),
+    };
+    Fault::NotCovered.error(format!("{wanted} is in a gap or outside the archive"), fix)
+}

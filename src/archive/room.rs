@@ -1,0 +1,100 @@
+//! Files that leave room for the store on its disk, and [`Scratch`], the place for temporary ones.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{StatVfs, fstatvfs, statvfs};
+
+use crate::error::{Error, Fault, Result};
+
+/// A file looks at the free space once for so many bytes.
+const CHECK_BYTES: u64 = 4 << 20;
+
+/// The directory for temporary files, which have no name.
+#[derive(Clone, Debug)]
+pub struct Scratch {
+    pub directory: PathBuf,
+    /// The free bytes that they leave.
+    pub reserve: u64,
+}
+
+/// A file that fails before the free space of its disk falls below a reserve.
+pub(crate) struct Guarded {
+    pub(crate) file: File,
+    reserve: u64,
+    unchecked: u64,
+}
+
+impl Scratch {
+    /// The place in the data directory of a store of this size.
+    pub fn beside_store(data_dir: &Path, store_bytes: i64) -> Scratch {
+        // RocksDB may write the whole store once more.
+        let wanted = (2 * store_bytes.unsigned_abs()).max(1 << 30);
+        let total = statvfs(data_dir).map_or(0, |it| it.f_blocks.saturating_mul(it.f_frsize));
+        Scratch { directory: data_dir.to_owned(), reserve: wanted.min(total / 3) }
+    }
+
+    /// The free bytes, if the file system reports them.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        free(&statvfs(&self.directory).ok()?)
+    }
+
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.free_bytes().is_none_or(|free| free >= self.reserve.saturating_add(bytes))
+    }
+
+    /// Tells whether a path is on the same disk, or will be when it is created.
+    pub(crate) fn shares_disk(&self, path: &Path) -> bool {
+        let device = |path: &Path| {
+            let path = std::path::absolute(path).ok()?;
+            path.ancestors().find_map(|at| Some(fs::metadata(at).ok()?.dev()))
+        };
+        device(&self.directory) == device(path)
+    }
+
+    pub(crate) fn file(&self) -> Result<BufWriter<Guarded>> {
+        let file = tempfile::tempfile_in(&self.directory).map_err(|why| self.failed(&why))?;
+        Ok(BufWriter::with_capacity(256 << 10, Guarded::new(file, self.reserve)))
+    }
+
+    pub(crate) fn close(&self, file: BufWriter<Guarded>) -> Result<File> {
+        file.into_inner().map(|it| it.file).map_err(|why| self.failed(why.error()))
+    }
+
+    pub(crate) fn failed(&self, why: &io::Error) -> Error {
+        Error::io(format_args!("write a temporary file in {}", self.directory.display()), why)
+    }
+}
+
+fn free(disk: &StatVfs) -> Option<u64> {
+    (disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+impl Guarded {
+    pub(crate) fn new(file: File, reserve: u64) -> Guarded {
+        Guarded { file, reserve, unchecked: CHECK_BYTES }
+    }
+}
+
+impl Write for Guarded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unchecked >= CHECK_BYTES {
+            let free = fstatvfs(&self.file).ok().as_ref().and_then(free);
+            if free.is_some_and(|free| free < self.reserve) {
+                let reserve = self.reserve >> 20;
+                let what = format!("the last {reserve} MiB of the disk are kept for the store");
+                return Err(Fault::Full.error(what, "free space on the disk of the member").into());
+            }
+            self.unchecked = 0;
+        }
+        let written = self.file.write(bytes)?;
+        self.unchecked += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

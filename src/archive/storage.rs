@@ -1,0 +1,33 @@
+//! [`Storage`]: a place for objects that never change, a directory or a bucket.
+
+use std::io::{Read, Write};
+
+use bytes::Bytes;
+
+use crate::error::Result;
+use crate::names::{Entry, Name};
+
+pub(crate) trait Storage: Send + Sync {
+    /// Lists the objects that have our names.
+    fn list(&self) -> Result<Vec<Entry>>;
+
+    /// Tells whether there is any, without a whole listing.
+    fn has_objects(&self) -> Result<bool>;
+
+    /// Opens an object of any size.
+    fn open(&self, entry: &Entry) -> Result<Box<dyn Read + '_>>;
+
+    /// Reads some small objects.
+    fn read_all(&self, entries: &[&Entry]) -> Result<Vec<Bytes>>;
+
+    /// Begins an object. It does not exist before [`Upload::finish`].
+    fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>>;
+
+    /// Deletes objects in their order. A missing one is no error.
+    fn delete(&self, names: &[Name]) -> Result<()>;
+}
+
+pub(crate) trait Upload: Write {
+    /// Makes the object durable and visible, and returns its size.
+    fn finish(self: Box<Self>) -> Result<u64>;
+}

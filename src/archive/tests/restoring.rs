@@ -1,0 +1,184 @@
+//! Restores to revisions and times, against a model; and the beginning of timelines.
+
+use std::collections::BTreeMap;
+
+use super::site::{Site, instant};
+use crate::verify::{Expected, against};
+use crate::{Fault, Moment, Writer};
+use kat_core::store::{AccountChange, Request};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::kat::log::Accounts;
+
+/// A seeded generator (xorshift).
+fn dice(mut seed: u64) -> impl FnMut(u64) -> u64 {
+    move |sides| {
+        seed ^= seed << 13;
+        seed ^= seed >> 7;
+        seed ^= seed << 17;
+        seed % sides
+    }
+}
+
+#[test]
+fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
+    let (mut restored, mut in_gaps) = (0, 0);
+    for seed in 1..=3 {
+        let (mut site, mut roll) = (Site::new(), dice(seed * 0x9e37_79b9));
+        // Two writers overlap, as two leaders may.
+        let mut other: Writer = site.another_writer(false);
+        let (mut model, mut leases, mut times) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for step in 1..=150 {
+            let key = format!("/{}/{}", roll(3), roll(6));
+            match roll(20) {
+                0 => site.compact(),
+                1 if roll(2) == 0 => site.forget(),
+                1..=3 => site.turn(),
+                4 => std::mem::swap(&mut site.writer, &mut other),
+                5 => _ = site.delete(&key[..3]),
+                6 | 7 => {
+                    site.grant(step, 1000 + step);
+                    leases.push(step);
+                }
+                8 if !leases.is_empty() => {
+                    site.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest {
+                        id: leases.remove(0),
+                    }));
+                }
+                9..=12 if !leases.is_empty() => _ = site.put_leased(&key, "leased", leases[0]),
+                _ => _ = site.put(&key, &step.to_string()),
+            }
+            model.insert(site.revision(), site.keys());
+            times.push((instant(), site.revision()));
+        }
+        site.turn();
+        assert_eq!(site.archive.timelines().unwrap().len(), 1, "seed {seed}");
+        assert_eq!(Vec::from_iter(site.restore(None).unwrap().leases.into_keys()), leases);
+        let spans = site.timeline().spans();
+        for (&revision, keys) in &model {
+            let is_covered =
+                spans.iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision));
+            match site.restore(Some(Moment::Revision(revision))) {
+                Ok(snapshot) => {
+                    assert_eq!(&snapshot.keys, keys, "seed {seed}, revision {revision}");
+                    assert!(
+                        keys.values()
+                            .all(|(_, lease)| *lease == 0 || snapshot.leases.contains_key(lease))
+                    );
+                    restored += 1;
+                }
+                Err(why) => {
+                    assert!(why.fault == Fault::NotCovered && !is_covered, "seed {seed}: {why}");
+                    in_gaps += 1;
+                }
+            }
+        }
+        let all = site.archive.timelines().unwrap();
+        for (time, revision) in times {
+            match crate::restore::at_time(&site.archive, &all[0], time) {
+                Ok(point) if point.is_exact => assert_eq!(point.revision, revision, "seed {seed}"),
+                Ok(point) => assert!(point.revision <= revision, "seed {seed}"),
+                Err(why) => assert_eq!(why.fault, Fault::NotCovered),
+            }
+        }
+    }
+    assert!(restored > 2 * in_gaps, "{restored} restored, {in_gaps} in gaps");
+}
+
+#[test]
+fn a_compaction_before_the_upload_makes_a_gap_only_after_a_restart() {
+    let mut site = Site::new();
+    let (first, before) = (site.put("/a", "1"), instant());
+    site.delete("/a");
+    site.compact();
+    site.turn();
+    assert_eq!(site.restore(Some(Moment::Time(before))).unwrap().revision, first);
+    let (lost, during) = (site.put("/a", "2"), instant());
+    site.put("/a", "3");
+    site.compact();
+    site.forget();
+    site.turn();
+    assert_eq!(site.timeline().summary().gaps(), 1);
+    for moment in
+        [Moment::Revision(lost), Moment::Time(during), Moment::Time(1), Moment::Time(instant())]
+    {
+        assert_eq!(site.restore(Some(moment)).unwrap_err().fault, Fault::NotCovered, "{moment:?}");
+    }
+    assert_eq!(site.restore(None).unwrap().keys, site.keys());
+}
+
+#[test]
+fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
+    let mut site = Site::new();
+    let change =
+        |site: &Site, change| site.propose(Request::Accounts(Accounts { change: Some(change) }));
+    change(
+        &site,
+        AccountChange::UserAdd(pb::AuthUserAddRequest { name: "bob".into(), ..Default::default() }),
+    );
+    site.turn();
+    site.grant(7, 777);
+    let (revision, time) = (site.put_leased("/a", "1", 7), instant());
+    site.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
+    change(&site, AccountChange::UserDelete(pb::AuthUserDeleteRequest { name: "bob".into() }));
+    site.turn();
+    let then = site.restore(Some(Moment::Time(time))).unwrap();
+    assert_eq!(
+        (then.revision, then.leases, then.users),
+        (revision, [(7, 777)].into(), vec!["bob".into()])
+    );
+    let now = site.restore(None).unwrap();
+    assert!(now.leases.is_empty() && now.users.is_empty() && now.keys.is_empty());
+}
+
+#[test]
+fn only_the_same_history_continues_a_timeline() {
+    let mut site = Site::new();
+    (0..3).for_each(|_| _ = site.put("/a", "first"));
+    site.turn();
+    site.compact();
+    site.writer = site.another_writer(false);
+    site.turn();
+    assert_eq!(site.archive.timelines().unwrap().len(), 1);
+    // The same ids and revisions with other values, and then with fewer revisions.
+    for (count, timelines) in [(3, 2), (1, 3)] {
+        let mut twin = Site::with(&site.folder);
+        (0..count).for_each(|_| _ = twin.put("/a", "twin"));
+        twin.turn();
+        assert_eq!(twin.archive.timelines().unwrap().len(), timelines);
+        let newest = twin.restore(None).unwrap();
+        assert!(newest.keys == twin.keys() && newest.raised > site.revision());
+    }
+    assert_eq!(site.restore(Some(Moment::Revision(4))).unwrap_err().fault, Fault::Usage);
+}
+
+#[test]
+fn a_forced_member_begins_one_timeline() {
+    let mut site = Site::new();
+    site.writer = site.another_writer(true);
+    site.turn();
+    site.writer.resign();
+    site.turn();
+    assert_eq!(site.archive.timelines().unwrap().len(), 2);
+}
+
+#[test]
+fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
+    let mut site = Site::new();
+    site.put("/a", "1");
+    site.grant(7, 777);
+    site.turn();
+    let twin = Site::with(&site.folder);
+    twin.put("/a", "2");
+    let verify = |site: &Site| {
+        let (reader, timeline) = (site.replica.reader(), site.timeline().name);
+        let expected = Expected { reader, before: &reader.cut(), timeline: &timeline, revision: 2 };
+        against(&site.archive, &expected, &site.scratch(), true)
+    };
+    assert_eq!(verify(&site).map(|it| (it.restored.keys, it.restored.leases)), Ok((1, 1)));
+    instant();
+    assert!(verify(&twin).unwrap_err().what.contains("differs from the store"));
+    assert!(site.timeline().summary().last_check.is_some_and(|check| !check.passed));
+    instant();
+    site.turn();
+    assert_eq!(site.timeline().bases().count(), 2);
+}

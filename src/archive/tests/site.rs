@@ -1,0 +1,196 @@
+//! [`Site`]: a member in memory, and a writer that takes a turn when the test says so.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::executor::block_on;
+use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::Result;
+use crate::names::{Entry, Kind};
+use crate::verify::leases_and_accounts;
+use crate::{
+    Archive, Moment, Past, Scratch, Settings, Timeline, Wanted, Writer, new_key, now_millis,
+    restore,
+};
+use kat_core::replica::{NoPeers, Replica, Running, found_in_memory, start_in_memory};
+use kat_core::store::{Caller, Reply, Request, examine_snapshot};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::MemberId;
+
+/// The value and the lease of each key.
+pub(super) type Keys = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
+
+pub(super) struct Site {
+    pub(super) writer: Writer,
+    pub(super) archive: Archive,
+    pub(super) replica: Replica,
+    pub(super) folder: Arc<TempDir>,
+    running: Option<Running>,
+}
+
+/// The content of a restored snapshot.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    pub(super) revision: i64,
+    pub(super) raised: i64,
+    pub(super) keys: Keys,
+    pub(super) leases: BTreeMap<i64, i64>,
+    pub(super) users: Vec<String>,
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        self.running.take().into_iter().for_each(Running::stop);
+    }
+}
+
+/// Returns a time that is after all earlier writes, and before all later ones.
+pub(super) fn instant() -> i64 {
+    let pass = |time| std::iter::repeat_with(now_millis).find(|now| *now > time).unwrap();
+    let time = pass(now_millis());
+    pass(time);
+    time
+}
+
+impl Site {
+    /// A new member, whose encrypted archive has its first base.
+    pub(super) fn new() -> Site {
+        let folder = Arc::new(tempfile::tempdir().unwrap());
+        std::fs::write(folder.path().join("key"), new_key().unwrap()).unwrap();
+        let mut site = Site::with(&folder);
+        site.turn();
+        site
+    }
+
+    /// A new member with the same ids, for the archive of a folder.
+    pub(super) fn with(folder: &Arc<TempDir>) -> Site {
+        let member =
+            pb::Member { id: 1, peer_ur_ls: vec!["http://a:1".into()], ..pb::Member::default() };
+        let running =
+            start_in_memory(found_in_memory(MemberId(1), vec![member]), Arc::new(NoPeers));
+        let replica = running.replica();
+        replica.journal().set_on(true);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(replica.ready()).unwrap();
+        let [url, key] = ["archive", "key"].map(|it| folder.path().join(it).display().to_string());
+        let settings = Settings::parse([&url, &key, "", ""]).unwrap().unwrap();
+        let archive = Archive::open(&settings, CancellationToken::new()).unwrap();
+        let writer = Writer::new(archive.clone(), replica.clone(), folder.path(), None, false);
+        Site { writer, archive, replica, folder: Arc::clone(folder), running: Some(running) }
+    }
+
+    pub(super) fn another_writer(&self, is_forced: bool) -> Writer {
+        Writer::new(self.archive.clone(), self.replica.clone(), self.folder.path(), None, is_forced)
+    }
+
+    /// Takes turns until the archive has everything.
+    pub(super) fn turn(&mut self) {
+        loop {
+            self.writer.survey(true).and_then(|()| self.writer.turn(true)).unwrap();
+            if self.writer.is_whole() && !self.writer.is_writing_base() {
+                return;
+            }
+            std::thread::yield_now();
+        }
+    }
+
+    pub(super) fn propose(&self, request: Request) -> Reply {
+        let caller = Caller { user: "alice".to_owned(), ..Caller::default() };
+        block_on(self.replica.submit(&caller, request).unwrap()).unwrap().unwrap()
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.replica.reader().revision()
+    }
+
+    pub(super) fn put(&self, key: &str, value: &str) -> i64 {
+        self.put_leased(key, value, 0)
+    }
+
+    pub(super) fn put_leased(&self, key: &str, value: &str, lease: i64) -> i64 {
+        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        self.propose(Request::Put(pb::PutRequest { key, value, lease, ..Default::default() }));
+        self.revision()
+    }
+
+    pub(super) fn delete(&self, prefix: &str) -> i64 {
+        let (key, range_end) = (prefix.to_owned().into(), format!("{prefix}~").into());
+        self.propose(Request::DeleteRange(pb::DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        }));
+        self.revision()
+    }
+
+    pub(super) fn grant(&self, id: i64, ttl: i64) {
+        self.propose(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl }));
+    }
+
+    pub(super) fn compact(&self) {
+        let revision = self.revision();
+        if revision > self.replica.reader().compact_revision() {
+            self.propose(Request::Compact(pb::CompactionRequest { revision, physical: false }));
+            block_on(self.replica.purged(revision));
+        }
+    }
+
+    /// Drops the journal, as a restart does.
+    pub(super) fn forget(&self) {
+        [false, true].into_iter().for_each(|is_on| self.replica.journal().set_on(is_on));
+    }
+
+    pub(super) fn keys(&self) -> Keys {
+        let all =
+            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let kvs = self.replica.reader().range(&all).unwrap().kvs;
+        kvs.into_iter().map(|kv| (kv.key.into(), (kv.value.into(), kv.lease))).collect()
+    }
+
+    pub(super) fn scratch(&self) -> Scratch {
+        Scratch { directory: self.folder.path().to_owned(), reserve: 0 }
+    }
+
+    pub(super) fn timeline(&self) -> Timeline {
+        self.archive.timelines().unwrap().pop().unwrap()
+    }
+
+    pub(super) fn past(&self) -> Past {
+        let archive = Some((self.archive.clone(), self.timeline()));
+        Past {
+            archive,
+            replica: Some(self.replica.clone()),
+            scratch: self.scratch(),
+            stop: CancellationToken::new(),
+        }
+    }
+
+    pub(super) fn files(&self, kind: Kind) -> Vec<PathBuf> {
+        let path = |it: &Entry| self.folder.path().join("archive").join(it.name.to_string());
+        self.timeline().all(kind).map(path).collect()
+    }
+
+    pub(super) fn restore(&self, moment: Option<Moment>) -> Result<Snapshot> {
+        let all = self.archive.timelines()?;
+        let point = Wanted { moment, timeline: None }.find(&self.archive, &all)?;
+        let file: File = tempfile::tempfile_in(self.folder.path()).unwrap();
+        restore(&self.archive, &all, point, &self.scratch(), &mut &file)?;
+        assert!(kat_core::store::verify_snapshot(&file).unwrap());
+        let mut keys = Keys::new();
+        let examined = examine_snapshot(&file, &mut |kv| {
+            assert!(keys.insert(kv.key.to_vec(), (kv.value.to_vec(), kv.lease)).is_none());
+        });
+        let (examined, (leases, _)) = (examined.unwrap(), leases_and_accounts(&file).unwrap());
+        Ok(Snapshot {
+            revision: point.revision,
+            raised: examined.revision,
+            keys,
+            leases,
+            users: examined.users,
+        })
+    }
+}
