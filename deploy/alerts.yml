@@ -168,6 +168,37 @@ groups:
           summary: "{{ $labels.instance }} does not complete its daily scrub"
           description: "Run `kat-agent scrub`: it shows what is in the way."
 
+      - alert: KatArchiveVerifyFailed
+        expr: kat_archive_verify_failed == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} is damaged, or differs from the store"
+          description: "A new base follows by itself. Then run `kat-agent archive verify`."
+
+      # By job: another member may take over the writing meanwhile.
+      - alert: KatArchiveBehind
+        expr: max by (job) (kat_archive_lag_seconds) > 60 or max by (job) (kat_archive_failing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} is behind, or a member cannot use it"
+          description: "`kat-agent status` shows the member, the cause and the fix."
+
+      - alert: KatArchiveGap
+        expr: max by (job) (kat_archive_gaps) > max by (job) (max_over_time(kat_archive_gaps[10m] offset 1h))
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} has a new gap"
+          description: "`kat-agent archive status` shows the times that cannot be restored."
+
+      - alert: KatArchiveNotVerified
+        expr: time() - kat_archive_verify_timestamp_seconds > 2 * 86400 and kat_archive_writer == 1
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} is not verified daily"
+          description: "Run `kat-agent archive verify`: it shows what is in the way."
+
       - alert: KatRepaired
         expr: kat_repairs_last_day > 0
         labels: {severity: warning}

@@ -78,6 +78,8 @@ for file in kat-agent.service $examples; do
 done
 put 644 LICENSE "$archive/LICENSE"
 put 644 examples/cluster.kat "$archive/cluster.kat"
+# An archive keeps values that a compaction erases, so an installation has none until it asks.
+sed -i '/^  archive:/,/^    retentionDays:/s/^  /  # /' "$archive/cluster.kat"
 put_manual "$archive"
 mkdir "$archive/completions"
 "$program" completion bash >"$archive/completions/kat-agent"

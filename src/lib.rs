@@ -17,6 +17,7 @@
 //!           migration            takes over from etcd, and gives back
 //!           member               the lifecycle and the tasks of every member
 //!           config · errors …    `cluster.kat`, exit codes, log lines, signals
+//!  archive                       all changes in a bucket or a directory; restore, history, undo
 //!  wire     api · state          etcd's gRPC services and HTTP routes · the client of the store
 //!           transport            the peer protocol: raft messages and snapshots
 //!           net                  TLS, dialling, HTTP and gRPC clients
@@ -106,6 +107,7 @@
 //! | how every member starts and stops, or a task of all | `server/member/lifecycle.rs` |
 //! | what a node adds to that | `node/runtime/` (`lifecycle.rs`, `tasks.rs`) |
 //! | backup and restore | `node/backup/`, `node/commands/snapshot_restore.rs` |
+//! | the archive, `history`, `undo` | `archive/`, `server/member/archive/` |
 //! | the dashboard | `node/dashboard/` |
 //! | migration from etcd | `server/migration/`, `core/replica/stock/`, `core/store/stock/` |
 //! | a rule that differs between releases of etcd | `core/store/stock/releases.rs` |

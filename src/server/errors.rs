@@ -125,6 +125,17 @@ impl Kind {
     pub const UNSUPPORTED: Kind = Kind("KAT-E0405", 7);
     /// A member cannot answer the query of a command.
     pub const QUERY: Kind = Kind("KAT-E0406", 1);
+    #[doc(hidden)]
+    /// The key file of the archive is missing, invalid, or that of another archive.
+    pub const ARCHIVE_KEY: Kind = Kind("KAT-E0407", 9);
+    #[doc(hidden)]
+    /// An object of the archive is missing or damaged, or the archive differs from the store.
+    pub const ARCHIVE_DAMAGED: Kind = Kind("KAT-E0408", 11);
+    #[doc(hidden)]
+    /// The time or the revision is in a gap or outside the archive, or there is no archive.
+    pub const NOT_ARCHIVED: Kind = Kind("KAT-E0409", 6);
+    /// A new, empty cluster would start over the archive of an earlier one.
+    pub(crate) const OLD_ARCHIVE: Kind = Kind("KAT-E0410", 8);
     /// This machine's clock differs too much from the cluster's.
     pub const CLOCK: Kind = Kind("KAT-E0501", 7);
     /// The node name, peer URL, data directory or output file is already in use.
@@ -248,6 +259,31 @@ impl Report {
     #[doc(hidden)]
     pub fn because(self, why: impl fmt::Display) -> Report {
         Report { why: Some(why.to_string()), ..self }
+    }
+}
+
+impl From<kat_archive::Error> for Report {
+    fn from(error: kat_archive::Error) -> Report {
+        use kat_archive::Fault;
+        let kind = match error.fault {
+            Fault::Usage => Kind::USAGE,
+            Fault::Unreachable => Kind::UNREACHABLE,
+            Fault::Denied => Kind::NO_ACCESS,
+            Fault::Full => Kind::NO_SPACE,
+            Fault::Key => Kind::ARCHIVE_KEY,
+            Fault::Damaged => Kind::ARCHIVE_DAMAGED,
+            Fault::NotCovered => Kind::NOT_ARCHIVED,
+            Fault::Unsafe => Kind::UNSAFE,
+            Fault::Interrupted => Kind::INTERRUPTED,
+            Fault::Io => Kind::IO,
+        };
+        kind.report(error.what, error.fix)
+    }
+}
+
+impl From<kat_archive::Error> for Failure {
+    fn from(error: kat_archive::Error) -> Failure {
+        Report::from(error).into()
     }
 }
 

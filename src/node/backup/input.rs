@@ -69,6 +69,11 @@ impl Input {
         Ok(Input { file, modified, names })
     }
 
+    /// A snapshot without a name.
+    pub(crate) fn of(file: File) -> Input {
+        Input { file, modified: None, names: Vec::new() }
+    }
+
     /// Returns the node and the time in the name of a backup, unless that name belongs to a backup
     /// of another revision.
     pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {

@@ -43,6 +43,12 @@ impl Progress {
         *current = step;
     }
 
+    /// Begins a step whose work sets the total and the bytes that are done, and obeys the stop.
+    pub(crate) fn share(&self, step: &'static str) -> ([&Arc<AtomicU64>; 2], CancellationToken) {
+        self.begin(step, 0);
+        ([&self.total, &self.done], self.stop.clone())
+    }
+
     /// Counts bytes. Fails if the command has to stop.
     pub(crate) fn advance(&self, bytes: usize) -> io::Result<()> {
         self.done.fetch_add(bytes as u64, Ordering::Relaxed);

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
+use super::archive::{self, ArchiveArgs};
 use super::cert::{self, CertArgs};
 use super::completion::{self, CompletionArgs};
 use super::config::{self, ConfigArgs};
@@ -13,6 +14,7 @@ use super::du::{self, DuArgs};
 use super::env::{self, EnvArgs};
 use super::etcd;
 use super::global::{Format, Global, print_error};
+use super::history::{self, HistoryArgs};
 use super::init::{self, InitArgs};
 use super::join::{self, JoinArgs};
 use super::member::{self, MemberArgs};
@@ -25,6 +27,7 @@ use super::snapshot::{self, SnapshotArgs};
 use super::status::{self, StatusArgs};
 use super::token::{self, TokenArgs};
 use super::top::{self, TopArgs};
+use super::undo::{self, UndoArgs};
 use super::version::{self, VersionArgs};
 use kat_server::errors::Failure;
 use kat_server::process::{exit_on_panic, exit_on_signals, raise_open_files};
@@ -69,7 +72,13 @@ enum Command {
     /// Run an existing node, or one that uses an external store
     Run(Box<RunArgs>),
     /// Save, list or restore snapshots
-    Snapshot(SnapshotArgs),
+    Snapshot(Box<SnapshotArgs>),
+    /// Show, verify or restore the archive of all changes
+    Archive(Box<ArchiveArgs>),
+    /// Show who has changed a key or a prefix, and when
+    History(Box<HistoryArgs>),
+    /// Take back a revision, the changes of a prefix, or the deletion of a namespace
+    Undo(Box<UndoArgs>),
     /// Show the state of the cluster, or why this node does not run
     Status(Box<StatusArgs>),
     /// Serve the status page of any cluster on this machine
@@ -136,6 +145,9 @@ pub fn main() -> ExitCode {
         Command::Cert(args) => cert::run(&args, &global),
         Command::Run(args) => run::run(&args, &global),
         Command::Snapshot(args) => snapshot::run(&args, &global),
+        Command::Archive(args) => archive::run(&args, &global),
+        Command::History(args) => history::run(&args, &global),
+        Command::Undo(args) => undo::run(&args, &global),
         Command::Status(args) => match status::run(&args, &global) {
             Ok(exit) => return exit,
             Err(failure) => Err(failure),

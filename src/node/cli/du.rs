@@ -56,7 +56,7 @@ pub(super) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
 }
 
 /// Returns an argument with `\xNN` for the bytes that are no UTF-8, which the parser has replaced.
-fn with_raw_bytes(argument: &str) -> String {
+pub(super) fn with_raw_bytes(argument: &str) -> String {
     let Some(raw) = std::env::args_os().rfind(|word| word.to_string_lossy() == argument) else {
         return argument.to_owned();
     };

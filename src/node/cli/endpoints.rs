@@ -104,6 +104,11 @@ impl EndpointArgs {
         Err(with_endpoints_hint(report.into()))
     }
 
+    /// Returns the member on etcdctl's default endpoint.
+    pub(super) fn default_target(&self) -> Result<Target, Report> {
+        Ok(Target::Remote(Arc::new(self.values(&environment())?.connect()?)))
+    }
+
     /// Returns the members that the flags or the variables name; `None` for the node.
     pub(super) fn remote(&self, global: &Global) -> Result<Option<Remote>, Failure> {
         let environment = environment();

@@ -5,6 +5,7 @@
 //! - `command.rs` dispatches the command and returns the exit code.
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
 //! - `endpoints.rs` has etcdctl's flags, for the commands that ask any kind of member.
+//! - `source.rs` has the flags that name an archive, and chooses who reads it.
 //! - `confirm.rs` prompts for the cluster name; `progress.rs` reports progress.
 //! - `apply.rs` is `config apply`, and `rotate_ca.rs` is `cert rotate-ca`.
 //! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
@@ -15,6 +16,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "commands print their results")]
 
 mod apply;
+mod archive;
 mod cert;
 mod command;
 mod completion;
@@ -26,6 +28,7 @@ mod endpoints;
 mod env;
 mod etcd;
 mod global;
+mod history;
 mod init;
 mod join;
 mod member;
@@ -40,12 +43,14 @@ mod rotate_ca;
 mod run;
 mod scrub;
 mod snapshot;
+mod source;
 mod status;
 mod table;
 #[cfg(test)]
 mod tests;
 mod token;
 mod top;
+mod undo;
 mod version;
 
 pub use command::main;

@@ -7,13 +7,17 @@ use clap::{Args, Subcommand};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
+use super::archive::chosen_line;
 use super::confirm::confirm;
 use super::global::{Format, Global, block_on, print, print_error};
 use super::progress;
+use super::source::{PointArgs, SourceArgs, WithinArgs};
+use crate::commands::snapshot_restore::plan_from;
 use crate::{
     ListedSnapshot, Progress, RestoreOptions, RestorePlan, Saved, Target, list_snapshots,
-    plan_restore, save_with_warning,
+    save_with_warning,
 };
+use kat_archive::{Archive, Settings, Wanted};
 use kat_server::errors::{Failure, Report, quoted};
 use kat_server::log::printable;
 use kat_server::process::yield_to_others;
@@ -40,6 +44,7 @@ const RESTORE: &str = "Examples:
   kat-agent snapshot restore home.db --dry-run         show what would be done
   kat-agent snapshot restore home.db --confirm home    do it; home is the cluster's name
   zstd -dc home.db.zst | kat-agent snapshot restore - --confirm home
+  kat-agent snapshot restore s3://bucket/prod --key-file archive.key --at 14:02:00
 
 On a new machine, give the last revision that clients have seen, if the cluster was restored before:
   kat-agent snapshot restore home.db.gz --above-revision 1000000042 --confirm home
@@ -71,7 +76,8 @@ enum SnapshotCommand {
 
 #[derive(Args, Debug)]
 struct RestoreArgs {
-    /// A snapshot of kat or of etcd 3.5 to 3.7, also in gzip, tar or zip; `-` for standard input
+    /// A snapshot of kat or of etcd 3.5 to 3.7, also in gzip, tar or zip; `-` for standard input;
+    /// or an archive
     file: PathBuf,
     /// Show the snapshot's details and what would be done, and change nothing
     #[arg(long, short = 'n')]
@@ -94,6 +100,10 @@ struct RestoreArgs {
     /// Added to every port, if the data directory has no node yet
     #[arg(long, value_name = "N", default_value_t = 0)]
     port_offset: u16,
+    #[command(flatten)]
+    point: PointArgs,
+    #[command(flatten)]
+    within: WithinArgs,
 }
 
 /// Runs a command of `kat-agent snapshot`.
@@ -233,14 +243,23 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     inputs.port_offset = args.port_offset;
     let progress = Progress::default();
     let shared = progress.clone();
-    let planning =
-        async move { tokio::task::block_in_place(|| plan_restore(&inputs, &options, &shared)) };
+    let archive = archive(args, global)?;
+    let planning = async move {
+        tokio::task::block_in_place(|| plan_from(&inputs, &options, archive.as_ref(), &shared))
+    };
     let mut planned = progress::run(&progress, planning).await?;
     planned.raise(args.above_revision, args.bump_revision)?;
+    let mut plan = plan_to_json(&planned.plan);
+    if let Some(chosen) = &planned.chosen {
+        plan["archive"] = json!(chosen);
+    }
     match global.format() {
-        Format::Json if dry_run => print(plan_to_json(&planned.plan)),
+        Format::Json if dry_run => print(&plan),
         Format::Json => {}
-        Format::Text => print(describe(&planned.plan, Timestamp::now())),
+        Format::Text => {
+            planned.chosen.iter().for_each(|it| print(format!("Archive      {}", chosen_line(it))));
+            print(describe(&planned.plan, Timestamp::now()));
+        }
     }
     match global.format() {
         Format::Json => print_error(planned.warning()),
@@ -251,12 +270,11 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     }
     let (given, cluster) = (args.confirm.as_deref(), &planned.plan.cluster);
     confirm(given, cluster, "", progress::read_line).await?;
-    let plan = planned.plan.clone();
     let shared = progress.clone();
     let work = async move { tokio::task::block_in_place(|| planned.carry_out(&shared)) };
     let restored = progress::run(&progress, work).await?;
     if global.format() == Format::Json {
-        print(json!({ "restored": plan_to_json(&plan), "oldDataDir": restored.old }));
+        print(json!({ "restored": plan, "oldDataDir": restored.old }));
         return Ok(());
     }
     if let Some(old) = restored.old {
@@ -265,6 +283,27 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     print(format!("This node is a cluster of one now.\nNext         {}", restored.next));
     print("             kat-agent token create   lets another node join");
     Ok(())
+}
+
+/// Returns the archive and its state, if the argument is a URL or a directory with timelines.
+fn archive(args: &RestoreArgs, global: &Global) -> Result<Option<(Settings, Wanted)>, Failure> {
+    let (text, wanted) = (args.file.to_string_lossy(), args.point.wanted(&args.within));
+    let is_url = text.contains("://") && !args.file.exists();
+    if !is_url && !Archive::is_in(&args.file) {
+        if wanted.moment.is_some() || wanted.timeline.is_some() || args.within.key_file.is_some() {
+            let what =
+                "--at, --revision, --timeline and --key-file are for an archive, and this is none";
+            return Err(Report::usage(
+                what,
+                "name s3://BUCKET/PREFIX, or the directory of an archive",
+            )
+            .into());
+        }
+        return Ok(None);
+    }
+    let url = if text.contains('/') { text.into_owned() } else { format!("./{text}") };
+    let source = SourceArgs { archive: Some(url), within: args.within.clone() };
+    Ok(Some((source.settings(global)?, wanted)))
 }
 
 fn plan_to_json(plan: &RestorePlan) -> Value {

@@ -30,6 +30,7 @@ use crate::runtime::lifecycle::{Node, OnReady, start_log};
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::{Config, Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
+use kat_server::member::archive::old_archive;
 use kat_server::member::{Lock, Origin, create, make_private, member_exists};
 use kat_server::process::{SecondSignal, Stop};
 
@@ -145,6 +146,12 @@ async fn create_and_run(
 ) -> Result<(), Failure> {
     start_log(&config, &paths);
     let stop = Stop::listen(SecondSignal::Exits)?;
+    if record.step < Step::Store
+        && let Some(old) =
+            old_archive(config.spec.member_settings().archive.as_ref(), &paths.data_dir).await?
+    {
+        return Err(old.refusal(true).into());
+    }
     let ports = Ports::bind(&config).await?;
     paths.create()?;
     make_private(&paths.data_dir)?;

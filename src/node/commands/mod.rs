@@ -5,6 +5,7 @@
 //! member. `join_unattended.rs` joins from scripts and the service, and `token_file.rs` reads the
 //! token. The other commands call the running node over its admin socket, or work on its files.
 
+pub(super) mod archive;
 pub(super) mod cert;
 pub(super) mod cert_list;
 pub(super) mod client_only;

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use uuid::Uuid;
 
+use super::archive::{Certificates, Chosen, Fetched, fetch};
 use super::init::new_record;
 use crate::access::SnapshotAccess;
 use crate::backup::check::{Hash, check};
@@ -34,8 +35,9 @@ use crate::data_dir::refusals::{etcd_store, joining};
 use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{Contents, Record, State, Step};
 use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
-use crate::pki::copy_certificates;
+use crate::pki::{copy_certificates, from_archive};
 use crate::space::{measure, remove_reserve};
+use kat_archive::{Settings, Wanted};
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::{Config, Inputs, Purpose, Spec, Stored, load};
@@ -104,6 +106,9 @@ pub struct PlannedRestore {
     paths: Paths,
     destination: Destination,
     next: String,
+    /// The state of an archive that the snapshot has, and the certificates of that archive.
+    pub(crate) chosen: Option<Chosen>,
+    certificates: Certificates,
 }
 
 /// What a restore has changed.
@@ -124,6 +129,16 @@ pub fn plan(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<PlannedRestore, Failure> {
+    plan_from(inputs, options, None, progress)
+}
+
+/// Does the same for the file of the options, or for a state of an archive.
+pub(crate) fn plan_from(
+    inputs: &Inputs,
+    options: &RestoreOptions,
+    archive: Option<&(Settings, Wanted)>,
+    progress: &Progress,
+) -> Result<PlannedRestore, Failure> {
     let mut place = find(inputs)?;
     let data_dir = place.paths.data_dir.clone();
     let cannot_complete = |why: io::Error| disk("complete the last restore of", &data_dir, &why);
@@ -136,7 +151,7 @@ pub fn plan(
     let destination = Destination::of(&data_dir)?;
     let old = old_record(place.contents, &data_dir)?;
     let path = &options.file;
-    let input = Input::open(path, &data_dir, progress)?;
+    let (input, chosen, certificates) = open(path, archive, &data_dir, progress)?;
     let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
     let (mut keys, mut access) = (Keys::default(), SnapshotAccess::default());
     let examined = check(path, &input.file, hash, progress, &mut |row| {
@@ -151,9 +166,10 @@ pub fn plan(
     let revision_replaced = has_old_store.then(|| revision::of_store(&config, &data_dir)).flatten();
     let backed_up = revision::of_backups(&place.paths.backup_path, &record);
     let revision_known = revision_replaced.max(backed_up).unwrap_or(0).max(examined.revision);
+    let archived = chosen.as_ref().and_then(|it| Timestamp::from_millisecond(it.millis?).ok());
     let plan = RestorePlan {
         file: path.clone(),
-        saved: input.backup(examined.revision).map(|backup| backup.time),
+        saved: archived.or(input.backup(examined.revision).map(|backup| backup.time)),
         modified: input.modified,
         saved_by: keys.text(CLUSTER_NAME),
         revision: examined.revision,
@@ -170,7 +186,33 @@ pub fn plan(
     };
     let next = start_command(&data_dir, &inputs.environment);
     let (file, paths) = (input.file, place.paths);
-    Ok(PlannedRestore { plan, file, keys, access, record, config, paths, destination, next })
+    Ok(PlannedRestore {
+        plan,
+        file,
+        keys,
+        access,
+        record,
+        config,
+        paths,
+        destination,
+        next,
+        chosen,
+        certificates,
+    })
+}
+
+/// Opens the snapshot of a file, or that of an archive with its state and its certificates.
+fn open(
+    path: &Path,
+    archive: Option<&(Settings, Wanted)>,
+    data_dir: &Path,
+    progress: &Progress,
+) -> Result<(Input, Option<Chosen>, Certificates), Failure> {
+    let Some((settings, wanted)) = archive else {
+        return Ok((Input::open(path, data_dir, progress)?, None, Vec::new()));
+    };
+    let Fetched { chosen, file, certificates } = fetch(settings, wanted, progress)?;
+    Ok((Input::of(file), Some(chosen), certificates))
 }
 
 /// Returns the record of the node in a data directory, and refuses one that holds something else.
@@ -220,6 +262,10 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
 impl PlannedRestore {
     /// The warning about the certificates that the restore may let in again.
     pub(crate) fn warning(&self) -> String {
+        if !self.certificates.is_empty() {
+            return "Certificates the archive has the CA, and its newest revocations apply"
+                .to_owned();
+        }
         let lines = self.access.warning(&self.paths.pki_dir);
         format!("Warning      {}", lines.join("\n             "))
     }
@@ -263,6 +309,12 @@ impl PlannedRestore {
             record.write(&new.path)?;
         } else {
             move_member_up(&new.path).map_err(failed)?;
+        }
+        if !self.certificates.is_empty() {
+            let below = self.paths.pki_dir.strip_prefix(data_dir).ok().filter(|_| is_whole);
+            let pki_dir = below.map_or(self.paths.pki_dir.clone(), |below| new.path.join(below));
+            from_archive(&pki_dir, &self.certificates)?;
+            user.give(&pki_dir).map_err(failed)?;
         }
         user.give(&new.path).map_err(failed)?;
         if progress.has_stopped() {

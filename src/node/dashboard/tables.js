@@ -1,5 +1,6 @@
 // The tables of `kat-agent top` and `kat-agent du`: the load of all members in the last minute,
-// and the space that each prefix takes. A prefix of the second one opens on a click.
+// and the space that each prefix takes. A prefix of the second one opens on a click. The third
+// table is that of `kat-agent history`.
 
 import { bytes, find, make, number, read, repeat } from './elements.js';
 
@@ -107,7 +108,25 @@ function showSpace({ rows, others, longHistories, growthSeconds, complete }) {
   };
 }
 
+function showHistory({ rows, notes }) {
+  const columns = [
+    ['Revision', (row) => String(row.revision), 'number'],
+    ['Time', (row) => (row.millis ? new Date(row.millis).toLocaleString() : 'unknown')],
+    ['Change', (row) => row.change, 'key'],
+    ['By', (row) => row.by, 'key'],
+  ];
+  return {
+    tables: rows.length ? [table(columns, rows.reverse())] : [],
+    notes: [!rows.length && 'No change is found.', ...notes],
+  };
+}
+
 export function start() {
+  // Only on demand: each query lists the archive.
+  const prefix = find('history-prefix');
+  const updateHistory = () => fill('history', () => ({ prefix: hex(prefix.value) }), showHistory);
+  find('history-show').addEventListener('click', updateHistory);
+  prefix.addEventListener('keydown', (event) => event.key === 'Enter' && updateHistory());
   const updateLoad = repeat(() => fill('top', () => ({ by: find('by').value }), showLoad), 3);
   updateSpace = repeat(() => fill('du', () => ({ prefix: hex(opened.at(-1)) }), showSpace), 10);
   find('by').addEventListener('change', updateLoad);

@@ -1,4 +1,5 @@
-//! The parts of the page that come from queries: the samples of all members, `du` and `top`.
+//! The parts of the page that come from queries: the samples of all members, `du`, `top` and
+//! `history`.
 
 use std::time::Duration;
 
@@ -26,7 +27,11 @@ pub(super) fn of_charts(target: Target) -> Router {
 
 /// The routes of the tables. They name keys and clients, so the caller guards them.
 pub(super) fn with_names(target: Target) -> Router {
-    Router::new().route("/page/du", get(usage)).route("/page/top", get(load)).with_state(target)
+    Router::new()
+        .route("/page/du", get(usage))
+        .route("/page/top", get(load))
+        .route("/page/history", get(history))
+        .with_state(target)
 }
 
 async fn samples(State(target): State<Target>, uri: Uri) -> Response {
@@ -48,6 +53,20 @@ async fn load(State(target): State<Target>, uri: Uri) -> Response {
     let is_known = |by: &&str| ["prefix", "client", "key", "watch"].contains(by);
     let Some(by) = Query::of(&uri).text("by").filter(is_known) else { return malformed() };
     read(&target, "top", json!({ "by": by, "limit": ROWS_MAX })).await
+}
+
+async fn history(State(target): State<Target>, uri: Uri) -> Response {
+    let prefix = Query::of(&uri).bytes("prefix").and_then(|it| String::from_utf8(it.into()).ok());
+    let Some(prefix) = prefix else { return malformed() };
+    let arguments = json!({ "key": prefix, "prefix": true, "limit": 2 * ROWS_MAX });
+    match target
+        .ask::<_, Result<Value, kat_archive::Error>>("history", &arguments, TABLE_WITHIN)
+        .await
+    {
+        Ok(Ok(table)) => respond(StatusCode::OK, &without_tokens(table)),
+        Ok(Err(why)) => failed(&why.into()),
+        Err(failure) => failed(&failure),
+    }
 }
 
 async fn read(target: &Target, name: &str, arguments: Value) -> Response {

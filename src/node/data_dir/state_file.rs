@@ -177,7 +177,17 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<Contents, Report> {
         return Ok(Contents::EtcdStore);
     }
     // A node that was stopped while it was joining has left the last two.
-    let own = [LOCK, NEW_RECORD, LOST_AND_FOUND, PKI, PEERS, REPAIRS, RESERVE, SOCKET];
+    let own = [
+        kat_archive::Location::LOCAL,
+        LOCK,
+        NEW_RECORD,
+        LOST_AND_FOUND,
+        PKI,
+        PEERS,
+        REPAIRS,
+        RESERVE,
+        SOCKET,
+    ];
     names.retain(|name| !own.contains(&name.as_str()));
     names.sort_unstable();
     names.truncate(FOREIGN_MAX);

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `bundle.rs` and `identity.rs` read certificates; `reports.rs` and `files.rs` access files.
-//! `succession.rs` links each CA to the one before.
+//! `succession.rs` links each CA to the one before, and `archived.rs` copies it to an archive.
 //!
 //! The first node creates the CA. Every node that joins gets its key, so each node can sign for
 //! itself and for clients, and no node depends on another. Learners get it, too: they
@@ -21,6 +21,7 @@
 //! - No private key is ever in the store.
 
 mod access;
+mod archived;
 mod authority;
 mod bundle;
 mod clients;
@@ -38,6 +39,7 @@ mod succession;
 mod tests;
 
 pub(super) use access::Access;
+pub(super) use archived::{for_archive, from_archive};
 pub(super) use authority::Subject;
 pub(super) use bundle::Ca;
 pub(super) use clients::NewClient;

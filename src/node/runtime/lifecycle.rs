@@ -249,6 +249,7 @@ async fn open(
     }
     let mut upkeep = Upkeep::new(history(&config.spec), &paths.data_dir, settings);
     upkeep.repairs = repairs;
+    upkeep.archived_files = Some((paths.pki_dir.clone(), crate::pki::for_archive));
     Ok(Some(Opened { member: member.map_err(advise)?, tls, served, upkeep }))
 }
 

@@ -25,6 +25,10 @@ impl Layers<'_> {
             urls.iter().for_each(|url| self.check_url(field, url));
         }
         self.check_lease(spec);
+        if let Err(why) = spec.archive() {
+            let fields = ["archive.url", "archive.keyFile"];
+            self.conflict(&fields, why, "no key is chosen", "set archive.keyFile");
+        }
         if let (Some(data), Some(backups)) = (&spec.data_dir, &spec.backup_path)
             && are_nested(data, backups)
         {

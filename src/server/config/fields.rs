@@ -8,8 +8,8 @@ use serde_json::{Value as Json, json};
 use self::Scope::{Cluster, Node};
 use super::diagnose::{Kind, Problem};
 use super::shape::Shape::{
-    self, Advertise, Cidr, Domain, Label, Level, MaybeUrl, Memory, Names, Path, Quotas, Server,
-    Urls, Whole, Words, ZeroOr,
+    self, Advertise, Archive, Cidr, Domain, FileOr, Label, Level, MaybeUrl, Memory, Names, Path,
+    Quotas, Server, Urls, Whole, Words, ZeroOr,
 };
 use super::value::{Meaning, Value};
 
@@ -95,6 +95,14 @@ pub(super) static FIELDS: &[Field] = &[
         "daily backups to keep"),
     row("backupRetention.weekly", "KAT_BACKUP_RETENTION_WEEKLY", (Cluster, RESTART), COUNT, "4",
         "weekly backups to keep"),
+    row("archive.url", "KAT_ARCHIVE", (Cluster, RESTART), Archive, "",
+        "the archive of all changes; its four variables override the fields on one node"),
+    row("archive.keyFile", "KAT_ARCHIVE_KEY_FILE", (Cluster, RESTART), FileOr("none"), "",
+        "the age key that encrypts the archive; a bucket needs one, or none"),
+    row("archive.credentials", "KAT_ARCHIVE_CREDENTIALS", (Cluster, RESTART), FileOr("metadata"),
+        "", "credentials for the bucket; empty is the variables AWS_*"),
+    row("archive.retentionDays", "KAT_ARCHIVE_RETENTION_DAYS", (Cluster, RESTART), Whole(1, 3650),
+        "7", "days that can be restored"),
     row("agentTickSeconds", "KAT_AGENT_TICK_SECONDS", (Cluster, LATER), Whole(1, 300), "15",
         "heartbeat"),
     row("nodeLossTimeoutSeconds", "KAT_NODE_LOSS_TIMEOUT_SECONDS", (Cluster, LATER),
@@ -135,7 +143,12 @@ pub(super) static FIELDS: &[Field] = &[
 ];
 
 /// Fields that 0.2.0 does not know. They are stored only if they differ from their default.
-pub(super) const SPARSE: &[&str] = &["prefixQuotas", "repair"];
+pub(super) const SPARSE: &[&str] =
+    &["prefixQuotas", "repair", ARCHIVE[0], ARCHIVE[1], ARCHIVE[2], ARCHIVE[3]];
+
+/// The fields of the archive, in the order of its variables.
+pub(super) const ARCHIVE: [&str; 4] =
+    ["archive.url", "archive.keyFile", "archive.credentials", "archive.retentionDays"];
 
 /// Fields of earlier versions: a file may still have them, without effect.
 pub(super) const REMOVED: &[&str] =

@@ -74,6 +74,10 @@ impl Origin {
     pub(super) fn blame(&self, problem: &mut Problem) {
         problem.given_by.push(match self {
             Origin::File(place) => return problem.labels.push((*place, String::new())),
+            // A wrong value there may be a key or a password.
+            Origin::Environment(variable, _) if variable.starts_with("KAT_ARCHIVE") => {
+                (*variable).to_owned()
+            }
             Origin::Environment(variable, value) => format!("{variable}={value}"),
             Origin::Flag(Override { field, value, flag }) if flag == "--set" => {
                 format!("--set {field}={value}")

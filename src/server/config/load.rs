@@ -11,7 +11,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::address::Address;
 use super::diagnose::{Invalid, Kind, Place, Problem, did_you_mean};
-use super::fields::{FIELDS, Field, Scope, find, is_removed};
+use super::fields::{ARCHIVE, FIELDS, Field, Scope, find, is_removed};
 use super::file::Text;
 use super::inputs::{Inputs, Origin, Purpose};
 use super::layers::Layers;
@@ -96,7 +96,7 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&Text>) -> Result<Config, Inva
         layers.problems.push(problem);
         Vec::new()
     });
-    layers.own_repair();
+    ARCHIVE.into_iter().chain(["repair"]).for_each(|path| layers.own_variable(path));
     layers.need_name(metadata, text.is_some());
     let node_name = name::choose(inputs).unwrap_or_else(|problem| {
         layers.problems.push(problem);
@@ -201,9 +201,10 @@ impl Layers<'_> {
         Ok(written.map(difference).collect())
     }
 
-    /// Lays `KAT_REPAIR` over the store's field: a damaged node cannot change the store.
-    fn own_repair(&mut self) {
-        let field = find("repair").expect("it is in the table");
+    /// Lays a variable over the store's field: a damaged node cannot change the store, and the
+    /// files of the archive may differ between machines.
+    fn own_variable(&mut self, path: &str) {
+        let field = find(path).expect("it is in the table");
         let Some((value, origin)) = self.variable(field).filter(|_| self.is_stored(field)) else {
             return;
         };

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use kat_archive::{Settings as ArchiveSettings, VARIABLES as ARCHIVE};
 use kat_core::store::{PrefixQuotas, parse_size, unquoted};
 
 pub(super) const REPAIR: &str = "KAT_REPAIR";
@@ -25,6 +26,8 @@ pub struct MemberSettings {
     pub prefix_quotas: PrefixQuotas,
     /// The memory that the process may use.
     pub memory_limit: MemoryLimit,
+    /// The archive, if there is one.
+    pub archive: Option<ArchiveSettings>,
 }
 
 /// The damage that a member repairs by itself. Each level includes the one before it.
@@ -54,14 +57,18 @@ pub enum MemoryLimit {
 
 impl MemberSettings {
     /// The variables of the drop-in.
-    pub const VARIABLES: [&str; 3] = [REPAIR, PREFIX_QUOTAS, MEMORY_LIMIT];
+    pub const VARIABLES: [&str; 7] =
+        [REPAIR, PREFIX_QUOTAS, MEMORY_LIMIT, ARCHIVE[0], ARCHIVE[1], ARCHIVE[2], ARCHIVE[3]];
 
     /// Reads the variables. An empty one has its default.
     ///
     /// # Errors
     /// A value is invalid; the text names its variable.
     pub fn from_variables(variables: &BTreeMap<String, String>) -> Result<MemberSettings, String> {
+        let archive = ARCHIVE.map(|name| variables.get(name).map_or("", |text| unquoted(text)));
         Ok(MemberSettings {
+            archive: ArchiveSettings::of_member(archive)
+                .map_err(|why| format!("invalid KAT_ARCHIVE* variables: {why}"))?,
             repair: variable(variables, REPAIR)?,
             prefix_quotas: variable(variables, PREFIX_QUOTAS)?,
             memory_limit: variable(variables, MEMORY_LIMIT)?,
@@ -74,8 +81,15 @@ impl MemberSettings {
         let warning = |name: &String| {
             let upper = name.to_ascii_uppercase();
             let is_near = |known: &&str| strsim::levenshtein(known, &upper) <= known.len() / 4;
-            let meant =
-                Self::VARIABLES.into_iter().filter(|_| upper.starts_with("KAT")).find(is_near)?;
+            let near =
+                Self::VARIABLES.into_iter().filter(|_| upper.starts_with("KAT")).filter(is_near);
+            let meant = near.min_by_key(|known| strsim::levenshtein(known, &upper));
+            // Names that the fields of `cluster.kat` suggest.
+            let meant = match &*upper {
+                "KAT_ARCHIVE_URL" => ARCHIVE[0],
+                "KAT_ARCHIVE_KEY" => ARCHIVE[1],
+                _ => meant?,
+            };
             (name != meant).then(|| format!("{name:?} has no effect: did you mean {meant}?"))
         };
         variables.keys().filter_map(warning).collect()

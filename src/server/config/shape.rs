@@ -10,6 +10,7 @@ use serde_json::{Value as Json, json};
 use super::diagnose::did_you_mean;
 use super::member::MemoryLimit;
 use super::value::{Body, Value};
+use kat_archive::Settings;
 use kat_core::store::PrefixQuotas;
 use kat_proto::endpoint::{BadUrl, Endpoint};
 
@@ -46,6 +47,10 @@ pub(super) enum Shape {
     Quotas,
     /// A memory limit.
     Memory,
+    /// The place of an archive, or nothing.
+    Archive,
+    /// A file, this word, or nothing.
+    FileOr(&'static str),
 }
 
 impl Shape {
@@ -66,6 +71,8 @@ impl Shape {
             Shape::Path => "an absolute path",
             Shape::Quotas => "a string such as /registry/events/=500MiB,auto, or \"\" for none",
             Shape::Memory => "auto, off or a size such as 512MiB",
+            Shape::Archive => "s3://BUCKET/PREFIX, a directory, local, or \"\" for none",
+            Shape::FileOr(word) => return format!("a path, {word}, or \"\""),
             Shape::Level => {
                 "a level (error, warn, info, debug, trace) or a list such as info,store=debug"
             }
@@ -138,6 +145,8 @@ impl Shape {
                 let path: PathBuf = PathBuf::from(text).components().collect();
                 return Ok(json!(path.to_string_lossy()));
             }
+            Shape::Archive => return Settings::parse([text, "", "", ""]).map(|_| json!(text)),
+            Shape::FileOr(_) if text.contains("AGE-SECRET-KEY-") => "put the key into a file",
             Shape::Level => return level(text),
             Shape::Quotas => return text.parse::<PrefixQuotas>().map(|_| json!(text)),
             Shape::Memory => return text.parse::<MemoryLimit>().map(|_| json!(text)),

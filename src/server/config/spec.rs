@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
 use super::diagnose::{Invalid, Kind, Problem};
-use super::fields::{FIELDS, Field, SPARSE, Scope};
+use super::fields::{ARCHIVE, FIELDS, Field, SPARSE, Scope};
 use super::member::MemberSettings;
 use super::value::Value;
 
@@ -171,10 +171,21 @@ impl Spec {
         const CHECKED: &str = "the table of fields has checked the value";
         let text = |field: &str| self.values[field].as_str().expect(CHECKED);
         MemberSettings {
+            archive: self.archive().expect("the fields were checked together"),
             repair: text("repair").parse().expect(CHECKED),
             prefix_quotas: text("prefixQuotas").parse().expect(CHECKED),
             memory_limit: text("memoryLimit").parse().expect(CHECKED),
         }
+    }
+
+    /// Returns the settings of the archive.
+    pub(super) fn archive(&self) -> Result<Option<kat_archive::Settings>, String> {
+        let text = |field: &str| {
+            self.values[field]
+                .as_str()
+                .map_or_else(|| self.values[field].to_string(), str::to_owned)
+        };
+        kat_archive::Settings::of_member(ARCHIVE.map(text).each_ref().map(String::as_str))
     }
 
     /// Reads the cluster's fields back; the node's have their defaults.

@@ -16,9 +16,10 @@ use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
 use super::settings::Settings;
 use crate::config::Repair;
 use crate::errors::{Kind, Report, disk};
+use crate::member::archive::old_archive;
 use crate::member::repair::{Host, Repairs, Sockets};
 use crate::member::{
-    LOCK, Lifecycle, Lock, Member, Routes, Upkeep, check_at_start, create, etcd_limits,
+    LOCK, Lifecycle, Lock, Member, Origin, Routes, Upkeep, check_at_start, create, etcd_limits,
     limit_memory, member_exists, open_blocking, refuse_node, refuse_orphaned_wal, transport,
     watch_health,
 };
@@ -142,7 +143,8 @@ pub(crate) async fn run_member(
     if !checks_store {
         member.connect();
     }
-    let upkeep = Upkeep { repairs: repairs.clone(), ..settings.upkeep.clone() };
+    let is_forced = settings.replica.force_new_cluster && was_initialized;
+    let upkeep = Upkeep { repairs: repairs.clone(), is_forced, ..settings.upkeep.clone() };
     let lifecycle = Lifecycle::start(member, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
     lifecycle.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
@@ -298,6 +300,9 @@ async fn open(
         Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
         None => None,
     };
+    if let Some(origin) = &origin {
+        refuse_old_archive(settings, origin, &transport).await?;
+    }
     let takeover = plan_takeover(settings, &transport).await?;
     let peers = bound.map_or_else(|| listen(settings, tls.server.as_ref()), Ok)?;
     let new_lock = Some(data_dir.join(LOCK)).filter(|path| takeover.is_some() && !path.exists());
@@ -379,4 +384,23 @@ fn log_published(settings: &Settings, member: &Member) {
         "cluster-id" = cluster,
         "published local member to cluster through raft"
     );
+}
+
+/// Refuses to bootstrap over an archive, unless another member of this cluster runs and may have
+/// written it. The archive is listed first, so that no member starts unnoticed in between.
+async fn refuse_old_archive(
+    settings: &Settings,
+    origin: &Origin,
+    transport: &Transport,
+) -> Result<(), Report> {
+    let (members, own) = (&origin.genesis.members, origin.identity);
+    let archive = settings.upkeep.settings.archive.as_ref().filter(|_| !members.is_empty());
+    let Some(old) = old_archive(archive, &settings.data_dir).await? else { return Ok(()) };
+    for other in members.iter().filter(|member| member.id != own.member.0) {
+        let answer = transport.members_and_program(&other.peer_ur_ls).await;
+        if answer.is_ok_and(|(list, _)| list.cluster == own.cluster) {
+            return Ok(());
+        }
+    }
+    Err(old.refusal(false))
 }

@@ -16,7 +16,6 @@ use super::tokens;
 use super::url::{ListenUrl, urls};
 use super::value::duration;
 use crate::config::MemberSettings;
-use crate::member::repair::Repairs;
 use crate::member::{Checks, History, Upkeep, lease_ttl_min, member_exists};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
@@ -100,11 +99,8 @@ impl Settings {
             local_address: local_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
             upkeep: Upkeep {
-                history: history(flags, has_data)?,
                 checks: checks(flags),
-                data_dir: data_dir.clone(),
-                repairs: Repairs::default(),
-                settings,
+                ..Upkeep::new(history(flags, has_data)?, &data_dir, settings)
             },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::server::Server;
-use super::settings::Given;
+use super::settings::{Archive, Given};
 use crate::config::Repair;
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
@@ -144,6 +144,12 @@ impl Builder {
     /// limit of its cgroup. It counts for all members in the process.
     pub fn memory_limit(mut self, bytes: u64) -> Builder {
         self.given.memory_bytes = bytes;
+        self
+    }
+
+    /// Sets the archive of all changes; none by default.
+    pub fn archive(mut self, archive: Archive) -> Builder {
+        self.given.archive = Some(archive);
         self
     }
 

@@ -23,6 +23,7 @@ mod store;
 
 pub use self::builder::{Builder, Tls};
 pub use self::server::Server;
+pub use self::settings::Archive;
 pub use self::store::{Options, Store, StoreBuilder, start};
 #[doc(inline)]
 pub use crate::config::Repair;

@@ -1,13 +1,71 @@
 //! [`Given`]: the settings that both builders have beyond those of etcd, before they are checked.
 
+use std::path::PathBuf;
+
 use crate::config::{MemberSettings, MemoryLimit, Repair};
 use crate::errors::Report;
+use kat_archive::Settings;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Given {
     pub(super) repair: Repair,
     pub(super) prefix_quotas: String,
     pub(super) memory_bytes: u64,
+    pub(super) archive: Option<Archive>,
+}
+
+/// The archive of all changes, for `kat-agent archive restore`, `history` and `undo`. It needs the
+/// cargo feature `archive`.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Archive {
+    url: String,
+    key_file: PathBuf,
+    credentials: PathBuf,
+    retention_days: Option<u32>,
+}
+
+impl Archive {
+    /// An archive at `s3://BUCKET/PREFIX`, in a directory, or `local` in the data directory.
+    pub fn new(url: impl Into<String>) -> Archive {
+        Archive {
+            url: url.into(),
+            key_file: PathBuf::new(),
+            credentials: PathBuf::new(),
+            retention_days: None,
+        }
+    }
+
+    /// Encrypts it with the age key of a file. A bucket needs this or [`Archive::unencrypted`].
+    pub fn key_file(self, path: impl Into<PathBuf>) -> Archive {
+        Archive { key_file: path.into(), ..self }
+    }
+
+    /// Chooses no encryption.
+    pub fn unencrypted(self) -> Archive {
+        self.key_file("none")
+    }
+
+    /// Takes the credentials from a file, or with `metadata` from the cloud's metadata service; by
+    /// default from the variables `AWS_*`.
+    pub fn credentials(self, source: impl Into<PathBuf>) -> Archive {
+        Archive { credentials: source.into(), ..self }
+    }
+
+    /// Sets the days that can be restored; 7 by default.
+    pub fn retention_days(self, days: u32) -> Archive {
+        Archive { retention_days: Some(days), ..self }
+    }
+
+    fn check(&self) -> Result<Option<Settings>, String> {
+        if cfg!(not(feature = "archive")) {
+            return Err("kat was built without the cargo feature archive".to_owned());
+        }
+        let (key, credentials) =
+            self.key_file.to_str().zip(self.credentials.to_str()).ok_or("a path is not UTF-8")?;
+        let days = self.retention_days.map(|days| days.to_string()).unwrap_or_default();
+        Settings::of_member([&self.url, key, credentials, &days])
+    }
 }
 
 impl Given {
@@ -18,7 +76,9 @@ impl Given {
         };
         let (quotas, limit) =
             (self.prefix_quotas.parse(), MemoryLimit::of_bytes(self.memory_bytes));
+        let archive = self.archive.as_ref().map_or(Ok(None), Archive::check);
         Ok(MemberSettings {
+            archive: archive.map_err(|why| invalid("archive", why))?,
             repair: self.repair,
             prefix_quotas: quotas.map_err(|why| invalid("prefix_quotas", why))?,
             memory_limit: limit.map_err(|why| invalid("memory_limit", why))?,

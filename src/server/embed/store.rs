@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use super::settings::Given;
+use super::settings::{Archive, Given};
 use crate::errors::{Failure, Kind, Report};
+use crate::member::archive::old_archive;
 use crate::member::{
     History, Lifecycle, Lock, Member, Origin, Routes, Upkeep, create, lease_ttl_min, limit_memory,
     make_private, member_exists, refuse_node, transport,
@@ -83,6 +84,12 @@ impl StoreBuilder {
         self
     }
 
+    /// Sets the archive of all changes; none by default.
+    pub fn archive(mut self, archive: Archive) -> StoreBuilder {
+        self.given.archive = Some(archive);
+        self
+    }
+
     /// Does the same as [`start`].
     ///
     /// # Errors
@@ -99,6 +106,11 @@ async fn launch(builder: StoreBuilder) -> Result<Store, Failure> {
     make_private(&data_dir)?;
     refuse_node(&data_dir)?;
     let lock = Lock::take(&data_dir)?;
+    if !member_exists(&data_dir)?
+        && let Some(old) = old_archive(settings.archive.as_ref(), &data_dir).await?
+    {
+        return Err(old.refusal(false).into());
+    }
     let (listener, address) = match options.listen {
         None => (None, None),
         Some(address) => {

@@ -6,6 +6,7 @@
 //! ([`Member::connect`]), others hear that it is not ready.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -14,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::archive::Archiver;
 use super::compaction::{self, History};
 use super::corruption::{self, Checks};
 use super::lock::Lock;
@@ -53,6 +55,10 @@ pub struct Upkeep {
     pub repairs: Repairs,
     /// The settings beyond those of etcd.
     pub settings: MemberSettings,
+    /// The certificates of a node, for an encrypted archive.
+    pub archived_files: Option<kat_archive::Files>,
+    /// Whether this start has forced a new cluster.
+    pub(crate) is_forced: bool,
 }
 
 impl Upkeep {
@@ -64,6 +70,8 @@ impl Upkeep {
             data_dir: data_dir.to_owned(),
             repairs: Repairs::default(),
             settings,
+            archived_files: None,
+            is_forced: false,
         }
     }
 }
@@ -94,6 +102,7 @@ pub struct Lifecycle {
     /// Serve other members and metrics, and do the upkeep.
     others: Mutex<JoinSet<()>>,
     stop_others: CancellationToken,
+    archiver: Arc<Archiver>,
     pub member: Member,
     /// The repairs of the member.
     pub repairs: Repairs,
@@ -133,6 +142,15 @@ impl Lifecycle {
         let (repair_routes, repair_task) = repairs.attach(&member);
         tasks.spawn(repair_task);
         tasks.spawn(scrub::start(&member, repairs.clone(), upkeep.data_dir.clone()));
+        let Upkeep { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
+        let archiver = Archiver::new(
+            settings.archive.as_ref(),
+            (replica, transport),
+            data_dir,
+            archived_files,
+            is_forced,
+        );
+        tasks.spawn(archiver.start(observer, api.clone()));
         for listener in peers {
             let (api, stop) = (api.clone(), stop_others.clone());
             let more = routes.peers.clone().merge(status::for_members(observer));
@@ -150,6 +168,7 @@ impl Lifecycle {
             stop_clients,
             others: Mutex::new(tasks),
             stop_others,
+            archiver,
             member,
             repairs,
             lock,
@@ -184,6 +203,7 @@ impl Lifecycle {
         self.stop_clients.cancel();
         let mut clients = std::mem::take(&mut *self.clients.lock());
         timeout(STOP_TIMEOUT, async { while clients.join_next().await.is_some() {} }).await.ok();
+        self.archiver.finish().await;
         self.stop_others.cancel();
         let mut others = std::mem::take(&mut *self.others.lock());
         timeout(STOP_TIMEOUT, others.shutdown()).await.ok();
@@ -192,6 +212,7 @@ impl Lifecycle {
     /// Stops serving unless that is done, flushes the store, and releases the directory.
     pub async fn stop(self) {
         self.stop_serving().await;
+        drop(self.archiver);
         self.member.stop().await;
         drop(self.lock);
     }

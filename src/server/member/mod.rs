@@ -28,6 +28,7 @@
 //! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
 //! - `top.rs`: merges the load of all members.
 //! - `scrub/`: reads all files, and compares the stores, once a day.
+//! - `archive/`: writes the archive, and serves `history` and `undo`.
 //! - `repair/`: repairs a damaged member from the others.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads the store of a member whose raft log is damaged.
@@ -35,6 +36,7 @@
 //!
 //! Deliberately not here: the configuration, and the keys under `/kat/`.
 
+pub mod archive;
 mod closed_prefixes;
 mod compaction;
 mod corruption;

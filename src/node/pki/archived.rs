@@ -1,0 +1,86 @@
+//! The CA and the revocations in an encrypted archive, with which a new machine needs nothing else.
+//!
+//! The key of the node is not among them: a restored node signs a new one.
+
+use std::path::Path;
+
+use super::bundle::Bundle;
+use super::files::{PUBLIC, SECRET, read};
+use super::ledger::Ledger;
+use super::reports::{AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, write};
+use super::saved::{Saved, read_ledger};
+use kat_proto::kat::archive::Row;
+use kat_server::errors::{Kind, Report};
+
+/// The certificate comes last: a node that has it makes no new CA.
+const FILES: [(&str, u32); 4] =
+    [(NEXT_KEY, SECRET), (AUTHORITY_KEY, SECRET), (EXPIRED, PUBLIC), (AUTHORITY, PUBLIC)];
+const LEDGER: &str = "ledger.json";
+
+/// Reads the files for the archive; `None` if there is no CA, or while they change.
+pub(crate) fn for_archive(dir: &Path) -> Option<Vec<Row>> {
+    let row = |name: &'static str, text: String| Row { key: name.into(), value: text.into() };
+    let read_all = || {
+        let mut rows = Vec::new();
+        for (name, _) in FILES {
+            rows.extend(read(&dir.join(name)).ok()?.map(|text| row(name, text)));
+        }
+        rows.last().filter(|last| last.key == AUTHORITY)?;
+        rows.push(row(LEDGER, serde_json::to_string(&read_ledger(dir).ok()?).ok()?));
+        Some(rows)
+    };
+    read_all().filter(|rows| read_all().as_ref() == Some(rows))
+}
+
+fn text(rows: &[Row], name: &str) -> Option<String> {
+    let row = rows.iter().find(|row| row.key == name)?;
+    Some(String::from_utf8_lossy(&row.value).into_owned())
+}
+
+fn keys(rows: &[Row]) -> Vec<String> {
+    let bundle = text(rows, AUTHORITY).and_then(|text| Bundle::parse(&text).ok());
+    bundle.into_iter().flat_map(|bundle| bundle.0).map(|ca| ca.key).collect()
+}
+
+/// Adds the revocations of a timeline to a directory, and its CA unless the directory has one. A
+/// later timeline counts too, if it has the same CA or has replaced that.
+pub(crate) fn from_archive(dir: &Path, timelines: &[Vec<Row>]) -> Result<(), Report> {
+    let (mut saved, mut newest) = (Saved::read(dir).unwrap_or_default(), None);
+    for rows in timelines {
+        let ledger = serde_json::from_str::<Ledger>(&text(rows, LEDGER).unwrap_or_default());
+        let ledger = ledger.map_err(|why| {
+            let fix =
+                "restore with a new CA, from the file of: kat-agent archive restore --to FILE";
+            let what = "the revocations in the archive cannot be read";
+            Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
+        })?;
+        let is_known = |key: &String| keys(rows).contains(key) || ledger.has_retired(key);
+        if newest.is_none_or(|before| keys(before).iter().any(is_known)) {
+            saved.ledger.merge(ledger);
+            newest = Some(&rows[..]);
+        }
+    }
+    saved.write(dir)?;
+    let Some(rows) = newest.filter(|_| !dir.join(AUTHORITY).exists()) else { return Ok(()) };
+    FILES.into_iter().try_for_each(|(name, mode)| {
+        text(rows, name).map_or(Ok(()), |text| write(&dir.join(name), &text, mode))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::signer;
+
+    #[test]
+    fn the_ca_of_a_later_unrelated_timeline_is_not_restored() {
+        let folder = tempfile::tempdir().unwrap();
+        let timelines = ["first", "second"].map(|name| {
+            let dir = folder.path().join(name);
+            signer::create(&dir, name, jiff::Timestamp::now()).unwrap();
+            for_archive(&dir).unwrap()
+        });
+        from_archive(&folder.path().join("new"), &timelines).unwrap();
+        assert_eq!(for_archive(&folder.path().join("new")).as_ref(), Some(&timelines[0]));
+    }
+}

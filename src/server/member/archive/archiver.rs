@@ -1,0 +1,327 @@
+//! [`Archiver`]: decides whether this member writes the archive, and runs the turns if so.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Code;
+
+use super::standing::Standing;
+use kat_archive::{Archive, Error, Fault, Files, Location, Settings, Timeline, Writer};
+use kat_core::replica::Replica;
+use kat_proto::ids::MemberId;
+use kat_wire::transport::Transport;
+
+/// The queries for the standing of one member: as it is, and after a turn.
+pub const STANDING: &str = "archive.standing";
+const TURN: &str = "archive.turn";
+
+const TURN_EVERY: Duration = Duration::from_secs(5);
+/// The pause while a base is written, and the shortest one.
+const BASE_CHECK_EVERY: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The time for the last upload of a member that stops, and for the end of its threads.
+const LAST_TURN_WITHIN: Duration = Duration::from_millis(300);
+const STOP_WITHIN: Duration = Duration::from_millis(400);
+
+type Slot = OwnedMutexGuard<Option<Writer>>;
+
+/// The archive of a member, or its absence: `history` and `undo` also work without one.
+pub(in crate::member) struct Archiver {
+    pub(super) settings: Option<Settings>,
+    pub(super) replica: Replica,
+    pub(super) peers: Transport,
+    pub(super) data_dir: PathBuf,
+    pub(super) files: Option<Files>,
+    pub(super) stop: CancellationToken,
+    is_local: bool,
+    is_forced: bool,
+    threads: TaskTracker,
+    writer: Arc<AsyncMutex<Option<Writer>>>,
+    state: Mutex<State>,
+}
+
+struct State {
+    own: Standing,
+    /// The last time at which the archive had all that this member had.
+    caught_up: Instant,
+    /// The end of the last turn.
+    turned: Instant,
+    /// The member that writes in place of this one, and its last answer.
+    other: Option<(MemberId, Standing)>,
+}
+
+impl Archiver {
+    pub(in crate::member) fn new(
+        settings: Option<&Settings>,
+        (replica, peers): (&Replica, &Transport),
+        data_dir: PathBuf,
+        files: Option<Files>,
+        is_forced: bool,
+    ) -> Arc<Archiver> {
+        replica.journal().set_on(settings.is_some());
+        let is_local = settings.is_some_and(|it| it.location == Location::Local);
+        let settings = settings.map(|it| it.clone().in_data_dir(&data_dir));
+        let url = settings.as_ref().map(|it| it.location.to_string()).unwrap_or_default();
+        let own = Standing { url, ..Standing::default() };
+        Arc::new(Archiver {
+            settings,
+            replica: replica.clone(),
+            peers: peers.clone(),
+            data_dir,
+            files,
+            stop: CancellationToken::new(),
+            is_local,
+            is_forced,
+            threads: TaskTracker::new(),
+            writer: Arc::default(),
+            state: Mutex::new(State {
+                own,
+                caught_up: Instant::now(),
+                turned: Instant::now(),
+                other: None,
+            }),
+        })
+    }
+
+    /// Registers the queries between members.
+    pub(super) fn register(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        self.peers.queries().register(STANDING, move |()| std::future::ready(Ok(this.standing())));
+        let this = Arc::clone(self);
+        self.peers.queries().register(TURN, move |relist| {
+            let this = Arc::clone(&this);
+            async move { Ok(this.turn(relist, true).await) }
+        });
+    }
+
+    /// Takes turns, and never returns.
+    pub(super) async fn run(self: &Arc<Self>) {
+        while self.replica.ready().await.is_err() {
+            self.choose().await;
+            sleep(PAUSE_MIN).await;
+        }
+        loop {
+            let leader = self.replica.status().leader.unwrap_or(MemberId(0));
+            self.choose().await;
+            let standing = self.turn(false, true).await;
+            sleep(PAUSE_MIN).await;
+            let pause = if standing.is_writing_base { BASE_CHECK_EVERY } else { TURN_EVERY };
+            let may_hurry = standing.writes && standing.problem.is_none();
+            tokio::select! {
+                () = sleep(pause - PAUSE_MIN) => {}
+                () = self.replica.led_by_other(leader) => {}
+                () = self.replica.journal().due(), if may_hurry => {}
+            }
+        }
+    }
+
+    /// Uploads the last writes, and ends all threads: they hold the store.
+    pub(in crate::member) async fn finish(self: &Arc<Self>) {
+        if !self.stop.is_cancelled() {
+            timeout(LAST_TURN_WITHIN, self.turn(false, false)).await.ok();
+        }
+        self.stop.cancel();
+        let end = async {
+            let writer = self.writer.lock().await.take();
+            self.threads.spawn_blocking(move || drop(writer));
+            self.threads.close();
+            self.threads.wait().await;
+        };
+        timeout(STOP_WITHIN, end).await.ok();
+    }
+
+    /// Runs work on a thread that may block. A damaged store crashes the member as usual.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let replica = self.replica.clone();
+        let done = self.threads.spawn_blocking(move || replica.contain(work)).await;
+        done.ok().flatten().ok_or_else(|| Fault::Interrupted.error("the member stops", "try again"))
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        let (state, revision) = (self.state.lock(), self.replica.reader().revision());
+        let own = &state.own;
+        let has_all =
+            own.is_whole && own.summary.as_ref().is_some_and(|it| it.revision >= revision);
+        // A turn that hangs reports no problem.
+        let behind = state.caught_up.elapsed();
+        let is_level = has_all && own.problem.is_none() && behind < 3 * TURN_EVERY;
+        let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
+        let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * TURN_EVERY;
+        Standing { behind_seconds, is_writing_base, ..own.clone() }
+    }
+
+    /// Returns the last known standing of the member that writes.
+    pub(super) fn of_writer(&self) -> Standing {
+        let other = self.state.lock().other.clone();
+        other.map_or_else(|| self.standing(), |(_, standing)| standing)
+    }
+
+    /// Has the member that writes take a turn now, and returns its standing.
+    pub(super) async fn flush(
+        self: &Arc<Self>,
+        relist: bool,
+        limit: Duration,
+    ) -> Result<Standing, Error> {
+        self.choose().await;
+        let other = self.state.lock().other.as_ref().map(|(member, _)| *member);
+        let standing = match other {
+            None => timeout(limit, self.turn(relist, true))
+                .await
+                .map_err(|_elapsed| "timed out".to_owned()),
+            Some(member) => {
+                let answer = self.peers.query(member, TURN, &relist, limit).await;
+                answer.map_err(|why| why.message().to_owned())
+            }
+        };
+        let failed = |why| {
+            Fault::Unreachable
+                .error(format!("the archive cannot be brought up to date: {why}"), "try again")
+        };
+        let standing = standing.map_err(failed)?;
+        if standing.writes {
+            Ok(standing)
+        } else {
+            Err(failed("no member writes it now".to_owned()))
+        }
+    }
+
+    /// Records a problem of a member that does not write, but would have to.
+    pub(super) fn set_standby_problem(&self, problem: Option<Error>) {
+        let own = &mut self.state.lock().own;
+        if !own.writes {
+            own.problem = problem;
+        }
+    }
+
+    /// Decides who writes. While that cannot be known, it stays as it is.
+    async fn choose(&self) {
+        let Some(settings) = &self.settings else { return };
+        let (me, reader) = (self.replica.identity().member, self.replica.reader());
+        if !settings.location.is_bucket() {
+            // A node that joins removes its data directory if the join fails.
+            return self.set_role(!self.is_local || reader.voters().contains(&me), None);
+        }
+        let Some(leader) = self.replica.status().leader else { return };
+        let lower = reader.members().into_iter().map(|it| MemberId(it.id)).filter(|it| *it < me);
+        let url = settings.location.to_string();
+        for member in [leader].into_iter().chain(lower).take_while(|member| *member != me) {
+            match self.peers.query::<_, Standing>(member, STANDING, &(), ANSWER_WITHIN).await {
+                Ok(standing) if standing.url == url => {
+                    return self.set_role(false, Some((member, standing)));
+                }
+                Err(why) if member == leader && why.code() != Code::Unimplemented => return,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        self.set_role(true, None);
+    }
+
+    fn set_role(&self, writes: bool, other: Option<(MemberId, Standing)>) {
+        if let Some((_, Standing { summary: Some(summary), index, .. })) = &other {
+            self.replica.journal().forget_through(summary.revision, *index);
+        }
+        let mut state = self.state.lock();
+        if state.own.writes != writes {
+            // The lag of the last writer continues.
+            let behind = state.other.as_ref().map_or(0, |(_, other)| other.behind_seconds);
+            let now = Instant::now();
+            state.caught_up = now.checked_sub(Duration::from_secs(behind)).unwrap_or(now);
+            state.own = Standing { url: state.own.url.clone(), writes, ..Standing::default() };
+        }
+        state.other = other;
+    }
+
+    /// Takes a turn if this member writes. Without `may_wait` it does not wait for a quorum.
+    async fn turn(self: &Arc<Self>, relist: bool, may_wait: bool) -> Standing {
+        let mut slot = Arc::clone(&self.writer).lock_owned().await;
+        if !self.state.lock().own.writes || self.stop.is_cancelled() {
+            slot.iter_mut().for_each(Writer::resign);
+            return self.standing();
+        }
+        let this = Arc::clone(self);
+        let Ok(Some(mut slot)) = self.blocking(move || this.survey(slot, relist)).await else {
+            return self.standing();
+        };
+        let (this, began) = (Arc::clone(self), Instant::now());
+        let is_current =
+            may_wait && timeout(ANSWER_WITHIN, self.replica.probe_read()).await == Ok(true);
+        let turn = move || {
+            let outcome = slot.as_mut().map_or(Ok(()), |writer| writer.turn(is_current));
+            if may_wait {
+                this.record(slot.as_ref(), outcome.map(|()| began));
+            }
+        };
+        self.blocking(turn).await.ok();
+        self.standing()
+    }
+
+    fn survey(&self, mut slot: Slot, relist: bool) -> Option<Slot> {
+        let settings = self.settings.as_ref()?;
+        let open = || {
+            let archive = Archive::open(settings, self.stop.clone())?;
+            Ok(Writer::new(
+                archive,
+                self.replica.clone(),
+                &self.data_dir,
+                self.files.clone(),
+                self.is_forced,
+            ))
+        };
+        let writer = slot.take().map_or_else(open, Ok);
+        match writer.and_then(|writer| slot.insert(writer).survey(relist)) {
+            Ok(()) => Some(slot),
+            Err(why) => {
+                self.record(slot.as_ref(), Err(why));
+                None
+            }
+        }
+    }
+
+    fn record(&self, writer: Option<&Writer>, outcome: Result<Instant, Error>) {
+        let summary = writer.and_then(Writer::timeline).map(Timeline::summary);
+        let (is_whole, index) = writer.map_or((false, 0), |it| (it.is_whole(), it.index()));
+        let mut state = self.state.lock();
+        if !state.own.writes || self.stop.is_cancelled() {
+            return;
+        }
+        match (&outcome, &state.own.problem) {
+            (Err(why), known) if known.as_ref().is_none_or(|known| known.fault != why.fault) => {
+                tracing::warn!(
+                    event = "archive_failing",
+                    why = why.what,
+                    hint = why.fix,
+                    "the archive falls behind"
+                );
+            }
+            (Ok(_), Some(_)) => {
+                tracing::info!(event = "archive_resumed", "the archive is written again");
+            }
+            _ => {}
+        }
+        state.turned = Instant::now();
+        if let (Ok(began), true) = (&outcome, is_whole) {
+            state.caught_up = *began;
+        }
+        let others = writer.map(|it| it.others.clone()).unwrap_or_default();
+        let is_writing_base = writer.is_some_and(Writer::is_writing_base);
+        state.own = Standing {
+            summary,
+            others,
+            is_whole,
+            index,
+            is_writing_base,
+            problem: outcome.err(),
+            ..state.own.clone()
+        };
+    }
+}

@@ -1,0 +1,20 @@
+//! The archive of a member: who writes it and when, and the queries that read it.
+//!
+//! - `archiver.rs`: chooses the member that writes, and runs the turns of `kat_archive::Writer`.
+//! - `standing.rs`: the state of the archive, in the status and the metrics.
+//! - `queries.rs`: `history`, `undo`, and the verification, on demand and daily.
+//! - `start.rs`: keeps a new, empty cluster from starting over an archive.
+//!
+//! The raft leader writes to a bucket. If it has no archive, as in a migration or an upgrade, the
+//! member with the lowest id that has one writes. Every member writes to a directory.
+
+mod archiver;
+mod queries;
+mod standing;
+mod start;
+
+pub(super) use archiver::Archiver;
+pub use archiver::STANDING;
+pub use queries::{STATUS, VERIFY};
+pub use standing::{Standing, describe};
+pub use start::{OldArchive, old_archive};

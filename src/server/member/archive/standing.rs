@@ -1,0 +1,142 @@
+//! [`Standing`]: the state of a member's archive, in the status and in the metrics.
+
+use serde::{Deserialize, Serialize};
+
+use crate::member::status::{Health, Notes};
+use crate::units::duration;
+use kat_archive::{Error, Summary, now_millis, short_time};
+use kat_wire::api::Api;
+
+/// A shorter lag is no problem: one failed upload must not raise an alert.
+const BEHIND_SECONDS_MAX: u64 = 30;
+/// The same for the upload of a base that the archive needs.
+const BASE_SECONDS_MAX: u64 = 1800;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Standing {
+    /// Empty if the member has no archive.
+    pub url: String,
+    /// Whether this member writes. If not, it knows nothing but its problem.
+    pub writes: bool,
+    /// The age of the oldest write that the archive may lack.
+    pub behind_seconds: u64,
+    /// Whether the newest upload can be restored.
+    pub is_whole: bool,
+    pub is_writing_base: bool,
+    /// The raft index of that upload.
+    pub index: u64,
+    pub problem: Option<Error>,
+    pub summary: Option<Summary>,
+    /// The other timelines.
+    pub others: Vec<Summary>,
+}
+
+/// Describes a timeline in a line. Both times can be given to a restore.
+pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
+    let Some((first, last)) = summary.spans.first().zip(summary.spans.last()) else {
+        return "nothing is restorable before the first base is complete".to_owned();
+    };
+    let from = short_time((first.from_millis + 999).min(last.to_millis), true);
+    let behind = behind_seconds.map(|it| format!(", {} behind", duration(it))).unwrap_or_default();
+    let gaps = match summary.gaps() {
+        0 => "no gaps".to_owned(),
+        1 => "1 gap".to_owned(),
+        gaps => format!("{gaps} gaps"),
+    };
+    let check = summary.last_check.map_or("not verified yet".to_owned(), |check| {
+        let age = duration(((now_millis() - check.millis).max(0) / 1000).unsigned_abs());
+        format!("{} {age} ago", if check.passed { "verified" } else { "verification FAILED" })
+    });
+    format!(
+        "restorable from {from} to {}{behind}, {gaps}; {check}",
+        short_time(last.to_millis, true)
+    )
+}
+
+impl Standing {
+    pub fn has_failed_check(&self) -> bool {
+        self.summary.as_ref().and_then(|it| it.last_check).is_some_and(|check| !check.passed)
+    }
+
+    pub(super) fn note(&self, notes: &mut Notes) {
+        let name = notes.name();
+        notes.fact("archive", self);
+        if let Some(summary) = &self.summary {
+            notes.line("Archive", describe(summary, Some(self.behind_seconds)));
+        }
+        let (is_behind, behind) =
+            (self.behind_seconds > BEHIND_SECONDS_MAX, duration(self.behind_seconds));
+        let problem = match &self.problem {
+            Some(why) if !self.writes => {
+                Some((format!("{name} could not write the archive: {why}"), &*why.fix))
+            }
+            Some(why) if is_behind => {
+                Some((format!("the archive of {name} is {behind} behind: {why}"), &*why.fix))
+            }
+            None if is_behind
+                && (!self.is_writing_base || self.behind_seconds > BASE_SECONDS_MAX) =>
+            {
+                Some((
+                    format!("the archive of {name} is {behind} behind"),
+                    "check its disk or its bucket",
+                ))
+            }
+            _ => None,
+        };
+        if let Some((text, fix)) = problem {
+            notes.problem(Health::Degraded, text, fix);
+        }
+        if self.has_failed_check() {
+            let text = format!("the last verification of the archive {} has failed", self.url);
+            notes.problem(
+                Health::Degraded,
+                text,
+                "after the next base, run: kat-agent archive verify",
+            );
+        }
+    }
+
+    pub(super) fn export(&self, api: &Api) {
+        let summary = self.summary.clone().unwrap_or_default();
+        let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let began = summary.spans.first().map_or(0, |span| span.from_millis / 1000);
+        let checked = summary.last_check.map_or(0, |check| check.millis / 1000);
+        for (name, help, value) in [
+            ("kat_archive_writer", "Whether this member writes the archive.", self.writes.into()),
+            (
+                "kat_archive_lag_seconds",
+                "Age of the oldest write that the archive may lack.",
+                number(self.behind_seconds),
+            ),
+            (
+                "kat_archive_failing",
+                "Whether the last access to the archive has failed.",
+                self.problem.is_some().into(),
+            ),
+            (
+                "kat_archive_gaps",
+                "Gaps in the timeline of this cluster.",
+                number(summary.gaps() as u64),
+            ),
+            ("kat_archive_bytes", "Size of that timeline.", number(summary.bytes)),
+            (
+                "kat_archive_oldest_timestamp_seconds",
+                "The oldest time that can be restored, or 0.",
+                began,
+            ),
+            (
+                "kat_archive_verify_timestamp_seconds",
+                "When the last verification ended, or 0.",
+                checked,
+            ),
+            (
+                "kat_archive_verify_failed",
+                "Whether that verification has failed.",
+                self.has_failed_check().into(),
+            ),
+        ] {
+            api.export(name, help, value);
+        }
+    }
+}

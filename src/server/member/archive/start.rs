@@ -1,0 +1,61 @@
+//! Keeps a new, empty cluster from starting over an archive: it would hide that the data is lost.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::errors::{Kind, Report, quoted};
+use kat_archive::{Archive, Fault, Settings};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// An archive that has data.
+pub struct OldArchive(String);
+
+/// Looks at the archive of a cluster that is about to be created.
+///
+/// # Errors
+/// The key or the credentials are wrong. An archive that does not answer gets a warning: the
+/// archive never delays the store.
+pub async fn old_archive(
+    settings: Option<&Settings>,
+    data_dir: &Path,
+) -> Result<Option<OldArchive>, Report> {
+    let Some(settings) = settings.map(|it| it.clone().in_data_dir(data_dir)) else {
+        return Ok(None);
+    };
+    let (url, stop) = (settings.location.to_string(), CancellationToken::new());
+    let _guard = stop.clone().drop_guard();
+    let list = spawn_blocking(move || Archive::open(&settings, stop)?.has_objects());
+    let why = match timeout(ANSWER_WITHIN, list).await {
+        Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive(url))),
+        Ok(Ok(Err(why))) if matches!(why.fault, Fault::Key | Fault::Denied | Fault::Usage) => {
+            return Err(why.into());
+        }
+        Ok(Ok(Err(why))) => why.what,
+        Ok(Err(_)) | Err(_) => "timed out".to_owned(),
+    };
+    tracing::warn!(url, why, "a new cluster begins, although its archive may hold an earlier one");
+    Ok(None)
+}
+
+impl OldArchive {
+    /// The refusal of a node, or of another member.
+    pub fn refusal(&self, is_node: bool) -> Report {
+        let url = quoted(Path::new(&self.0));
+        let restore = match is_node {
+            true => format!("kat-agent snapshot restore {url}"),
+            false => format!(
+                "kat-agent archive restore {url} --to restored.db, then etcdutl snapshot restore"
+            ),
+        };
+        let fix =
+            format!("to get that data back: {restore}\nto begin without it: name another archive");
+        let what =
+            format!("this cluster would begin empty, but the archive {url} holds an earlier one");
+        Kind::OLD_ARCHIVE.report(what, fix)
+    }
+}
