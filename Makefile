@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help deps libraries env run dist dist-etcd quick test suites kubernetes bench fuzz lint
-.PHONY: deny peers clients rocksdb
+.PHONY: deny peers clients buckets rocksdb
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -28,7 +28,7 @@ help:
 	@echo 'make dist    build a .deb and a .tar.gz in dist/'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
-	@echo 'make kubernetes  a real kube-apiserver through a migration, and a runaway resource'
+	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
@@ -36,6 +36,7 @@ help:
 	@echo 'make deps    install the Debian packages that the build needs'
 	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
 	@echo 'make clients install the third-party etcd clients that the tests run'
+	@echo 'make buckets install the servers of S3 that the tests of the archive run'
 	@echo 'make env     print the variables for running cargo directly: eval "$$(make env)"'
 	@echo
 	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
@@ -75,14 +76,14 @@ CHECKED := --release --config profile.release.debug-assertions=true \
 	--config profile.release.overflow-checks=true \
 	--config profile.release.package.clap_builder.debug-assertions=true \
 	$(call level,0,kat kat-node kat-server)
-HOT := kat-proto kat-core kat-wire
+HOT := kat-proto kat-core kat-wire kat-archive
 
 quick: libraries
 	$(LINKED) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=$(TEST_THREADS) \
 		cargo test $(CHECKED) $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
 
 # `peers` comes first, so that a missing Go is reported before RocksDB is compiled.
-test: deps peers clients lint $(if $(KAT_SLOW),$(PREVIOUS))
+test: deps peers clients buckets lint $(if $(KAT_SLOW),$(PREVIOUS))
 	@echo '==> tests: house rules, scripts, simulation, real processes'
 	@: >'$(SKIPPED)'
 	$(LINKED) KAT_SKIPPED='$(SKIPPED)' $(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)') \
@@ -111,8 +112,8 @@ KUBERNETES := $(TARGET)/kubernetes
 kubernetes: libraries peers $(KUBERNETES)/bin/kube-apiserver
 	$(LINKED) cargo build --release
 	@sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' '$(KUBERNETES)'
-	@KAT_TEST=runaway sh tests/kubernetes/run.sh '$(TARGET)/release/kat-agent' '$(PEERS)' \
-		'$(KUBERNETES)'
+	@for test in runaway undo; do KAT_TEST=$$test sh tests/kubernetes/run.sh \
+		'$(TARGET)/release/kat-agent' '$(PEERS)' '$(KUBERNETES)' || exit; done
 
 $(KUBERNETES)/bin/kube-apiserver:
 	@echo '==> installing kube-apiserver and kubeadm'
@@ -122,14 +123,14 @@ $(KUBERNETES)/bin/kube-apiserver:
 	micromamba create --yes --quiet --prefix '$(KUBERNETES)' --override-channels \
 		--channel conda-forge kubernetes-server=1.34.3
 
-bench: libraries peers
+bench: libraries peers buckets
 	@echo '==> kat, stock etcd and an empty handler, in turn'
 	$(LINKED) cargo bench --package kat --bench sidebyside -- $(BENCH)
 
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.
 FUZZ_SECONDS := 60
-FUZZ_TARGETS := requests json bolt wal snap entry snapshot segment certificate peer
+FUZZ_TARGETS := requests json bolt wal snap entry snapshot segment certificate peer archive
 FUZZ := $(TARGET)/fuzz
 FUZZER := $(TARGET)/release/examples/kat-fuzz
 CORPUS := tests/fuzz/corpus
@@ -262,3 +263,7 @@ $(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
 clients:
 	@echo "==> installing the third-party etcd clients"
 	@sh tests/clients/install.sh '$(CLIENTS)'
+
+buckets:
+	@echo "==> installing MinIO, rclone, age and zstd"
+	@sh tests/buckets.sh '$(TARGET)/buckets'

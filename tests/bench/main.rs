@@ -16,14 +16,15 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, fairness and the migration have their own tables; one without a measured row
-//!   stays as it is.
+//!   workloads, fairness, the archive and the migration have their own tables; one without a
+//!   measured row stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a person reads it")]
 
 mod accounts;
+mod archive;
 mod clients;
 mod cluster;
 mod cores;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{fairness, workloads};
+use crate::{archive, fairness, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -61,6 +61,11 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
     if !fairness.is_empty() {
         replace_table(&path, "fairness", machine, &fairness)?;
     }
+    let (archive, main): (Vec<_>, Vec<_>) =
+        main.into_iter().partition(|(row, _)| row.title.starts_with(archive::TITLE));
+    if !archive.is_empty() {
+        replace_table(&path, "archive", machine, &archive)?;
+    }
     if !main.is_empty() {
         replace_table(&path, "bench", machine, &main)?;
         fs::write(directory.join("performance.svg"), chart(&main)?)?;
@@ -76,8 +81,21 @@ fn replace_table(path: &Path, name: &str, machine: &str, results: &[Measured<'_>
     let begin = format!("<!-- generated: {name} -->\n");
     let (before, rest) = page.split_once(&begin).context("the page has no place for the table")?;
     let (_, after) = rest.split_once(END).context("the place for the table has no end")?;
-    let table = table(results)?;
+    let table = if name == "archive" { table_of_kat(results)? } else { table(results)? };
     Ok(fs::write(path, format!("{before}{begin}\nMachine: {machine}.\n\n{table}\n{END}{after}"))?)
+}
+
+/// The table of rows that stock etcd has no part in.
+fn table_of_kat(results: &[Measured<'_>]) -> Result<String> {
+    let mut text = "| load | figure | kat |\n|---|---|--:|\n".to_owned();
+    for (row, outcome) in results {
+        for (at, (metric, _)) in row.lines.iter().enumerate() {
+            let (title, values) =
+                (if at == 0 { &*row.title } else { "" }, outcome.values(Side::Kat, *metric));
+            writeln!(text, "| {title} | {} | {} |", metric.label(), spread(&values))?;
+        }
+    }
+    Ok(text)
 }
 
 fn table(results: &[Measured<'_>]) -> Result<String> {

@@ -224,7 +224,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(shapes(bench));
     rows.extend(stalls::rows(bench));
     rows.extend(cluster::rows(bench));
-    rows.extend(crate::repair::rows(bench));
+    rows.extend([crate::repair::rows, crate::archive::rows].into_iter().flat_map(|of| of(bench)));
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.push(crate::du::row(bench));

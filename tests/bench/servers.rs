@@ -108,6 +108,8 @@ pub(crate) struct Member {
     /// The side whose program the next start runs.
     side: Side,
     arguments: Vec<String>,
+    /// The variables of the next start.
+    pub(crate) variables: Vec<(&'static str, String)>,
     preload: Option<PathBuf>,
     /// Its disk is slow while this file exists.
     slow_while: Option<PathBuf>,
@@ -153,6 +155,7 @@ impl Group {
             let mut member = Member {
                 side,
                 arguments,
+                variables: Vec::new(),
                 preload: preload.clone(),
                 slow_while: (setup == Setup::DiskMaySlowDown)
                     .then(|| output.with_extension("slow")),
@@ -332,6 +335,7 @@ impl Member {
         let child = command
             .args(subcommand)
             .args(&self.arguments)
+            .envs(self.variables.clone())
             // The empty handler ends when this pipe does; etcd and ours do not read it.
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)

@@ -5,12 +5,8 @@ Start it through run.sh with KAT_TEST=runaway. After a failure the logs are kept
 
 import json
 import os
-import shutil
-import sys
-import tempfile
-from pathlib import Path
 
-from servers import ApiServer, Failure, Member, check, make_certificates, run, until
+from servers import check, run, until, with_kat
 
 QUOTA_BYTES = 32 << 20
 OBJECT_BYTES = 200_000
@@ -121,22 +117,5 @@ def test(kat, members, api, kubernetes):
     print(f"closed after {taken} objects; {lease.renewals} renewals of a Lease, none failed")
 
 
-def main():
-    kat, _, kubernetes = (Path(argument).absolute() for argument in sys.argv[1:])
-    folder = Path(tempfile.mkdtemp(prefix="run-", dir=kubernetes))
-    servers = []
-    try:
-        make_certificates(kubernetes / "bin/kubeadm", folder / "pki")
-        members, api = [Member(folder, number) for number in range(3)], ApiServer(folder)
-        servers = [api, *members]
-        test(kat, members, api, kubernetes)
-    except Failure as failure:
-        sys.exit(f"error: {failure}\n  the logs are in {folder}")
-    finally:
-        for server in servers:
-            server.kill()
-    shutil.rmtree(folder)
-
-
 if __name__ == "__main__":
-    main()
+    with_kat(test)

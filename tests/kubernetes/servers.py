@@ -5,9 +5,13 @@ The ports are fixed, because run.sh gives the test a network namespace of its ow
 
 import http.client
 import json
+import shutil
 import ssl
 import subprocess
+import sys
+import tempfile
 import time
+from pathlib import Path
 
 API_PORT = 6443
 WAIT_SECONDS = 60
@@ -227,3 +231,21 @@ class ApiServer(Server):
         status, text = self.call(method, path, body)
         check(status < 300, f"{method} {path}: {status} {text}")
         return text
+
+
+def with_kat(test):
+    """Runs a test with the arguments of run.sh, three members and a kube-apiserver, none started."""
+    kat, _, kubernetes = (Path(argument).absolute() for argument in sys.argv[1:])
+    folder = Path(tempfile.mkdtemp(prefix="run-", dir=kubernetes))
+    servers = []
+    try:
+        make_certificates(kubernetes / "bin/kubeadm", folder / "pki")
+        members, api = [Member(folder, number) for number in range(3)], ApiServer(folder)
+        servers = [api, *members]
+        test(kat, members, api, kubernetes)
+    except Failure as failure:
+        sys.exit(f"error: {failure}\n  the logs are in {folder}")
+    finally:
+        for server in servers:
+            server.kill()
+    shutil.rmtree(folder)

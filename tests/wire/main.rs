@@ -10,13 +10,14 @@
 //! | power cuts | `power.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
 //! | `kat-agent top` | `top.rs` |
+//! | the archive, `history`, `undo` | `archiving/` |
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
 //! | clusters of several members | `cluster/` |
 //! | takeovers from stock etcd, mixed clusters, `kat-agent migrate` | `migration/` |
 //! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
-//! | a command in `docs/operations.md` or in a help text | nothing: they are run as they are |
+//! | a command in `operations.md`, `backups.md` or a help text | nothing: they are run |
 //! | service units, packages, alerts | `agent/service.rs`, `packages.rs`, `alerts.rs` |
 //! | the `StateStore` of the agent | `state/`, with `contract!(name);` |
 //! | a client library of another language | `clients.rs`, and a program in `tests/clients/` |
@@ -30,6 +31,7 @@
 
 mod abuse;
 mod agent;
+mod archiving;
 mod clients;
 mod cluster;
 mod comparison;

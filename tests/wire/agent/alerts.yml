@@ -234,3 +234,21 @@ tests:
           - {labels: '{alertname="KatNoScrub"}', value: 1}
           - {labels: '{alertname="KatScrubDroppedSegment"}', value: 1}
           - {labels: '{alertname="KatScrubProblem"}', value: 1}
+
+  # An archive falls behind, gets a gap, and fails its verification.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_archive_writer{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_archive_lag_seconds{job="kat", instance="a"}', values: '0+60x200'}
+      - {series: 'kat_archive_gaps{job="kat", instance="a"}', values: '0x170 1x30'}
+      - {series: 'kat_archive_verify_failed{job="kat", instance="a"}', values: '1x200'}
+      - {series: 'kat_archive_verify_timestamp_seconds{job="kat", instance="a"}', values: '-200000x200'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 190m
+        exp_samples:
+          - {labels: '{alertname="KatArchiveBehind"}', value: 1}
+          - {labels: '{alertname="KatArchiveGap"}', value: 1}
+          - {labels: '{alertname="KatArchiveNotVerified"}', value: 1}
+          - {labels: '{alertname="KatArchiveVerifyFailed"}', value: 1}

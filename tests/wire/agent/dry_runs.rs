@@ -54,7 +54,7 @@ fn with_flag(host: &Host, command: &str) -> BTreeSet<String> {
 /// Dry runs on the machine of a host.
 struct DryRuns<'a> {
     host: &'a Host,
-    /// Whether nodes run, which write their logs and the files of their stores all the time.
+    /// Whether nodes run, which write their logs, their stores and their archives all the time.
     is_running: bool,
     /// The commands that were run.
     done: BTreeSet<String>,
@@ -64,7 +64,9 @@ impl DryRuns<'_> {
     /// Returns all that a command could change. Each change of a key raises the revision.
     fn state(&self) -> BTreeMap<PathBuf, File> {
         let of_nodes = |path: &Path| {
-            path.ends_with("member") || path.extension().is_some_and(|ending| ending == "log")
+            path.ends_with("member")
+                || path.ends_with("archive")
+                || path.extension().is_some_and(|ending| ending == "log")
         };
         let mut state = files(&self.host.path(""), &|path| self.is_running && of_nodes(path));
         if self.is_running {
@@ -109,7 +111,8 @@ fn settle(data_dir: &Path, count: u64) {
 fn no_dry_run_changes_anything() {
     let host = Host::for_nodes("home");
     let config = host.path("cluster.kat");
-    let text = fs::read_to_string(&config).unwrap() + "  backupIntervalMinutes: 0\n";
+    let text = fs::read_to_string(&config).unwrap()
+        + "  backupIntervalMinutes: 0\n  archive: {url: local}\n";
     fs::write(&config, &text).unwrap();
     fs::write(host.path("new.kat"), text + "  storeQuotaMiB: 64\n").unwrap();
     let mut dry = DryRuns { host: &host, is_running: false, done: BTreeSet::new() };
@@ -122,6 +125,7 @@ fn no_dry_run_changes_anything() {
     let join = b.arguments(&token(&host, &[]));
     let join: Vec<_> = join.iter().skip(1).map(String::as_str).collect();
     dry.is_running = true;
+    dry.run("undo", &["key", "--to", "1"], "1 new key is deleted");
     dry.run("config apply", &["new.kat"], "-> 64");
     dry.run("join", &join, "after it has received a snapshot");
 
@@ -133,9 +137,11 @@ fn no_dry_run_changes_anything() {
 
     must(&host.output(&["snapshot", "save", "home.db"]));
     dry.run("snapshot restore", &["home.db"], "Replaced");
+    must(&host.output(&["archive", "verify"]));
     second.kill();
     first.kill();
     dry.is_running = false;
+    dry.run("archive restore", &["--to", "archive.db"], "Would restore");
     dry.run("recover", &[], "To remove");
     dry.run("snapshot restore", &["home.db"], "Replaced");
     // A restore that was killed between its last two steps would be completed.

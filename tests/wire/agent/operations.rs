@@ -1,4 +1,5 @@
 //! Executes every command line of `docs/operations.md`, in its order, with the Debian package.
+//! Those of `docs/backups.md` stand in the place of the section that links to it.
 //!
 //! Behind `sh`, the first line of a block names the machines on which an operator types the
 //! lines of the block. A variable that a line exports lasts to the end of its block, so the
@@ -23,6 +24,9 @@ const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
 /// The placeholders of the page for the address of the first node, and for a new token.
 const ADDRESS: &str = "192.0.2.10";
 const TOKEN: &str = "kat1.…";
+/// The placeholder for the revision that has deleted a key.
+const REVISION: &str = "8812";
+const KEY: &str = "/etc/kat/archive.key";
 
 /// Lines for the shell, and the machines on which they are typed.
 struct Block<'a> {
@@ -33,6 +37,7 @@ struct Block<'a> {
 
 fn blocks(page: &str) -> Vec<Block<'_>> {
     let (mut section, mut blocks, mut is_open) = ("", Vec::new(), false);
+    let mut is_output = false;
     for line in page.lines() {
         if let Some(title) = line.strip_prefix("## ") {
             section = title;
@@ -40,9 +45,11 @@ fn blocks(page: &str) -> Vec<Block<'_>> {
             let machines = machines.split(' ').collect();
             blocks.push(Block { section, machines, lines: Vec::new() });
             is_open = true;
+        } else if line == "```console" {
+            is_output = true;
         } else if line.starts_with("```") {
-            assert!(is_open, "{section}: a block without machines");
-            is_open = false;
+            assert!(is_open || is_output, "{section}: a block without machines");
+            (is_open, is_output) = (false, false);
         } else if is_open {
             blocks.last_mut().expect("one is open").lines.push(line);
         }
@@ -109,6 +116,8 @@ impl Site {
             }
             newer.clone_into(&mut self.package);
             self.set_up(2);
+            let key = self.machines[NAMES[0]].run(&format!("cat {KEY}"));
+            self.machines[NAMES[2]].run(&format!("mkdir -p /etc/kat && echo '{key}' >{KEY}"));
         } else if section.starts_with("Recover") {
             self.machines.remove(NAMES[1]);
         }
@@ -132,7 +141,17 @@ impl Site {
                 let command = self.machines[NAMES[0]].run("kat-agent token create");
                 line = line.replace(TOKEN, command.split_whitespace().last().unwrap());
             }
+            if line.contains(REVISION) {
+                let found =
+                    machine.run("kat-agent history /app/color | awk '/delete/ { print $1 }'");
+                line = line.replace(REVISION, found.trim());
+            }
             machine.run(&format!("{exports}{line}"));
+            if line.starts_with("kat-agent archive keygen") {
+                // The page asks the operator to copy the key.
+                let copy = format!("echo '{}' >{KEY}", machine.run(&format!("cat {KEY}")));
+                self.machines.values().for_each(|machine| drop(machine.run(&copy)));
+            }
         }
     }
 
@@ -156,8 +175,11 @@ fn every_line_of_the_operations_page_works() {
     let [package, newer] = make_packages(&folder);
     fs::write(folder.path("apt"), APT).unwrap();
     run(Command::new("chmod").arg("+x").arg(folder.path("apt")));
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md");
-    let page = fs::read_to_string(page).unwrap();
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let [page, backups] =
+        ["operations.md", "backups.md"].map(|it| fs::read_to_string(docs.join(it)).unwrap());
+    let (before, after) = page.split_once("## Back up and restore").unwrap();
+    let page = [before, &backups, after].concat();
     let mut site = Site { network, folder, package, machines: BTreeMap::new() };
     (0..NAMES.len()).for_each(|number| site.set_up(number));
     let (mut section, mut has_auth) = ("Install", false);

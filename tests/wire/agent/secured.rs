@@ -2,6 +2,7 @@
 //!
 //! The hosts are network namespaces. Without root the tests are skipped, with a message.
 
+mod archived;
 mod revocation;
 
 use std::fs;

@@ -24,7 +24,7 @@ use crate::process::peer;
 const LEDGER: &str = "/kat/join/access";
 
 /// A host whose nodes use TLS on all ports.
-fn secured() -> Host {
+pub(super) fn secured() -> Host {
     let host = Host::for_nodes("home");
     let mut text = fs::read_to_string(host.path("cluster.kat")).unwrap();
     text.push_str("  tls: {clientTLS: always}\n  etcdPeerURLs: [\"https://127.0.0.1\"]\n");
@@ -40,7 +40,7 @@ fn run(host: &Host, command: &str) -> String {
 }
 
 /// etcdctl for the node with this number, with the files `DIR/NAME.crt`, `.key` and `DIR/ca.crt`.
-fn etcdctl(host: &Host, number: u16, files: &str) -> Command {
+pub(super) fn etcdctl(host: &Host, number: u16, files: &str) -> Command {
     let (files, mut command) = (host.path(files), Command::new(peer("etcdctl")));
     command.arg(format!("--endpoints=https://127.0.0.1:{}", host.client_port + 4 * number));
     command.arg("--cacert").arg(files.with_file_name("ca.crt"));
@@ -49,7 +49,7 @@ fn etcdctl(host: &Host, number: u16, files: &str) -> Command {
     command
 }
 
-fn must_write(host: &Host, number: u16, files: &str) {
+pub(super) fn must_write(host: &Host, number: u16, files: &str) {
     let put = ["--dial-timeout=30s", "--command-timeout=30s", "put", "key", "value"];
     must(&etcdctl(host, number, files).args(put).output().unwrap());
 }
@@ -77,7 +77,7 @@ fn status_of(host: &Host, port: u16, path: &str, files: &str) -> String {
     }
 }
 
-fn is_served(host: &Host, number: u16, files: &str) -> bool {
+pub(super) fn is_served(host: &Host, number: u16, files: &str) -> bool {
     status_of(host, host.client_port + 4 * number, "/version", files) == "200"
 }
 

@@ -1,0 +1,132 @@
+//! Wrong credentials and keys, a full bucket, and a disk that the archive shares with the store.
+
+use std::fs;
+
+use super::bucket::{Bucket, SECRET, USER};
+use super::{Operator, at, etcdctl};
+use crate::disk::SmallDisk;
+use crate::process::Folder;
+use crate::server::{Program, Server, connect};
+use crate::wait::{block_on, until};
+
+fn metric(member: &Server, name: &str) -> Option<i64> {
+    let text = member.http_get("/metrics")?;
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+#[test]
+fn wrong_credentials_and_keys_are_named_and_no_secret_is() {
+    let Some(bucket) = Bucket::start("minio") else { return };
+    let mut operator = Operator::with_bucket(&bucket);
+    operator.set("AWS_ACCESS_KEY_ID", "");
+    operator.set("AWS_SECRET_ACCESS_KEY", "");
+    assert!(operator.refused("archive status", 4).contains("no credentials"));
+    let file = operator.folder.path("credentials");
+    let save = |secret: &str| {
+        let text = format!(
+            "\u{feff}[default]\r\naws_access_key_id = {USER}\r\n\
+             aws_secret_access_key = {secret}\r\n"
+        );
+        fs::write(file.with_extension("new"), text).unwrap();
+        fs::rename(file.with_extension("new"), &file).unwrap();
+    };
+    operator.set("KAT_ARCHIVE_CREDENTIALS", &file.display().to_string());
+    save(SECRET);
+    assert!(operator.refused("archive status", 6).contains("there is no archive"));
+    assert!(
+        operator.refused("archive status --archive s3://other/prod", 2).contains("NoSuchBucket")
+    );
+    let member = operator.member(Program::Kat).start();
+    operator.settle(&member);
+    save("a-wrong-secret");
+    etcdctl(&member, "put a 1");
+    let denied = operator.refused(&format!("archive status {}", at(&member)), 4);
+    assert!(denied.contains("SignatureDoesNotMatch"), "{denied}");
+    until("the metrics show it", || {
+        (metric(&member, "kat_archive_failing") == Some(1)).then_some(())
+    });
+    save(SECRET);
+    assert_eq!(operator.settle(&member)["summary"]["spans"].as_array().map(Vec::len), Some(1));
+    operator.run("archive keygen other.key");
+    for (flags, exit, why) in [
+        ("--key-file other.key", 9, "the key is wrong"),
+        ("--key-file none", 9, "no key file is set"),
+        ("--key-file credentials", 9, "line 1 is no key"),
+        ("--at 2001-01-01T00:00:00Z", 6, "outside the archive"),
+        ("--revision 99", 6, "revisions 1 to 2"),
+    ] {
+        let said = operator.refused(&format!("archive restore {flags} --to a.db"), exit);
+        assert!(said.contains(why) && !said.contains(SECRET), "{said}");
+        assert!(["a.db", "a.db.partial"].iter().all(|name| !operator.folder.path(name).exists()));
+    }
+    let log = member.whole_log();
+    assert!(log.contains("archive_failing") && log.contains("archive_resumed"));
+    assert!([SECRET, "a-wrong-secret", "AGE-SECRET"].iter().all(|secret| !log.contains(secret)));
+    let (exit, log) =
+        operator.member(Program::Kat).variables(&[("KAT_ARCHIVE_KEY_FILE", "")]).refused();
+    assert!(exit != 0 && log.contains("needs a key file"), "{log}");
+}
+
+#[test]
+fn a_full_bucket_delays_no_write_and_is_caught_up_with() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount(folder.path("disk")) else { return };
+    let Some(bucket) = Bucket::start_in("minio", &disk.path("data"), folder.clone()) else {
+        return;
+    };
+    let operator = Operator::with_bucket(&bucket);
+    let member = operator.member(Program::Kat).start();
+    operator.settle(&member);
+    disk.fill();
+    ["put a 1", "del a", "compact 3"].iter().for_each(|line| drop(etcdctl(&member, line)));
+    let said = operator.refused(&format!("archive status {}", at(&member)), 14);
+    assert!(said.contains("StorageFull"), "{said}");
+    disk.make_room();
+    operator.settle(&member);
+    assert!(operator.run("archive status").contains("no gaps"));
+}
+
+#[test]
+fn a_local_archive_gives_way_to_the_store() {
+    let mut operator = Operator::new();
+    let Some(disk) = SmallDisk::mount(operator.folder.path("disk")) else { return };
+    operator.set("KAT_ARCHIVE", "local");
+    let data_dir = format!("--data-dir={}", disk.path("data").display());
+    let member = operator.member(Program::Kat).flags(&[&data_dir]).start();
+    operator.settle(&member);
+    block_on(async {
+        let (mut client, mut value) = (connect(&member.endpoint()).await, vec![0; 1 << 20]);
+        for _ in 0..6 {
+            getrandom::fill(&mut value).unwrap();
+            client.put("large", value.clone(), None).await.unwrap();
+        }
+    });
+    operator.settle(&member);
+    let (status, offline) =
+        (format!("archive status {}", at(&member)), format!("archive status {data_dir}"));
+    disk.fill_up_to(50 << 20);
+    assert!(operator.refused(&status, 14).contains("the archive pauses"));
+    operator.run(&format!("{offline} --archive local"));
+    disk.fill_up_to(14 << 20);
+    operator.refused(&status, 14);
+    operator.refused(&format!("{offline} --archive local"), 6);
+    etcdctl(&member, "put small 1");
+    disk.make_room();
+    operator.settle(&member);
+    assert!(operator.run(&format!("archive verify {}", at(&member))).contains("2 keys"));
+}
+
+#[test]
+fn a_crash_after_a_compaction_leaves_no_gap() {
+    let operator = Operator::new();
+    let mut member = operator.member(Program::Kat).start();
+    operator.settle(&member);
+    ["put a 1", "del a", "compact 3 --physical"]
+        .iter()
+        .for_each(|line| drop(etcdctl(&member, line)));
+    member.kill();
+    member.start_again();
+    operator.settle(&member);
+    assert!(operator.run("archive status").contains("no gaps"));
+    assert!(operator.run("history a").contains("delete a  127.0.0.1"));
+}

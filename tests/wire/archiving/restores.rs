@@ -1,0 +1,157 @@
+//! Restores for stock etcd and for kat, timelines, and the archive of the first release.
+
+use std::fs;
+use std::path::Path;
+
+use super::bucket::Bucket;
+use super::{Operator, at, etcdctl, keys_of, serve, succeeded};
+use crate::cluster::READY;
+use crate::network::PROGRAMS;
+use crate::server::{Program, Server, connect};
+use crate::skip::skip;
+use crate::wait::block_on;
+
+#[test]
+fn stock_etcd_serves_a_base_that_age_and_zstd_have_opened() {
+    let operator = Operator::new();
+    let shell = |line: &str| {
+        operator
+            .folder
+            .command("/bin/sh")
+            .env("PATH", PROGRAMS)
+            .args(["-ec", line])
+            .output()
+            .unwrap()
+    };
+    if !shell("command -v age; command -v zstd").status.success() {
+        return skip("age and zstd are not installed");
+    }
+    succeeded("age-keygen", shell("rm archive.key; age-keygen -o archive.key"));
+    let mut member = operator.member(Program::Kat).start();
+    etcdctl(&member, "put greeting hello");
+    member.terminate();
+    fs::remove_dir_all(operator.folder.path("archive")).unwrap();
+    member.start_again();
+    operator.settle(&member);
+    succeeded("age", shell("age -d -i archive.key archive/*/base-*.db.zst.age | zstd -d >base.db"));
+    let stock = serve(&Server::builder(Program::Etcd), &operator.folder.path("base.db"));
+    assert_eq!(etcdctl(&stock, "get greeting"), "greeting\nhello\n");
+}
+
+#[test]
+fn a_restore_has_leases_users_and_a_higher_revision_in_both_programs() {
+    let operator = Operator::new();
+    let mut member = operator.member(Program::Kat).start();
+    operator.settle(&member);
+    let lease = etcdctl(&member, "lease grant 900").split(' ').nth(1).unwrap().to_owned();
+    for line in [
+        &*format!("put leased 1 --lease {lease}"),
+        "put plain 2",
+        "user add root:pw",
+        "auth enable",
+    ] {
+        etcdctl(&member, line);
+    }
+    operator.refused(&format!("history plain {}", at(&member)), 4);
+    let verified = operator.run(&format!("archive verify --user root:pw {}", at(&member)));
+    assert!(
+        verified.contains("revision 3 is equal to the cluster: 2 keys, 1 leases, 1 users"),
+        "{verified}"
+    );
+    member.kill();
+    assert_eq!(operator.json("archive restore --to restored.db")["revision"], 3);
+    assert!(operator.refused("archive restore --to restored.db", 8).contains("exists already"));
+    for program in Program::BOTH {
+        let builder =
+            if program.is_stock() { Server::builder(program) } else { operator.member(program) };
+        let server = serve(&builder, &operator.folder.path("restored.db"));
+        let root = |line: &str| etcdctl(&server, &format!("--user root:pw {line}"));
+        assert!(root("get '' --prefix -w fields").contains("\"Count\" : 2"));
+        assert!(root("put next 3 -w fields").contains("\"Revision\" : 1000000004"));
+        assert!(root(&format!("lease timetolive {lease} --keys")).contains("TTL(900s)"));
+        assert!(root("auth status").contains("true"));
+        if !program.is_stock() {
+            assert!(
+                operator
+                    .run(&format!("archive verify --user root:pw {}", at(&server)))
+                    .contains("3 keys")
+            );
+            assert!(operator.run("archive status").contains("Other     0001-"));
+        }
+    }
+}
+
+#[test]
+fn a_forced_new_cluster_begins_a_timeline_and_an_empty_one_is_refused() {
+    let operator = Operator::new();
+    let founders = operator.founders(&[Program::Kat; 3]);
+    let mut members = vec![founders[0].spawn(), founders[1].spawn()];
+    members[0].wait_for(READY);
+    etcdctl(&members[0], "put a old");
+    operator.settle(&members[0]);
+    // The archive is that of its own cluster.
+    members.push(founders[2].start());
+    let first = operator.settle(&members[2]);
+    assert_eq!(first["others"], serde_json::json!([]), "the members share a timeline");
+    members.iter_mut().for_each(|member| member.kill());
+    members[0].start_again_with(&["--force-new-cluster"]);
+    etcdctl(&members[0], "put a new");
+    let second = operator.settle(&members[0]);
+    assert_eq!(second["others"][0]["timeline"], first["summary"]["timeline"]);
+    members[0].kill();
+    for (flags, file, value) in [("", "new.db", "new"), ("--timeline 1", "old.db", "old")] {
+        operator.run(&format!("archive restore {flags} --to {file}"));
+        assert_eq!(keys_of(&operator.folder.path(file))[&b"a"[..]].0, value.as_bytes());
+    }
+    fs::remove_dir_all(founders[1].path("data")).unwrap();
+    for _ in 0..2 {
+        let (exit, log) = founders[1].refused();
+        assert!(exit == 8 && log.contains("kat-agent archive restore"), "{log}");
+    }
+}
+
+#[test]
+fn a_weak_server_takes_a_base_of_several_parts() {
+    let Some(bucket) = Bucket::start("rclone") else { return };
+    let operator = Operator::with_bucket(&bucket);
+    let mut member = operator.member(Program::Kat).variables(&[("KAT_ARCHIVE", "")]).start();
+    let mut value = vec![0; 1 << 20];
+    block_on(async {
+        let mut client = connect(&member.endpoint()).await;
+        for number in 0..20 {
+            getrandom::fill(&mut value).unwrap();
+            client.put(format!("{number:02}"), value.clone(), None).await.unwrap();
+        }
+    });
+    member.terminate();
+    let member = member.setup().clone().variables(&[("KAT_ARCHIVE", super::bucket::URL)]).start();
+    operator.settle(&member);
+    etcdctl(&member, "del 00");
+    assert!(operator.settle(&member)["summary"]["bytes"].as_u64() > Some(20 << 20));
+    operator.run("archive restore --to restored.db");
+    let keys = keys_of(&operator.folder.path("restored.db"));
+    assert!(keys.len() == 19 && keys[&b"19"[..]].0 == value);
+}
+
+/// The format is promised: these files never change.
+#[test]
+fn the_archive_of_format_1_opens() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/archive-1");
+    let mut operator = Operator::new();
+    operator.set("KAT_ARCHIVE", &fixture.join("archive").display().to_string());
+    operator.set("KAT_ARCHIVE_KEY_FILE", &fixture.join("test.key").display().to_string());
+    assert!(operator.run("archive status").contains("no gaps; verified"));
+    let verified = operator.run("archive verify --all");
+    assert!(verified.contains(
+        "revision 6 is restorable; not compared with a cluster: 2 keys, 1 leases, 1 users"
+    ));
+    let history = operator.run("history /app/ --prefix --diff");
+    assert!(
+        history.contains("delete /app/, 2 keys  root 127.0.0.1") && history.contains("-two"),
+        "{history}"
+    );
+    operator.run("archive restore --revision 5 --to five.db");
+    let keys = keys_of(&operator.folder.path("five.db"));
+    let values: Vec<_> = keys.values().map(|(value, _)| String::from_utf8_lossy(value)).collect();
+    assert_eq!(values, ["one", "two", "base", "leased"]);
+}
