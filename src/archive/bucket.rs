@@ -24,6 +24,7 @@ use object_store::{
 };
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
+use url::{Position, Url};
 
 use crate::credentials::{builder, variable};
 use crate::error::{Error, Fault, Result};
@@ -40,6 +41,8 @@ const RANGE_BYTES: u64 = 4 << 20;
 /// The time of a request without data, and the slowest transfer that succeeds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
+/// A request is repeated twice within this time, which counts from its first attempt.
+const RETRY_FOR: Duration = Duration::from_secs(280);
 /// A listing that never ends is refused: ten years of changes are fewer objects.
 const OBJECTS_MAX: usize = 64 << 20;
 
@@ -62,12 +65,8 @@ impl Bucket {
         stop: CancellationToken,
     ) -> Result<Bucket> {
         let http = Http(Arc::new(Outside::new(variable("AWS_CA_BUNDLE").map(Into::into))));
-        check_variables()?;
-        let retry = RetryConfig {
-            max_retries: 2,
-            retry_timeout: REQUEST_TIMEOUT,
-            ..RetryConfig::default()
-        };
+        let retry =
+            RetryConfig { max_retries: 2, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
         let builder = builder(credentials)?.with_bucket_name(name).with_retry(retry);
         // Not all servers have the deletion of many objects.
         let store = builder.with_disable_bulk_delete(true).with_http_connector(http).build();
@@ -116,6 +115,10 @@ impl Bucket {
             _ if has(&["403 Forbidden", "401 Unauthorized"]) => {
                 (Fault::Denied, "check the credentials, the policy of the bucket, and the clock")
             }
+            object_store::Error::InvalidPath { .. } => (
+                Fault::Usage,
+                "remove that foreign object, or give the archive a prefix of its own",
+            ),
             object_store::Error::NotFound { path, .. } if action == "read" => {
                 return Error::damaged(path, "it is gone");
             }
@@ -141,33 +144,6 @@ impl Bucket {
         };
         self.wait("read", try_join_all(ranges.into_iter().map(read)))
     }
-}
-
-/// Refuses the values on which the signer of `object_store` would panic.
-fn check_variables() -> Result<()> {
-    let invalid = |name: &str, why: &str| Fault::Usage.error(format!("{name} {why}"), "correct it");
-    for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
-        let is_url = |text: &str| {
-            let uri = text.parse::<http::Uri>().ok().filter(|_| !text.contains(['@', '?', '#']));
-            uri.is_some_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")))
-                && url::Url::parse(text).is_ok()
-        };
-        if variable(name).is_some_and(|text| !is_url(&text)) {
-            return Err(invalid(name, "must be a URL such as https://s3.example.com:9000"));
-        }
-    }
-    for name in ["AWS_REGION", "AWS_DEFAULT_REGION"] {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-        if variable(name).is_some_and(|text| !text.chars().all(is_plain)) {
-            return Err(invalid(name, "must be a name such as eu-west-1"));
-        }
-    }
-    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
-        if variable(name).is_some_and(|text| !text.bytes().all(|it| it.is_ascii_graphic())) {
-            return Err(invalid(name, "has a space, or a character that is not ASCII"));
-        }
-    }
-    Ok(())
 }
 
 impl Drop for Bucket {
@@ -321,7 +297,12 @@ impl HttpConnector for Http {
 
 #[async_trait::async_trait]
 impl HttpService for Http {
-    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        // The signature covers the host in lower case, and without a default port.
+        let url = Url::parse(&request.uri().to_string());
+        let host =
+            url.ok().and_then(|url| url[Position::BeforeHost..Position::AfterPort].parse().ok());
+        request.headers_mut().extend(host.map(|host| (http::header::HOST, host)));
         let is_range = request.headers().contains_key("range");
         let is_completion = request.method() == http::Method::POST;
         let bytes = match is_range || is_completion {

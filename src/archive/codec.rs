@@ -14,6 +14,8 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The fastest ordinary level: the archive shares the processors with the store.
 const LEVEL: i32 = 1;
+/// The header of age has about 2 KB for a post-quantum key.
+const HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// The keys of a file. The first one encrypts, and all decrypt.
 pub(crate) struct Codec(Vec<(Box<dyn Identity>, Box<dyn Recipient>)>);
@@ -85,12 +87,24 @@ impl Codec {
         Ok(Box::new(decoder))
     }
 
-    fn decrypt<'a>(&self, name: &Name, source: Box<dyn Read + 'a>) -> Result<Box<dyn Read + 'a>> {
+    fn decrypt<'a>(
+        &self,
+        name: &Name,
+        mut source: Box<dyn Read + 'a>,
+    ) -> Result<Box<dyn Read + 'a>> {
         let fix =
             "name the key of this archive in KAT_ARCHIVE_KEY_FILE, archive.keyFile or --key-file";
         if self.0.is_empty() {
             return Err(Fault::Key.error("the archive is encrypted, and no key file is set", fix));
         }
+        // The crate would read a header of any length.
+        let mut head = Vec::new();
+        let read = source.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut head);
+        read.map_err(|why| Error::io(format_args!("read {name}"), &why))?;
+        if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
+            return Err(Error::damaged(name, "its header is invalid"));
+        }
+        let source = io::Cursor::new(head).chain(source);
         let decryptor = Decryptor::new_buffered(BufReader::with_capacity(128 << 10, source));
         match decryptor.and_then(|it| it.decrypt(self.0.iter().map(|(key, _)| &**key))) {
             Ok(reader) => Ok(Box::new(reader)),

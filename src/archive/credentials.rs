@@ -29,12 +29,14 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     // Sorted, so that the same one of two names for a setting wins at each start.
     let names: std::collections::BTreeSet<_> = names.filter(|it| it.starts_with("AWS_")).collect();
-    let builder = names.iter().fold(AmazonS3Builder::new(), |builder, name| {
-        match (name.to_ascii_lowercase().parse(), variable(name)) {
-            (Ok(key), Some(value)) => builder.with_config(key, value),
-            _ => builder,
+    let mut builder = AmazonS3Builder::new();
+    for name in names {
+        if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), variable(&name)) {
+            check(key, &value)
+                .map_err(|why| Fault::Usage.error(format!("{name} {why}"), "correct it"))?;
+            builder = builder.with_config(key, value);
         }
-    });
+    }
     let has = |key: Variable| builder.get_config_value(&key).is_some();
     // In these cases the crate does not fall back to the metadata service.
     let is_configured = has(Variable::AccessKeyId)
@@ -55,6 +57,42 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
     };
     let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     Ok(builder.with_credentials(Arc::new(CredentialsFile { path, profile })))
+}
+
+/// Refuses the values on which `object_store` would panic, or send a token without TLS.
+fn check(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
+    let is_header = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_url = |text: &str, schemes: &[&str]| {
+        let uri = text.parse::<http::Uri>().ok().filter(|_| !text.contains(['@', '#']));
+        uri.is_some_and(|uri| schemes.contains(&uri.scheme_str().unwrap_or_default()))
+            && url::Url::parse(text).is_ok()
+    };
+    let (is_valid, rule) = match key {
+        Variable::Endpoint
+        | Variable::S3Endpoint
+        | Variable::MetadataEndpoint
+        | Variable::ContainerCredentialsFullUri => {
+            (is_url(value, &["http", "https"]), "must be a URL such as https://s3.example.com:9000")
+        }
+        Variable::StsEndpoint => (is_url(value, &["https"]), "must be a URL with https://"),
+        Variable::ContainerCredentialsRelativeUri => (
+            value.starts_with('/') && is_url(&format!("http://a{value}"), &["http"]),
+            "must be a path",
+        ),
+        Variable::Region | Variable::DefaultRegion => {
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+            (value.chars().all(is_plain), "must be a name such as eu-west-1")
+        }
+        Variable::AccessKeyId | Variable::Token => {
+            (is_header(value), "has a space or an invalid character")
+        }
+        Variable::ContainerAuthorizationTokenFile => {
+            let token = std::fs::read_to_string(value).unwrap_or_default();
+            (!token.contains(char::is_control), "names a file with a line end")
+        }
+        _ => (true, ""),
+    };
+    if is_valid { Ok(()) } else { Err(rule) }
 }
 
 fn default_file() -> Option<PathBuf> {
@@ -105,6 +143,20 @@ impl CredentialProvider for CredentialsFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_variable_that_no_request_can_hold_is_refused() {
+        for (key, value) in [
+            (Variable::Endpoint, "minio:9000"),
+            (Variable::Endpoint, "http://a b"),
+            (Variable::StsEndpoint, "http://sts.example.com"),
+            (Variable::Region, "eu west"),
+            (Variable::Token, "a\nb"),
+        ] {
+            assert!(check(key, value).is_err(), "{value}");
+        }
+        assert_eq!(check(Variable::Endpoint, "https://S3.example.com:443/"), Ok(()));
+    }
 
     #[test]
     fn a_profile_or_a_file_of_variables_is_read() {

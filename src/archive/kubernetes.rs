@@ -15,7 +15,7 @@ const MAGIC: &[u8] = b"k8s\0";
 /// Resources that Kubernetes writes again by itself.
 const TRANSIENT: [&str; 2] = ["events", "leases"];
 /// Resources that the controller of their owner creates again.
-const OWNED: [&str; 4] = ["pods", "replicasets", "endpointslices", "controllerrevisions"];
+const OWNED: [&str; 3] = ["pods", "replicasets", "endpointslices"];
 
 /// Owners may form a circle.
 const DEPTH_MAX: usize = 16;

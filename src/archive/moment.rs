@@ -59,9 +59,9 @@ fn age(text: &str) -> Option<i64> {
 
 /// Reads a date and a time. The year or the date may be left out, as in our own output.
 fn local(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
-    // The parser would drop an offset.
+    // The parser would drop an offset, and the name of a time zone.
     let clock = text.rsplit([' ', 'T']).next().filter(|_| text.contains(':'));
-    if clock.is_some_and(|clock| clock.contains(['+', '-', 'Z', 'z', '['])) {
+    if text.contains('[') || clock.is_some_and(|clock| clock.contains(['+', '-', 'Z', 'z'])) {
         return None;
     }
     let in_year = |year: i16| format!("{year}-{text}").parse::<DateTime>().ok();
@@ -130,7 +130,18 @@ mod tests {
         for text in ["2026-10-25 02:30", "2026-03-29 02:30:00"] {
             assert!(parse(text).unwrap_err().contains("ambiguous"), "{text}");
         }
-        for text in ["", "0", "-5", "ago", "é", "14:02+02:00", "14:02Z", "25:00", "2x", "noon"] {
+        for text in [
+            "",
+            "0",
+            "-5",
+            "ago",
+            "é",
+            "14:02+02:00",
+            "14:02Z",
+            "25:00",
+            "2x",
+            "2026-12-26T14:02[Asia/Tokyo]",
+        ] {
             assert!(parse(text).unwrap_err().contains("no time"), "{text}");
         }
     }

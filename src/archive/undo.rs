@@ -108,7 +108,7 @@ pub struct Step {
 }
 
 pub struct Plan {
-    /// The keys that are skipped; [`Plan::count`] adds the others.
+    /// The keys that are skipped; [`Report::count`] adds the others.
     pub report: Report,
     /// The steps of each txn.
     pub txns: Vec<Vec<Step>>,
@@ -354,6 +354,11 @@ impl Planner<'_> {
         self.decide(&keys, &before, (to, ended))?;
         for resource in self.steps.iter().filter_map(|step| resource(&step.key, name)) {
             *self.report.resources.entry(resource.to_owned()).or_default() += 1;
+        }
+        if self.report.resources.contains_key("services/specs") {
+            let note = "Services get their old cluster IPs and node ports. If another service has \
+                        taken one since, recreate one of the two.";
+            self.report.notes.push(note.to_owned());
         }
         let note = "Only objects return. The data of deleted volumes, load balancers and other \
                     resources outside the cluster do not.";

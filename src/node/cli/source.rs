@@ -19,7 +19,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The flags that name an archive.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct SourceArgs {
-    /// Read this archive itself, without a cluster; or KAT_ARCHIVE
+    /// Read this archive itself, and ask no member
     #[arg(long, value_name = "URL")]
     pub(super) archive: Option<String>,
     #[command(flatten)]

@@ -44,7 +44,7 @@ impl Outside {
         if let Some(why) = self.no_tls.as_ref().filter(|_| scheme == "https") {
             return Err(io::Error::other(why.clone()));
         }
-        // The connector needs a port. A signature covers the host as the caller has written it.
+        // The connector needs a port, which the header `host` must not get.
         let port = match (host_and_port(&head.uri), scheme) {
             (Some(_), _) => "",
             (None, "https") => ":443",

@@ -76,7 +76,7 @@ impl Bucket {
 
     pub(crate) fn variables(&self) -> [(&'static str, String); 3] {
         [
-            ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.port)),
+            ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}/", self.port)),
             ("AWS_ACCESS_KEY_ID", USER.to_owned()),
             ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
         ]
