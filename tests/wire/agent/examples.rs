@@ -23,6 +23,8 @@ enum Way {
     Serves(&'static str),
     /// The same, while the node of the machine runs.
     ServesBeside(&'static str),
+    /// It reads the archive of the running node, with a time and a revision that this has.
+    Archived,
 }
 
 /// How examples are run that begin so; the first entry counts. All others run beside the node.
@@ -35,7 +37,13 @@ const WAYS: &[(&str, Way)] = &[
     ("kat-agent recover", Way::Stopped),
     ("kat-agent join", Way::Joins),
     ("kat-agent member remove node-c", Way::Refused("the cluster has no member node-c")),
+    ("kat-agent snapshot restore s3:", Way::Archived),
     ("kat-agent snapshot restore", Way::Stopped),
+    ("kat-agent archive", Way::Archived),
+    ("kat-agent history", Way::Archived),
+    // `tests/kubernetes/undo.py` runs it with a namespace.
+    ("kat-agent undo --namespace", Way::Refused("shop")),
+    ("kat-agent undo", Way::Archived),
     ("zstd -dc", Way::Stopped),
     ("kat-agent reconnect", Way::Refused("no other node of this cluster answers")),
     // `migration` runs these on the directories and members of stock etcd.
@@ -69,6 +77,30 @@ pub(super) fn commands_below(help: &str) -> Vec<&str> {
     names.filter(|name| !name.is_empty() && *name != "help").collect()
 }
 
+/// Makes a change that the archive has, and runs an example with its time and revision.
+fn run_archived(machine: &Machine, example: &str) {
+    machine.run("kat-agent archive verify");
+    let put = "etcdctl put /app/config $RANDOM -w fields | awk '/Revision/ { print $3 }'";
+    let revision = machine.run(put);
+    let time = machine.run("date +%FT%T.%3N%:z");
+    machine.run(&format!("{put} && kat-agent archive verify && rm -f restored.db old.db"));
+    let url = machine.run("kat-agent archive status | awk '/^Archive/ { print $2 }'");
+    let values = [
+        ("s3://bucket/prod", url.trim()),
+        ("/mnt/a", url.trim()),
+        ("--key-file archive.key", "--key-file none"),
+        ("--revision 8812", &format!("--revision {}", revision.trim())),
+        ("--revision 8811", &format!("--revision {}", revision.trim())),
+        ("--at 2h", "--at 14:02:00"),
+        ("14:02:00", time.trim()),
+    ];
+    let mut line = values.iter().fold(example.to_owned(), |line, (a, b)| line.replace(a, b));
+    if example.starts_with("kat-agent snapshot") {
+        line += " --dry-run --data-dir $PWD/trial";
+    }
+    machine.run(&line);
+}
+
 #[test]
 fn every_example_in_the_help_works() {
     let network = match Network::new(1) {
@@ -98,6 +130,7 @@ fn every_example_in_the_help_works() {
                 // zstd may not be installed, and an earlier example has written this file.
                 machine.run(&example.replace("zstd -dc home.db.zst", "gzip -dc home.db.gz"));
             }
+            Way::Archived => run_archived(&machine, example),
             Way::Refused(text) => {
                 let example = example.replace("/var/lib/etcd", "$PWD/etcd");
                 machine.run(&format!("{example} 2>&1 | grep '{text}'"));
