@@ -276,10 +276,9 @@ impl Serving<'_> {
         let state = Arc::clone(&self.state);
         let Lifecycle { member, repairs, .. } = self.lifecycle;
         tokio::select! {
-            // A refusal by the other members can also make a repair due.
             biased;
             report = repairs.due(member) => return self.on_repair_due(report),
-            removed = member.removed() => return self.on_removed(removed),
+            removed = repairs.removed(member) => return self.on_removed(removed),
             joined = self.join_cluster(&*state) => joined?,
             () = token.cancelled() => return Ok(()),
         }
@@ -290,7 +289,7 @@ impl Serving<'_> {
         let outcome = tokio::select! {
             biased;
             report = repairs.due(member) => Err(report),
-            removed = member.removed() => self.on_removed(removed),
+            removed = repairs.removed(member) => self.on_removed(removed),
             outcome = self.keep_record(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };

@@ -162,7 +162,7 @@ pub(crate) async fn run_member(
         report = repairs.due(member) => Err(report),
         reason = member.replica().crashed() => Err(crash_report(&reason)),
         Err(failed) = serve => Err(failed),
-        removed = member.removed() => match removed {
+        removed = repairs.removed(member) => match removed {
             Ok(()) => {
                 log_removal();
                 Ok(true)

@@ -166,14 +166,27 @@ impl Repairs {
     /// Waits until another member misses acknowledged entries where the start has removed a torn
     /// write, and records that damage. Without a torn write, the directory is an old copy.
     pub(super) async fn lost_end(&self, member: &Member) -> Result<String, Report> {
-        let is_lost = member.peers().excluded().await == Exclusion::Outdated
-            && member.replica().was_log_torn();
-        if !is_lost || !self.is_possible(Fault::Log) {
+        if !self.is_lost_end(member, member.peers().excluded().await) {
             return std::future::pending().await;
         }
         let text = "the end of the raft log is damaged, and had acknowledged entries".to_owned();
         self.write_pending(Finding { fault: Fault::Log, text: text.clone() }, None)?;
         Ok(text)
+    }
+
+    fn is_lost_end(&self, member: &Member, why: Exclusion) -> bool {
+        why == Exclusion::Outdated
+            && member.replica().was_log_torn()
+            && self.is_possible(Fault::Log)
+    }
+
+    /// As [`Member::removed`], but leaves a refusal that makes a repair due to [`Self::due`].
+    /// Both wait for the same event, and either may see it first.
+    pub async fn removed(&self, member: &Member) -> Result<(), Exclusion> {
+        match member.removed().await {
+            Err(why) if self.is_lost_end(member, why) => std::future::pending().await,
+            outcome => outcome,
+        }
     }
 
     /// Answers on the sockets of a member whose data directory is empty. `identity` is the one that
