@@ -64,6 +64,8 @@ pub(super) struct Inner {
     pub(super) is_removed: AtomicBool,
     /// Set while the member is opened: a panic of the engine then returns as an error.
     is_opening: AtomicBool,
+    /// Held while the file of a pending repair is written.
+    pending: Mutex<()>,
     /// Set once the member is closed for a repair, with its ids if it knows them.
     pub(super) closed: watch::Sender<Option<Option<Identity>>>,
     /// Cancelled when the member serves its peers, and its clients.
@@ -239,6 +241,9 @@ impl Repairs {
         finding: Finding,
         generation: Option<u64>,
     ) -> Result<(), Report> {
+        // The panic hook and the task that waits for a crash can both be here, and would rename
+        // the same temporary file.
+        let _writing = self.0.pending.lock();
         files::write(&Pending::path(self.data_dir()), &Pending { finding, generation })
     }
 
