@@ -112,13 +112,13 @@ impl Archive {
             .context("no MinIO: make buckets")?;
         let variables = vec![
             ("KAT_ARCHIVE", "s3://bench".to_owned()),
-            ("KAT_ARCHIVE_KEY_FILE", folder.join("key").display().to_string()),
+            ("KAT_ARCHIVE_KEY_FILE", folder.join("age").display().to_string()),
             ("AWS_ENDPOINT_URL", format!("http://{address}")),
             ("AWS_ACCESS_KEY_ID", "bench".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "bench-bench".to_owned()),
         ];
         let archive = Archive { server, folder, variables };
-        archive.run(&["archive", "keygen", "key"])?;
+        archive.run(&["archive", "keygen", "age"])?;
         wait("MinIO", TIMEOUT, || Ok(TcpStream::connect(&address).ok()))?;
         for member in &mut group.members {
             member.variables.clone_from(&archive.variables);
@@ -227,7 +227,10 @@ fn fill_store(bench: &Bench, group: &mut Group) -> Result<Archive> {
 /// Compares `snapshot restore` of the bucket with that of a file with the same keys.
 fn restore_store(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let archive = fill_store(bench, group)?;
-    put_many(group, MANY, changes(bench))?;
+    // One load may take only a minute.
+    for _ in 0..10 {
+        put_many(group, MANY, changes(bench) / 10)?;
+    }
     rest(SETTLE)?;
     let member = group.usage()?.resident_bytes / MIB;
     group.stop()?;
