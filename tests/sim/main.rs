@@ -84,6 +84,10 @@ const REGRESSIONS: &[(u64, &str)] = &[
     (156470, "a removal that the last voter forgot in a crash"),
 ];
 
+/// The same for repairs.
+const REPAIR_REGRESSIONS: &[(u64, &str)] =
+    &[(9030, "a successor that lost its log claimed with the id of its predecessor")];
+
 /// Lines of the trace that a failure shows. With `KAT_TRACE=1` it shows all.
 const LINES: usize = 400;
 
@@ -205,6 +209,10 @@ fn no_regression_comes_back() {
         println!("{seed}: {fault}");
         try_seed(*seed, Scenario::FaultsWithoutWatchdog).unwrap();
         try_seed(*seed, Scenario::Faults).unwrap();
+    }
+    for (seed, fault) in REPAIR_REGRESSIONS {
+        println!("{seed}: {fault}");
+        try_seed(*seed, Scenario::Repairs).unwrap();
     }
 }
 

@@ -85,6 +85,16 @@ impl Known {
         self.members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id)).collect()
     }
 
+    /// Returns the same cluster, with a successor in the place of this member.
+    pub(super) fn with_successor(mut self, successor: MemberId) -> Known {
+        self.members.retain(|it| it.id != successor.0 || it.id == self.member);
+        self.members
+            .iter_mut()
+            .filter(|it| it.id == self.member)
+            .for_each(|it| it.id = successor.0);
+        Known { member: successor.0, ..self }
+    }
+
     /// Returns the peer URLs of the other members.
     pub(crate) fn peer_urls(&self) -> Vec<String> {
         let others = self.members.iter().filter(|it| it.id != self.member);

@@ -219,7 +219,7 @@ async fn replace(
         own.set_aside(Files::Member)?;
         // From here on, the missing log shows the loss to the next start.
         own.host().save(Place::Pending, None)?;
-        own.host().create(successor)?;
+        own.create(successor)?;
         own.finish()
     };
     Ok(repairer.blocking(renew).await?)
@@ -244,7 +244,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
     let own = repairer.clone();
     let renew = move || {
         own.host().keep_new_cluster()?;
-        own.host().create(successor)?;
+        own.create(successor)?;
         // Last: until the new member has a store, no other file names its peers.
         own.host().save(Place::OldCluster, None)?;
         own.finish()

@@ -382,6 +382,17 @@ impl Repairer {
         self.update(|all| all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept)))
     }
 
+    /// Creates the successor of a replaced member. Its id is recorded first: if the successor loses
+    /// its log too, the leader refuses a claim with the id of the predecessor.
+    pub(super) fn create(&self, successor: Identity) -> Result<(), Report> {
+        let known = self.known().filter(|known| known.identity().cluster == successor.cluster);
+        if let Some(known) = known.map(|known| known.with_successor(successor.member)) {
+            self.host().write(Place::Peers, &known)?;
+            *self.0.known.lock() = Some(known);
+        }
+        self.host().create(successor)
+    }
+
     /// Records that the member has intact files again.
     pub fn finish(&self) -> Result<(), Report> {
         let finished = self.finish_entry()?;

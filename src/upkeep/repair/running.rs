@@ -61,7 +61,7 @@ async fn take_findings(repairer: &Repairer, replica: &Replica) {
 
 /// Keeps the file with the members equal to the store.
 async fn record_peers(repairer: &Repairer, replica: &Replica) {
-    let host = repairer.host();
+    let (host, mut has_failed) = (repairer.host(), false);
     loop {
         let (members, known) = (replica.reader().members(), Known::of(replica));
         // Without the file, a start would ask the members that the flags name. That is wrong for
@@ -69,10 +69,12 @@ async fn record_peers(repairer: &Repairer, replica: &Replica) {
         let names_others = !known.is_compatible && !repairer.peer_urls().is_empty();
         let is_needed = host.exists(Place::Peers) || known.can_repair() || names_others;
         let is_new = !members.is_empty()
-            && repairer.0.known.lock().replace(known.clone()).as_ref() != Some(&known);
+            && (repairer.0.known.lock().replace(known.clone()).as_ref() != Some(&known)
+                || has_failed);
         if is_new && is_needed {
             let own = Arc::clone(host);
             let written = host.blocking(move || own.write(Place::Peers, &known)).await;
+            has_failed = !matches!(written, Ok(Ok(())));
             if let Ok(Err(Report { what, why, .. })) = written {
                 tracing::warn!(why, "{what}");
             }
