@@ -2,7 +2,8 @@
 //!
 //! - `archiver.rs`: chooses the member that writes, and runs the turns of `kat_archive::Writer`.
 //! - `standing.rs`: the state of the archive, in the status and the metrics.
-//! - `queries.rs`: `history`, `undo`, and the verification, on demand and daily.
+//! - `queries.rs`: `history`, and the verification, on demand and daily.
+//! - `undo.rs`: proposes the txns of an undo.
 //! - `start.rs`: keeps a new, empty cluster from starting over an archive.
 //!
 //! The raft leader writes to a bucket. If it has no archive, as in a migration or an upgrade, the
@@ -12,6 +13,7 @@ mod archiver;
 mod queries;
 mod standing;
 mod start;
+mod undo;
 
 pub(super) use archiver::Archiver;
 pub use archiver::STANDING;

@@ -17,7 +17,6 @@ use super::standing::Standing;
 use crate::member::status::{Notes, Observer};
 use kat_archive::verify::{self, Expected, Verified};
 use kat_archive::{Archive, Error, Fault, Past, Scratch, Settings, history, now_millis, undo};
-use kat_core::store::{Caller, Reply, Request};
 use kat_wire::api::Api;
 
 pub const STATUS: &str = "archive.status";
@@ -32,8 +31,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 /// The members verify in turn, so far apart; the first that does spares the others.
 const VERIFY_STEP_MILLIS: i64 = 600_000;
-/// The keys that a node keeps for itself.
-const NODE_KEYS: &str = "/kat/";
 
 /// Queries that read the archive at a time in this process. Further ones wait.
 static READS: Semaphore = Semaphore::const_new(2);
@@ -110,7 +107,7 @@ impl Archiver {
 
     /// Runs work on the past of the cluster. If the archive cannot be listed, the work gets the
     /// store alone, and that error.
-    async fn with_past<T: Send + 'static>(
+    pub(super) async fn with_past<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Past, Option<Error>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -156,53 +153,6 @@ impl Archiver {
             Ok(report)
         })
         .await
-    }
-
-    async fn undo(self: Arc<Self>, arguments: undo::Arguments) -> Result<undo::Report, Error> {
-        let again = "run the same command again: it changes no key twice";
-        let stopped = |why: &dyn std::fmt::Display| {
-            Fault::Unreachable.error(format!("the undo has stopped: {why}"), again)
-        };
-        self.replica.linearize().await.map_err(|why| stopped(&why))?;
-        let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEYS));
-        let plan = move |past: &Past, problem: Option<Error>| {
-            let plan = undo::plan(past, &target, internal);
-            plan.map_err(|why| problem.filter(|_| why.fault == Fault::NotCovered).unwrap_or(why))
-        };
-        let undo::Plan { mut report, txns } = self.with_past(plan).await?;
-        let (caller, reader) =
-            (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());
-        for steps in &txns {
-            if !arguments.confirm {
-                report.count(steps, None);
-                continue;
-            }
-            let request = Request::Txn(undo::txn(steps));
-            // The agent's own writes would pass both.
-            if reader.exceeds_quota(&request) || !reader.alarms().is_empty() {
-                let fix =
-                    format!("see kat-agent status; make room and clear the alarm; then {again}");
-                return Err(Fault::Full
-                    .error("the undo has stopped: the store is full, or has an alarm", fix));
-            }
-            let reply =
-                self.replica.propose(&caller, request).await.map_err(|why| stopped(&why))?;
-            let Reply::Txn(response) = reply else { return Err(stopped(&"a txn has no response")) };
-            report.count(steps, Some(&response));
-            report.revision_after = response.header.map(|header| header.revision);
-        }
-        if arguments.confirm && !txns.is_empty() {
-            let (from, to, after) =
-                (report.to_revision + 1, report.until_revision, report.revision_after);
-            tracing::info!(
-                event = "undo",
-                from,
-                to,
-                after,
-                "an administrator has undone revisions"
-            );
-        }
-        Ok(undo::Report { done: arguments.confirm, ..report })
     }
 
     /// Verifies the newest state. A compaction may overtake an attempt.
