@@ -30,7 +30,7 @@ use crate::credentials::{builder, variable};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
-use crate::storage::{Storage, Upload};
+use crate::storage::{Skip, Storage, Upload};
 use kat_proto::report::causes;
 use kat_wire::net::outside::Outside;
 
@@ -153,7 +153,7 @@ impl Drop for Bucket {
 }
 
 impl Storage for Bucket {
-    fn list(&self) -> Result<Vec<Entry>> {
+    fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>> {
         self.list_first(OBJECTS_MAX)
     }
 

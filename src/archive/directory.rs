@@ -14,7 +14,7 @@ use tempfile::TempPath;
 use crate::error::{Error, Result};
 use crate::names::{Entry, Name, number_of};
 use crate::room::Guarded;
-use crate::storage::{Storage, Upload};
+use crate::storage::{Skip, Storage, Upload};
 use kat_core::engine::pinned::{self, Bookmark, Pin, Resolved};
 use kat_core::engine::synced::sync_directory;
 use kat_proto::paths::unless_missing;
@@ -112,7 +112,7 @@ impl Directory {
 }
 
 impl Storage for Directory {
-    fn list(&self) -> Result<Vec<Entry>> {
+    fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>> {
         let files = self.files().map_err(|why| self.failed("list", &why))?;
         let entry = |(name, file): (String, DirEntry)| match (
             Name::parse(&name)?,

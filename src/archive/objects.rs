@@ -91,7 +91,7 @@ impl Archive {
     /// # Errors
     /// Those of the directory or the bucket.
     pub fn timelines(&self) -> Result<Vec<Timeline>> {
-        Ok(Timeline::of(self.storage.list()?))
+        Ok(Timeline::of(self.storage.list(&mut |_| None)?))
     }
 
     /// Tells whether it has any object. This is quick also for a large archive.

@@ -7,9 +7,13 @@ use bytes::Bytes;
 use crate::error::Result;
 use crate::names::{Entry, Name};
 
+pub(crate) type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
+
 pub(crate) trait Storage: Send + Sync {
-    /// Lists the objects that have our names.
-    fn list(&self) -> Result<Vec<Entry>>;
+    /// Lists the objects that have our names. A storage that lists in pages, in the order of the
+    /// names, calls `skip` with the entries of each page but the last. If that returns a text, the
+    /// listing may leave out the names up to it.
+    fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>>;
 
     /// Tells whether there is any, without a whole listing.
     fn has_objects(&self) -> Result<bool>;
