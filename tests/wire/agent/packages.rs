@@ -103,6 +103,8 @@ fn packages_are_complete_and_equal_each_time() {
     }
     let control = run(Command::new("dpkg-deb").arg("--field").arg(package));
     assert!(control.contains("Depends: libc6 (>= "), "{control}");
+    // An archive in a bucket needs the CAs of the system.
+    assert!(control.contains(", ca-certificates\n"), "{control}");
     for script in ["postinst", "prerm", "postrm"] {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/debian").join(script);
         run(Command::new("sh").arg("-n").arg(script));
