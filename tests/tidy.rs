@@ -91,7 +91,7 @@ const WRAPPERS: &[(&str, &[&str])] = &[
     ("saphyr_parser", &["src/server/config/"]),
     ("age", &["src/archive/codec.rs"]),
     ("zstd", &["src/archive/codec.rs"]),
-    ("object_store", &["src/archive/bucket.rs", "src/archive/credentials.rs"]),
+    ("object_store", &["src/archive/bucket/", "src/archive/credentials.rs"]),
     ("clap", &["src/cli/"]),
     ("etcd_client", &["src/wire/state/"]),
     (
@@ -114,7 +114,7 @@ const WRAPPERS: &[(&str, &[&str])] = &[
         "tokio",
         &[
             "src/main.rs",
-            "src/archive/bucket.rs",
+            "src/archive/bucket/",
             "src/archive/tests/",
             "src/upkeep/",
             "src/server/",

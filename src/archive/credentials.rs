@@ -1,4 +1,5 @@
-//! Finds the credentials for a bucket. The metadata service is asked only if the settings say so.
+//! Finds the credentials and the region for a bucket. The metadata service is asked only if the
+//! settings say so.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,17 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
             builder = builder.with_config(key, value);
         }
     }
+    let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+    let file = match credentials {
+        Credentials::File(path) => Some(path.clone()),
+        _ => default_file("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
+    };
+    if builder.get_config_value(&Variable::Region).is_none() {
+        let files = file.iter().cloned().chain(default_file("AWS_CONFIG_FILE", "config"));
+        if let Some(region) = region(files, &profile)? {
+            builder = builder.with_region(region);
+        }
+    }
     let has = |key: Variable| builder.get_config_value(&key).is_some();
     // In these cases the crate does not fall back to the metadata service.
     let is_configured = has(Variable::AccessKeyId)
@@ -46,17 +58,41 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
         || has(Variable::ContainerCredentialsFullUri)
             && has(Variable::ContainerAuthorizationTokenFile);
     let path = match credentials {
-        Credentials::File(path) => path.clone(),
         Credentials::Metadata => return Ok(builder),
         Credentials::Environment if is_configured => return Ok(builder),
-        Credentials::Environment => default_file().ok_or_else(|| {
+        Credentials::Environment | Credentials::File(_) => file.ok_or_else(|| {
             let fix = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set \
                        KAT_ARCHIVE_CREDENTIALS to a file or to metadata";
             Fault::Denied.error("there are no credentials for the bucket", fix)
         })?,
     };
-    let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     Ok(builder.with_credentials(Arc::new(CredentialsFile { path, profile })))
+}
+
+/// Returns the `host:port` of the configured services that hand out credentials to this machine.
+pub(crate) fn local_services(builder: &AmazonS3Builder) -> Vec<String> {
+    let address = |key: &Variable| {
+        let url = url::Url::parse(&builder.get_config_value(key)?).ok()?;
+        Some(format!("{}:{}", url.host_str()?, url.port_or_known_default()?))
+    };
+    let keys = [Variable::MetadataEndpoint, Variable::ContainerCredentialsFullUri];
+    keys.iter().filter_map(address).collect()
+}
+
+/// Returns the region of a profile from the first file that has one. A file that cannot be read
+/// has none: a service may have no access to its home.
+fn region(files: impl Iterator<Item = PathBuf>, profile: &str) -> Result<Option<String>> {
+    for path in files {
+        let mut values = values(&read_text(&path, SECRET_BYTES_MAX).unwrap_or_default(), profile);
+        let names = ["region", "aws_region", "aws_default_region"];
+        if let Some(region) = names.into_iter().find_map(|name| values.remove(name)) {
+            let what = |why| format!("the region of [{profile}] in {} {why}", path.display());
+            check(Variable::Region, &region)
+                .map_err(|why| Fault::Usage.error(what(why), "correct it"))?;
+            return Ok(Some(region));
+        }
+    }
+    Ok(None)
 }
 
 /// Refuses the values on which `object_store` would panic, or send a token without TLS.
@@ -95,26 +131,43 @@ fn check(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(rule) }
 }
 
-fn default_file() -> Option<PathBuf> {
-    let in_home = || Some(Path::new(&variable("HOME")?).join(".aws/credentials"));
-    let named = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
-    named.or_else(|| in_home().filter(|path| path.exists()))
+/// Returns the file that a variable names, or else one in `~/.aws`.
+fn default_file(named_by: &str, name: &str) -> Option<PathBuf> {
+    let in_home = || Some(Path::new(&variable("HOME")?).join(".aws").join(name));
+    variable(named_by).map(PathBuf::from).or_else(|| in_home().filter(|path| path.exists()))
 }
 
 /// Reads one profile. Lines before any profile count too, so a file of variables will do.
-pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
+fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut values, mut is_wanted) = (BTreeMap::new(), true);
-    for line in text.lines().map(str::trim) {
+    // The indentation of a name without a value, such as `s3 =`. Deeper lines belong to it.
+    let mut parent = usize::MAX;
+    for line in text.lines() {
+        let (depth, line) = (line.len() - line.trim_start().len(), line.trim());
         if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
-            is_wanted = section.trim().trim_start_matches("profile ") == profile;
-        } else if let Some((name, value)) = line.split_once('=').filter(|_| is_wanted) {
+            let name = section.trim().trim_start_matches("profile ");
+            (is_wanted, parent) = (kat_core::store::unquoted(name.trim()) == profile, usize::MAX);
+        } else if let Some((name, value)) = line.split_once(['=', ':'])
+            && is_wanted
+            && depth <= parent
+            && !line.starts_with(['#', ';'])
+        {
             let name = name.trim_start_matches("export ").trim().to_ascii_lowercase();
-            let value = value.split(" #").next().unwrap_or(value);
-            values.insert(name, kat_core::store::unquoted(value).to_owned());
+            let comment = [" #", "\t#", " ;", "\t;"].iter().filter_map(|it| value.find(it)).min();
+            let value = kat_core::store::unquoted(&value[..comment.unwrap_or(value.len())]);
+            parent = if value.is_empty() { depth } else { usize::MAX };
+            values.insert(name, value.to_owned());
         }
     }
+    values.retain(|_, value| !value.is_empty());
+    values
+}
+
+/// Reads the credentials of one profile.
+pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
+    let mut values = values(text, profile);
     // The signer panics on what a header cannot hold.
-    values.retain(|_, value| !value.is_empty() && value.bytes().all(|it| it.is_ascii_graphic()));
+    values.retain(|_, value| value.bytes().all(|it| it.is_ascii_graphic()));
     Some(AwsCredential {
         key_id: values.remove("aws_access_key_id")?,
         secret_key: values.remove("aws_secret_access_key")?,
@@ -156,6 +209,24 @@ mod tests {
             assert!(check(key, value).is_err(), "{value}");
         }
         assert_eq!(check(Variable::Endpoint, "https://S3.example.com:443/"), Ok(()));
+    }
+
+    #[test]
+    fn the_first_file_with_a_region_for_the_profile_counts() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = ["missing", "credentials", "config"].map(|name| folder.path().join(name));
+        std::fs::write(&files[1], "[both]\nregion=eu-west-1\n[default]\nregion =\n").unwrap();
+        let config = "\u{feff}[default]\r\nregion = eu-west-2 ; ours\r\n\
+                      s3 =\r\n  region = nested\r\n\
+                      [profile  \"a b\"]\n  Region: 'eu-west-3'\n[profile both]\nregion = other\n\
+                      [sso-session none]\nregion = other\n[profile bad]\nregion = eu west\n";
+        std::fs::write(&files[2], config).unwrap();
+        let of = |profile| region(files.iter().cloned(), profile);
+        for (profile, found) in [("both", 1), ("default", 2), ("a b", 3)] {
+            assert_eq!(of(profile), Ok(Some(format!("eu-west-{found}"))));
+        }
+        assert_eq!(of("none"), Ok(None));
+        assert!(of("bad").is_err_and(|why| why.what.contains("config must be a name")));
     }
 
     #[test]

@@ -56,7 +56,7 @@ const ORDER: &[(&str, &[&str])] = &[
         "wire::net",
         &[
             "agent_client forwarder outside",
-            "channel client",
+            "channel client proxy",
             "connector",
             "dial",
             "blocking io resolver respond tls version",

@@ -8,6 +8,7 @@ mod faults;
 mod members;
 mod model;
 mod restores;
+mod servers;
 
 use std::collections::BTreeMap;
 use std::fs::File;

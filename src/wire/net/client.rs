@@ -26,7 +26,7 @@ use super::version::is_kat;
 use kat_proto::report::causes;
 
 /// How long an unused connection is kept. etcd closes it after five seconds.
-const IDLE_MAX: Duration = Duration::from_secs(3);
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(3);
 
 /// Unused connections to one member.
 const IDLE_CONNECTIONS_MAX: usize = 64;

@@ -112,7 +112,7 @@ impl Connector {
 }
 
 /// Lets the kernel end a connection whose other end is gone.
-fn watch(stream: &TcpStream) -> io::Result<()> {
+pub(super) fn watch(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, patience)?;

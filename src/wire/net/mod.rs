@@ -3,9 +3,10 @@
 //!
 //! ```text
 //!               forwarder ── channel ─┬─ connector ─┬─ dial ── resolver
-//!    outside, agent_client ── client ─┘             └─ tls/ ── dns
+//!             agent_client ── client ─┘             └─ tls/ ── dns
 //! ```
 //!
+//! `outside.rs` reaches servers that are no members, and is the only user of `proxy.rs`.
 //! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `respond.rs`
 //! builds HTTP responses, and `version.rs`
 //! has the versions that a member announces. `io.rs` boxes a connection of any type, and
@@ -26,6 +27,7 @@ pub(crate) mod filter;
 pub mod forwarder;
 pub(crate) mod io;
 pub mod outside;
+pub mod proxy;
 pub(crate) mod resolver;
 pub(crate) mod respond;
 pub mod tls;

@@ -1,66 +1,272 @@
 //! [`Outside`]: sends HTTP requests to a server that is no member, such as an object store.
+//!
+//! Unlike the client for members, it uses proxies, and limits the time without progress instead
+//! of the time of a request. Progress is a read or a write on the socket.
 
+use std::error::Error;
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::BoxError;
-use axum::body::{Body, HttpBody};
+use axum::body::Body;
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::{HOST, PROXY_AUTHORIZATION};
+use http::{Method, Request, Response, Uri};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::client::{Client, LONG_BYTES_MAX};
-use super::connector::host_and_port;
-use super::tls::{ClientTls, TlsOptions};
+use super::client::{IDLE_MAX, LONG_BYTES_MAX};
+use super::connector::watch;
+use super::dial::dial;
+use super::filter::{Filter, Filtered};
+use super::io::AnyIo;
+use super::proxy::{Origin, Proxies, Proxy};
+use super::tls::{BadTls, ClientTls};
+use kat_proto::report::causes;
+
+/// The most bytes that the kernel takes before it can send them. By default it takes megabytes,
+/// whose transfer over a thin uplink would look like silence.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// The time for which a connection may stand still while parallel ones fill the link.
+const STARVED_MAX: Duration = Duration::from_secs(60);
 
 /// A client for absolute URLs.
 pub struct Outside {
-    client: Client,
-    /// The reason for which `https` does not work.
-    no_tls: Option<String>,
+    tls: Result<ClientTls, BadTls>,
+    proxies: Proxies,
+    /// The last progress of any connection.
+    moved: Arc<Mutex<Instant>>,
+    /// A connection leaves this list after [`IDLE_MAX`].
+    idle: Mutex<Vec<(Origin, Progress, Connection)>>,
 }
+
+/// The reason for which a request has no response.
+#[derive(Debug)]
+pub enum Failure {
+    /// The server is silent.
+    TimedOut(String),
+    /// There is no connection, or it has ended early.
+    Broken(String),
+    /// The handshake was refused by either side, or the CAs cannot be read.
+    Tls(String),
+    /// The proxy refuses, or its variable is invalid.
+    Proxy(String),
+    /// The URL or the response is not HTTP.
+    Invalid(String),
+}
+
+/// A connection, which closes when it is dropped.
+struct Connection {
+    sender: SendRequest<Body>,
+    _task: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+/// The last progress of one connection, and of any.
+#[derive(Clone)]
+struct Progress([Arc<Mutex<Instant>>; 2]);
 
 impl Outside {
     /// A client that trusts the CAs of a file, or else those of the system.
-    pub fn new(ca_file: Option<PathBuf>) -> Outside {
-        let tls = ClientTls::new(&TlsOptions { ca_file, ..TlsOptions::default() });
-        let no_tls = tls.as_ref().err().map(ToString::to_string);
-        Outside { client: Client::new(tls.ok(), None), no_tls }
+    pub fn new(ca_file: Option<&Path>, proxies: Proxies) -> Outside {
+        let (tls, moved) = (ClientTls::for_bundle(ca_file), Arc::new(Instant::now().into()));
+        Outside { tls, proxies, moved, idle: Mutex::default() }
     }
 
-    /// Sends a request. The whole response must arrive within `limit`, and have at most 100 MiB.
+    /// Sends a request that has the header `host`, and reads a response of at most 100 MiB. The
+    /// timeouts limit the time without progress, before and after the connection is open.
     ///
     /// # Errors
-    /// There is no response.
-    pub async fn send<B>(&self, request: Request<B>, limit: Duration) -> io::Result<Response<Bytes>>
-    where
-        B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-    {
-        let (head, body) = request.into_parts();
-        let (scheme, authority) = (head.uri.scheme_str(), head.uri.authority());
-        let (Some(scheme @ ("http" | "https")), Some(authority)) = (scheme, authority) else {
-            return Err(io::Error::other("the URL must begin with http:// or https://"));
+    /// There is no complete response.
+    pub async fn send(
+        &self,
+        mut request: Request<Bytes>,
+        (connect_timeout, timeout): (Duration, Duration),
+    ) -> Result<Response<Bytes>, Failure> {
+        let invalid = || Failure::Invalid("the URL must be http[s]://HOST[:PORT]".to_owned());
+        let server = Origin::of(request.uri()).ok_or_else(invalid)?;
+        let proxy = self.proxies.choose(&server).map_err(Failure::Proxy)?;
+        let (progress, mut connection) = match self.reuse(&server) {
+            Some(idle) => idle,
+            None => {
+                let progress = Progress([Arc::new(Instant::now().into()), self.moved.clone()]);
+                let connecting = Box::pin(self.connect(&server, proxy.as_ref(), &progress));
+                (progress.clone(), progress.limit(&server, connect_timeout, connecting).await?)
+            }
         };
-        if let Some(why) = self.no_tls.as_ref().filter(|_| scheme == "https") {
-            return Err(io::Error::other(why.clone()));
+        match proxy.filter(|_| !server.is_secure) {
+            Some(proxy) => authorize(&mut request, &proxy),
+            None => {
+                let path = request.uri().path_and_query().cloned();
+                *request.uri_mut() = path.map_or_else(Uri::default, Uri::from);
+            }
         }
-        // The connector needs a port, which the header `host` must not get.
-        let port = match (host_and_port(&head.uri), scheme) {
-            (Some(_), _) => "",
-            (None, "https") => ":443",
-            (None, _) => ":80",
+        let exchange = async {
+            let (head, body) = connection.send(request.map(Body::from)).await?.into_parts();
+            let body = axum::body::to_bytes(Body::new(body), LONG_BYTES_MAX).await;
+            Ok(Response::from_parts(head, body.map_err(|why| failure(&why))?))
         };
-        let mut request = Request::builder().method(head.method);
-        if !head.headers.contains_key("host") {
-            request = request.header("host", authority.as_str());
+        let response = progress.limit(&server, timeout, exchange).await?;
+        // A refusal may come from an address that the name no longer has.
+        if response.status().is_success() {
+            self.idle.lock().push((server, progress, connection));
         }
-        let request = head.headers.iter().fold(request, |it, (name, value)| it.header(name, value));
-        let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let url = format!("{scheme}://{authority}{port}");
-        let request = (request, Body::new(body));
-        let answer = self.client.exchange(&url, path, request, limit, LONG_BYTES_MAX).await?;
-        let mut response = Response::new(answer.body);
-        (*response.status_mut(), *response.headers_mut()) = (answer.status, answer.headers);
         Ok(response)
     }
+
+    fn reuse(&self, server: &Origin) -> Option<(Progress, Connection)> {
+        let mut idle = self.idle.lock();
+        idle.retain(|(_, Progress([own, _]), connection)| {
+            own.lock().elapsed() < IDLE_MAX && !connection.sender.is_closed()
+        });
+        let at = idle.iter().rposition(|(origin, ..)| origin == server)?;
+        let (_, progress, connection) = idle.remove(at);
+        Some((progress, connection))
+    }
+
+    async fn connect(
+        &self,
+        server: &Origin,
+        proxy: Option<&Proxy>,
+        progress: &Progress,
+    ) -> Result<Connection, Failure> {
+        let next = proxy.map_or(server, |proxy| &proxy.origin);
+        let dialled = dial(&next.host, next.port, None).await.and_then(|stream| {
+            watch(&stream)?;
+            // Some sandboxes lack the option.
+            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX).ok();
+            Ok(Filtered { io: stream, filter: progress.clone() })
+        });
+        let stream = dialled.map_err(|why| {
+            let text = format!("{}{why}", if proxy.is_some() { "the proxy: " } else { "" });
+            let is_late = why.kind() == io::ErrorKind::TimedOut;
+            if is_late { Failure::TimedOut(text) } else { Failure::Broken(text) }
+        })?;
+        let mut io = self.maybe_secure(Box::new(stream), next).await?;
+        if let Some(proxy) = proxy.filter(|_| server.is_secure) {
+            io = self.maybe_secure(tunnel(io, proxy, server).await?, server).await?;
+        }
+        Connection::over(io).await
+    }
+
+    async fn maybe_secure(
+        &self,
+        io: Box<dyn AnyIo>,
+        origin: &Origin,
+    ) -> Result<Box<dyn AnyIo>, Failure> {
+        if !origin.is_secure {
+            return Ok(io);
+        }
+        let tls = self.tls.as_ref().map_err(|why| Failure::Tls(why.to_string()))?;
+        // A certificate has an address without its interface.
+        match tls.connect(io, origin.host.split('%').next().unwrap_or_default()).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(why) if why.kind() == io::ErrorKind::InvalidData => {
+                Err(Failure::Tls(format!("the TLS handshake with {} failed: {why}", origin.host)))
+            }
+            Err(why) => Err(Failure::Broken(format!("the TLS handshake broke off: {why}"))),
+        }
+    }
 }
+
+impl Connection {
+    async fn over(io: Box<dyn AnyIo>) -> Result<Connection, Failure> {
+        let (sender, task) =
+            http1::handshake(TokioIo::new(io)).await.map_err(|why| failure(&why))?;
+        Ok(Connection { sender, _task: AbortOnDropHandle::new(tokio::spawn(task.with_upgrades())) })
+    }
+
+    async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, Failure> {
+        self.sender.ready().await.map_err(|why| failure(&why))?;
+        Ok(self.sender.send_request(request).await.map_err(|why| failure(&why))?.map(Body::new))
+    }
+}
+
+/// Asks a proxy for a connection. The tunnel of hyper-util hides the status, which tells a
+/// refusal from a server that the proxy cannot reach.
+async fn tunnel(io: Box<dyn AnyIo>, proxy: &Proxy, to: &Origin) -> Result<Box<dyn AnyIo>, Failure> {
+    let Origin { host, port, .. } = to;
+    let to = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let request = Request::builder().method(Method::CONNECT).uri(&to).header(HOST, &to);
+    let mut request = request.body(Body::empty()).map_err(|why| failure(&why))?;
+    authorize(&mut request, proxy);
+    let mut connection = Connection::over(io).await?;
+    let response = connection.send(request).await?;
+    let status = response.status();
+    if !status.is_success() {
+        let text = format!("the proxy answers {status} for {to}");
+        let is_outage = status.is_server_error() || status == 429;
+        return Err(if is_outage { Failure::Broken(text) } else { Failure::Proxy(text) });
+    }
+    Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await.map_err(|why| failure(&why))?)))
+}
+
+fn authorize<B>(request: &mut Request<B>, proxy: &Proxy) {
+    request.headers_mut().extend(proxy.authorization.clone().map(|it| (PROXY_AUTHORIZATION, it)));
+}
+
+fn failure(error: &(dyn Error + 'static)) -> Failure {
+    let mut texts: Vec<_> = causes(error).map(ToString::to_string).collect();
+    texts.dedup();
+    let kind = causes(error).find_map(|why| why.downcast_ref().map(io::Error::kind));
+    let of_hyper = causes(error).find_map(|why| why.downcast_ref::<hyper::Error>());
+    match of_hyper.is_none_or(hyper::Error::is_parse) || kind == Some(io::ErrorKind::InvalidData) {
+        true => Failure::Invalid(texts.join(": ")),
+        false => Failure::Broken(texts.join(": ")),
+    }
+}
+
+impl Progress {
+    fn note(&self) {
+        self.0.iter().for_each(|moved| *moved.lock() = Instant::now());
+    }
+
+    /// Runs the work until it ends or stands still.
+    async fn limit<T>(
+        &self,
+        server: &Origin,
+        timeout: Duration,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        *self.0[0].lock() = Instant::now();
+        let deadline = || {
+            let [own, any] = self.0.each_ref().map(|moved| *moved.lock());
+            (any + timeout).min(own + STARVED_MAX).max(own + timeout)
+        };
+        let mut work = std::pin::pin!(work);
+        while Instant::now() < deadline() {
+            if let Ok(outcome) = tokio::time::timeout_at(deadline(), &mut work).await {
+                return outcome;
+            }
+        }
+        let Origin { host, port, .. } = server;
+        Err(Failure::TimedOut(format!("timed out: no response from {host}:{port} in {timeout:?}")))
+    }
+}
+
+impl Filter for Progress {
+    fn poll_read<I: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut I,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(io).poll_read(cx, buffer).map_ok(|()| self.note())
+    }
+
+    fn on_write(&mut self, is_ready: bool) {
+        if is_ready {
+            self.note();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

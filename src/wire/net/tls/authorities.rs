@@ -32,8 +32,11 @@ pub(super) struct Trust {
     state: Mutex<State>,
 }
 
+type Parser = fn(TlsFile<'_>, &[u8]) -> Result<Authorities, BadTls>;
+
 #[derive(Debug)]
 struct State {
+    parse: Parser,
     /// The result of the last read, so that each change is parsed and logged once.
     content: Result<Vec<u8>, BadTls>,
     authorities: Arc<Authorities>,
@@ -50,13 +53,32 @@ pub(super) struct Authorities {
 impl Trust {
     /// Reads the CAs from a file, or those of the system.
     pub(super) fn open(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
+        Trust::read(ca_file, Authorities::parse)
+    }
+
+    /// The same for servers that are no members: one usable certificate in the file is enough.
+    pub(super) fn of_bundle(ca_file: Option<&Path>) -> Result<Trust, BadTls> {
+        Trust::read(ca_file, |file, content| {
+            let blocks = pem::blocks(content).into_iter();
+            let usable = Authorities::of(blocks.map(|block| block.der.into()).collect());
+            if usable.certificates.is_empty() {
+                Authorities::parse(file, content)
+            } else {
+                Ok(usable)
+            }
+        })
+    }
+
+    fn read(ca_file: Option<&Path>, parse: Parser) -> Result<Trust, BadTls> {
         let Some(path) = ca_file else { return Ok(Trust::new(None, Vec::new(), of_the_system())) };
         let file = TlsFile::at(path);
         let content = file.read()?;
-        let authorities = Authorities::parse(file, &content)?;
+        let authorities = parse(file, &content)?;
         warn_of_skipped_block(file, &content);
         // A pipe can be read only once.
-        Ok(Trust::new(path.is_file().then(|| path.to_owned()), content, authorities))
+        let mut trust = Trust::new(path.is_file().then(|| path.to_owned()), content, authorities);
+        trust.state.get_mut().parse = parse;
+        Ok(trust)
     }
 
     /// Reads the CAs from PEM.
@@ -66,7 +88,8 @@ impl Trust {
     }
 
     fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: Authorities) -> Trust {
-        let state = State { content: Ok(content), authorities: Arc::new(authorities) };
+        let authorities = Arc::new(authorities);
+        let state = State { parse: Authorities::parse, content: Ok(content), authorities };
         Trust { path, state: Mutex::new(state) }
     }
 
@@ -87,9 +110,10 @@ impl Trust {
 impl State {
     fn update(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
         let path = file.path.display().to_string();
-        let parsed = content.as_deref().map_err(BadTls::clone).and_then(|pem| {
-            Authorities::parse(file, pem).inspect(|_| warn_of_skipped_block(file, pem))
-        });
+        let parsed = content
+            .as_deref()
+            .map_err(BadTls::clone)
+            .and_then(|pem| (self.parse)(file, pem).inspect(|_| warn_of_skipped_block(file, pem)));
         match parsed {
             Ok(authorities) => {
                 let count = authorities.certificates.len();

@@ -5,6 +5,7 @@
 //! certificate for both.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::ClientConfig;
@@ -53,6 +54,12 @@ impl ClientTls {
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
         let trust = authority.map(Trust::of_pem).transpose()?;
         ClientTls::with_trust(&TlsOptions::default(), trust)
+    }
+
+    /// Shows no certificate, and accepts the servers of a bundle of CAs, or else of the system's.
+    /// Certificates of the bundle that cannot be parsed are skipped.
+    pub(crate) fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
+        ClientTls::with_trust(&TlsOptions::default(), Some(Trust::of_bundle(ca_file)?))
     }
 
     fn with_trust(options: &TlsOptions, trust: Option<Trust>) -> Result<ClientTls, BadTls> {

@@ -1,10 +1,9 @@
-//! [`Bucket`]: an archive in S3, through `object_store` and our own HTTP client.
+//! [`Bucket`]: the storage of an archive in S3.
 //!
 //! It needs list, get, put, multipart upload and delete, and nothing conditional. A bucket has a
 //! runtime of its own, which runs only while a caller waits.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,52 +11,41 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use futures::future::try_join_all;
-use futures::{StreamExt as _, TryStreamExt as _};
-use http::StatusCode;
-use object_store::aws::AmazonS3;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
-use object_store::{
-    ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, RetryConfig,
-};
+use object_store::{MultipartUpload, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
-use url::{Position, Url};
 
-use crate::credentials::{builder, variable};
+use super::listing::{self, Page, Start};
+use super::refusals::one_line;
+use super::requests::{Http, Marker, TIMEOUT};
+use crate::credentials::{builder, local_services, variable};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
 use crate::storage::{Skip, Storage, Upload};
 use kat_proto::report::causes;
 use kat_wire::net::outside::Outside;
+use kat_wire::net::proxy::Proxies;
 
 /// The size of a part of an upload. S3 takes 10,000 of them, so a base may have 160 GB.
 const PART_BYTES: usize = 16 << 20;
 /// A large object is read in so many ranges at a time, of this size each.
 const RANGES: usize = 4;
 const RANGE_BYTES: u64 = 4 << 20;
-/// The time of a request without data, and the slowest transfer that succeeds.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
-/// A request is repeated twice within this time, which counts from its first attempt.
-const RETRY_FOR: Duration = Duration::from_secs(280);
-/// A listing that never ends is refused: ten years of changes are fewer objects.
-const OBJECTS_MAX: usize = 64 << 20;
 
 pub(crate) struct Bucket {
     store: AmazonS3,
     url: String,
-    prefix: Path,
+    /// Empty, or with a slash at its end.
+    prefix: String,
+    region: String,
     stop: CancellationToken,
     /// Present until the drop.
     runtime: Option<Runtime>,
 }
-
-#[derive(Clone)]
-struct Http(Arc<Outside>);
 
 impl Bucket {
     pub(crate) fn new(
@@ -65,10 +53,24 @@ impl Bucket {
         credentials: &Credentials,
         stop: CancellationToken,
     ) -> Result<Bucket> {
-        let http = Http(Arc::new(Outside::new(variable("AWS_CA_BUNDLE").map(Into::into))));
-        let retry =
-            RetryConfig { max_retries: 2, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
-        let builder = builder(credentials)?.with_bucket_name(name).with_retry(retry);
+        let builder = builder(credentials)?;
+        let proxies = Proxies::new(variable, &local_services(&builder));
+        let outside = Outside::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
+        let http = Http { outside: Arc::new(outside), timeout: TIMEOUT };
+        Bucket::over(http, builder, (name, prefix), stop)
+    }
+
+    pub(super) fn over(
+        http: Http,
+        builder: AmazonS3Builder,
+        (name, prefix): (&str, &str),
+        stop: CancellationToken,
+    ) -> Result<Bucket> {
+        let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        // `Http` repeats the requests.
+        let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+        let builder = builder.with_bucket_name(name).with_retry(retry);
         // Not all servers have the deletion of many objects.
         let store = builder.with_disable_bulk_delete(true).with_http_connector(http).build();
         let fix = "correct the variables AWS_*";
@@ -76,11 +78,12 @@ impl Bucket {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = Some(runtime.map_err(|why| Error::io("start a runtime", &why))?);
         let url = format!("s3://{name}/{prefix}");
-        Ok(Bucket { store, url, prefix: prefix.into(), stop, runtime })
+        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        Ok(Bucket { store, url, prefix, region, stop, runtime })
     }
 
     fn path(&self, name: &Name) -> Path {
-        format!("{}/{name}", self.prefix).into()
+        format!("{}{name}", self.prefix).into()
     }
 
     fn wait<T>(
@@ -94,46 +97,38 @@ impl Bucket {
     }
 
     fn explain(&self, action: &str, why: &object_store::Error) -> Error {
-        if let Some(own) = causes(why).find_map(|cause| cause.downcast_ref::<Error>()) {
-            return own.clone();
+        let own = causes(why).find_map(|cause| cause.downcast_ref::<Error>()).cloned();
+        let mut error = own.unwrap_or_else(|| {
+            let reason = causes(why).last().map(ToString::to_string).unwrap_or_default();
+            let fix = "check the variables AWS_*, and that the server implements S3";
+            Fault::Usage.error(one_line(&reason), fix)
+        });
+        if error.fault != Fault::Damaged {
+            error.what = format!("cannot {action} {}: {}", self.url, error.what);
         }
-        let text = why.to_string();
-        // The rest of a server's answer may repeat the signed request.
-        let tag = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
-        let reason = match (tag("Code"), tag("Message")) {
-            (Some(code), message) => format!("{code}: {}", message.unwrap_or_default()),
-            (None, _) => causes(why).last().map(ToString::to_string).unwrap_or_default(),
-        };
-        let reason: String = reason.lines().next().unwrap_or_default().chars().take(300).collect();
-        let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
-        let (fault, fix) = match why {
-            _ if has(&["NoSuchBucket"]) => (Fault::Usage, "create the bucket, or correct its name"),
-            _ if has(&["QuotaExceeded", "StorageFull", "507 Insufficient"]) => {
-                (Fault::Full, "free space in the bucket, or raise its quota")
-            }
-            _ if has(&["403 Forbidden", "401 Unauthorized"]) => {
-                (Fault::Denied, "check the credentials, the policy of the bucket, and the clock")
-            }
-            object_store::Error::InvalidPath { .. } => (
-                Fault::Usage,
-                "remove that foreign object, or give the archive a prefix of its own",
-            ),
-            object_store::Error::NotFound { path, .. } if action == "read" => {
-                return Error::damaged(path, "it is gone");
-            }
-            _ => (Fault::Unreachable, "check AWS_ENDPOINT_URL, AWS_REGION and the server"),
-        };
-        fault.error(format!("cannot {action} {}: {reason}", self.url), fix)
+        error
     }
 
-    fn list_first(&self, count: usize) -> Result<Vec<Entry>> {
-        let listing = self.store.list(Some(&self.prefix)).take(OBJECTS_MAX);
-        let entries = listing.try_filter_map(async |found| {
-            let name = found.location.as_ref().strip_prefix(self.prefix.as_ref());
-            let name = name.and_then(|name| Name::parse(name.trim_start_matches('/')));
-            Ok(name.map(|name| Entry { name, bytes: found.size }))
-        });
-        self.wait("list", entries.take(count).try_collect())
+    fn list_until(&self, enough: usize, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+        let fetch = |start| self.wait("list", self.page(start));
+        listing::list((&self.url, &self.prefix), fetch, skip, enough)
+    }
+
+    async fn page(&self, start: Start) -> object_store::Result<Page> {
+        let mut options = PaginatedListOptions::default();
+        match start {
+            Start::First => {}
+            Start::Token(token) => options.page_token = Some(token),
+            Start::After(key) => options.offset = Some(key),
+            Start::Marker(key) => {
+                let credential = self.store.credentials().get_credential().await?;
+                options.offset = Some(key.clone());
+                options.extensions.insert(Marker { key, credential, region: self.region.clone() });
+            }
+        }
+        let prefix = Some(&*self.prefix).filter(|prefix| !prefix.is_empty());
+        let mut listed = self.store.list_paginated(prefix, options).await?.result;
+        Ok(listed.extensions.remove().expect("`Http` has parsed the page"))
     }
 
     fn read_ranges(&self, ranges: Vec<(Path, Range<u64>)>) -> Result<Vec<Bytes>> {
@@ -153,12 +148,12 @@ impl Drop for Bucket {
 }
 
 impl Storage for Bucket {
-    fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>> {
-        self.list_first(OBJECTS_MAX)
+    fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+        self.list_until(usize::MAX, skip)
     }
 
     fn has_objects(&self) -> Result<bool> {
-        Ok(!self.list_first(1)?.is_empty())
+        Ok(!self.list_until(1, &mut |_| None)?.is_empty())
     }
 
     fn open(&self, entry: &Entry) -> Result<Box<dyn Read + '_>> {
@@ -279,48 +274,5 @@ impl Drop for Parts<'_> {
                 async { tokio::time::timeout(Duration::from_millis(300), upload.abort()).await };
             runtime.block_on(abort).ok();
         }
-    }
-}
-
-impl fmt::Debug for Http {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Http")
-    }
-}
-
-impl HttpConnector for Http {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait::async_trait]
-impl HttpService for Http {
-    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        // The signature covers the host in lower case, and without a default port.
-        let url = Url::parse(&request.uri().to_string());
-        let host =
-            url.ok().and_then(|url| url[Position::BeforeHost..Position::AfterPort].parse().ok());
-        request.headers_mut().extend(host.map(|host| (http::header::HOST, host)));
-        let is_range = request.headers().contains_key("range");
-        let is_completion = request.method() == http::Method::POST;
-        let bytes = match is_range || is_completion {
-            true => RANGES as u64 * RANGE_BYTES,
-            false => request.body().content_length() as u64,
-        };
-        let limit = REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let mut response = self.0.send(request, limit).await.map_err(|why| {
-            let is_late = why.kind() == io::ErrorKind::TimedOut;
-            // All our requests can be repeated.
-            HttpError::new(
-                if is_late { HttpErrorKind::Timeout } else { HttpErrorKind::Request },
-                why,
-            )
-        })?;
-        // `rclone serve s3` sends a range with the status of a whole object.
-        if response.status() == StatusCode::OK && response.headers().contains_key("content-range") {
-            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        }
-        Ok(response.map(Into::into))
     }
 }

@@ -1,0 +1,127 @@
+//! [`list`]: follows the pages of a listing to its end, whichever parameters the server ignores.
+//!
+//! The pages are parsed here. `object_store` ignores `IsTruncated`, takes any XML for an empty
+//! listing, and fails at a foreign key that is no path.
+
+use std::collections::BTreeSet;
+
+use serde::Deserialize;
+
+use crate::error::{Error, Fault, Result};
+use crate::names::{Entry, Name};
+use crate::storage::Skip;
+
+/// A listing that never ends is refused: ten years of changes are fewer objects.
+const OBJECTS_MAX: usize = 64 << 20;
+/// In a versioned bucket, a page that covers only deleted objects is empty.
+const EMPTY_PAGES_MAX: usize = 10_000;
+/// The keys of a full page of S3.
+const PAGE_KEYS: usize = 1000;
+
+/// The beginning of a page.
+pub(super) enum Start {
+    First,
+    Token(String),
+    /// After this key.
+    After(String),
+    /// The same, for a server that may know only the first version of ListObjects.
+    Marker(String),
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Page {
+    #[serde(default)]
+    contents: Vec<Object>,
+    is_truncated: Option<bool>,
+    next_continuation_token: Option<String>,
+    next_marker: Option<String>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Object {
+    key: String,
+    size: u64,
+}
+
+impl Page {
+    pub(super) fn parse(body: &[u8]) -> Result<Page> {
+        #[derive(Deserialize)]
+        enum Document {
+            ListBucketResult(Page),
+        }
+        match quick_xml::de::from_str(&String::from_utf8_lossy(body)) {
+            Ok(Document::ListBucketResult(page)) => Ok(page),
+            Err(_) => Err(Fault::Usage.error(
+                "the server's answer is no listing, or a truncated one",
+                "check that AWS_ENDPOINT_URL names the API of S3, and that no proxy answers for it",
+            )),
+        }
+    }
+
+    fn entries(&self, prefix: &str) -> Vec<Entry> {
+        let entry = |Object { key, size }: &Object| {
+            Some(Entry { name: Name::parse(key.strip_prefix(prefix)?)?, bytes: *size })
+        };
+        self.contents.iter().filter_map(entry).collect()
+    }
+}
+
+/// Lists our objects below a prefix, which is empty or ends in a slash. It stops early when it has
+/// `enough` of them.
+pub(super) fn list(
+    (url, prefix): (&str, &str),
+    fetch: impl Fn(Start) -> Result<Page>,
+    skip: &mut Skip<'_>,
+    enough: usize,
+) -> Result<Vec<Entry>> {
+    let (mut entries, mut start, mut reached) = (Vec::new(), Start::First, String::new());
+    let (mut tokens, mut last_keys) = (BTreeSet::new(), BTreeSet::new());
+    let (mut objects, mut empty_pages, mut is_ordered) = (0, 0, true);
+    while objects < OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
+        let has_skipped = matches!(start, Start::After(_));
+        let page = fetch(start)?;
+        let keys = || page.contents.iter().map(|object| &object.key);
+        is_ordered &= keys().is_sorted() && keys().next().is_none_or(|first| reached <= *first);
+        if has_skipped && !is_ordered {
+            // The server ignores `start-after`, and has begun again.
+            (tokens, last_keys) = Default::default();
+        }
+        objects += page.contents.len();
+        empty_pages += usize::from(page.contents.is_empty());
+        let known = entries.len();
+        entries.extend(page.entries(prefix));
+        let token = page.next_continuation_token.clone().filter(|token| !token.is_empty());
+        let marker = page.next_marker.as_ref().filter(|marker| !marker.is_empty());
+        let seems_truncated = token.is_some() || marker.is_some() || PAGE_KEYS <= keys().len();
+        let has_new_token = token.clone().is_some_and(|token| tokens.insert(token));
+        if !(page.is_truncated.unwrap_or(seems_truncated) || has_new_token)
+            || enough <= entries.len()
+        {
+            return Ok(entries);
+        }
+        let last = keys().next_back().or(marker);
+        if token.is_some() != has_new_token || last.is_some_and(|it| !last_keys.insert(it.clone()))
+        {
+            return Err(truncated(url, "repeats a page"));
+        }
+        reached = last.cloned().unwrap_or(reached);
+        // Only a listing in the order of the names has nothing else between two names.
+        let target = skip(&entries[known..]).map(|text| format!("{prefix}{text}"));
+        let target = target.filter(|target| is_ordered && reached < *target);
+        reached = target.clone().unwrap_or(reached);
+        start = match (token, target) {
+            (Some(_), Some(target)) => Start::After(target),
+            (Some(token), None) => Start::Token(token),
+            (None, _) if last.is_some() => Start::Marker(reached.clone()),
+            (None, _) => return Err(truncated(url, "gives no way to continue")),
+        };
+    }
+    Err(truncated(url, "never ends it"))
+}
+
+fn truncated(url: &str, why: &str) -> Error {
+    let what = format!("cannot list {url}: the listing is truncated, and the server {why}");
+    Fault::Usage.error(what, "upgrade the server, or use one that implements ListObjectsV2")
+}

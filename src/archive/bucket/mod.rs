@@ -1,0 +1,18 @@
+//! An archive in S3, through `object_store` and our own HTTP client.
+//!
+//! `store.rs` implements the storage, and `listing.rs` follows the pages of a listing.
+//! `object_store` builds and signs the requests, `requests.rs` sends and repeats them, and
+//! `refusals.rs` names the cause of a failure.
+//!
+//! - A transfer is given up only for lack of progress.
+//! - A listing is complete, or an error.
+//! - `Fault::Unreachable` means that there is no answer. A refusal has another fault.
+
+mod listing;
+mod refusals;
+mod requests;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use store::Bucket;

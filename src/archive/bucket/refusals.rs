@@ -1,0 +1,81 @@
+//! Names the cause and the fix of a failed request, by the server's answer or its absence.
+
+use bytes::Bytes;
+use http::Response;
+
+use crate::error::{Error, Fault};
+use crate::names::Name;
+use kat_wire::net::outside::Failure;
+
+const CHECK_SERVER: &str = "check AWS_ENDPOINT_URL, AWS_REGION and the server";
+const CHECK_PROXY: &str = "check HTTPS_PROXY, HTTP_PROXY, NO_PROXY and the rules of the proxy";
+const CHECK_TLS: &str = "install ca-certificates, or set AWS_CA_BUNDLE to a file with the server's \
+                         CA; check the scheme and the host of AWS_ENDPOINT_URL, and the clock";
+
+pub(super) fn of_failure(failure: Failure) -> Error {
+    match failure {
+        Failure::TimedOut(why) | Failure::Broken(why) => {
+            Fault::Unreachable.error(why, CHECK_SERVER)
+        }
+        Failure::Tls(why) => Fault::Usage.error(why, CHECK_TLS),
+        Failure::Proxy(why) => Fault::Usage.error(why, CHECK_PROXY),
+        Failure::Invalid(why) => {
+            Fault::Usage.error(why, "check the scheme and the port of AWS_ENDPOINT_URL")
+        }
+    }
+}
+
+/// Explains an answer that is no success. `read` is the object, if the request reads one.
+pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Error {
+    let text = String::from_utf8_lossy(response.body());
+    // The rest of a server's answer may repeat the signed request.
+    let tag = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
+    let (status, code) = (response.status(), tag("Code").unwrap_or_default());
+    let reason = match code {
+        "" => format!("the server answers {status}"),
+        code => format!("{code}: {}", tag("Message").unwrap_or_default()),
+    };
+    let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
+    let region = region.or_else(|| tag("Region")).filter(|it| !it.is_empty()).map(one_line);
+    let (reason, has) = (one_line(&reason), |word: &str| code.contains(word));
+    // S3 names the region in other refusals too.
+    let is_elsewhere = status.is_redirection()
+        || ["AuthorizationHeaderMalformed", "LocationConstraint", "Region"].into_iter().any(has);
+    let (fault, fix) = match (status.as_u16(), read, region) {
+        _ if has("NoSuchBucket") => (Fault::Usage, "create the bucket, or correct its name"),
+        (_, Some(name), _) if has("InvalidObjectState") => {
+            let why = "it is in cold storage (InvalidObjectState): thaw it, and keep the archive \
+                       out of lifecycle rules that move objects there";
+            return Error::damaged(name, why);
+        }
+        (404, Some(name), _) => return Error::damaged(name, "it is gone"),
+        (416, Some(name), _) => return Error::damaged(name, "it is shorter than listed"),
+        (_, _, Some(region)) if is_elsewhere => {
+            let what = format!("the bucket is in the region {region}: {reason}");
+            return Fault::Usage.error(what, format!("set AWS_REGION={region}"));
+        }
+        _ if is_elsewhere => (Fault::Usage, "set AWS_REGION and AWS_ENDPOINT_URL to the bucket's"),
+        _ if has("ExpiredToken") || has("TokenRefreshRequired") || has("InvalidToken") => {
+            (Fault::Denied, "renew the session token: it has expired, or is invalid")
+        }
+        _ if has("RequestTimeTooSkewed") => (Fault::Denied, "correct the clock of this machine"),
+        _ if has("QuotaExceeded") || has("StorageFull") || status == 507 => {
+            (Fault::Full, "free space in the bucket, or raise its quota")
+        }
+        _ if has("SlowDown") || has("RequestTimeout") || has("InternalError") => {
+            (Fault::Unreachable, "try again later, and check the load of the server")
+        }
+        (407, ..) => (Fault::Denied, CHECK_PROXY),
+        (401 | 403, ..) => {
+            (Fault::Denied, "check the credentials, the policy of the bucket, and the clock")
+        }
+        (408 | 429 | 500 | 502..=504 | 506.., ..) => (Fault::Unreachable, CHECK_SERVER),
+        _ => (Fault::Usage, "check the variables AWS_*, and the settings of the bucket"),
+    };
+    fault.error(reason, fix)
+}
+
+/// Makes a server's text fit for a terminal and a log.
+pub(super) fn one_line(text: &str) -> String {
+    text.trim().chars().take_while(|c| !c.is_control()).take(300).collect()
+}

@@ -1,0 +1,181 @@
+//! [`Http`]: sends the requests of `object_store`, and repeats them while that may help.
+//!
+//! All our requests can be repeated. A failure passes through `object_store` as our own error.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use md5::{Digest as _, Md5};
+use object_store::ClientOptions;
+use object_store::aws::{AwsAuthorizer, AwsCredential};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
+};
+use url::{Position, Url};
+
+use super::listing::Page;
+use super::refusals;
+use crate::error::{Error, Fault, Result};
+use crate::names::Name;
+use kat_wire::net::outside::{Failure, Outside};
+
+/// The longest time without progress.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+/// An upload may seem to stand still while buffers on its way drain at this rate, for up to
+/// `DRAIN_TIMEOUTS` times the timeout.
+const DRAIN_BYTES_PER_TIMEOUT: usize = 64 << 10;
+const DRAIN_TIMEOUTS: u32 = 6;
+/// The time of a server to join the parts of an upload, as a multiple of the timeout.
+const COMPLETION_TIMEOUTS: u32 = 14;
+/// The time for which a busy server is asked again, as a multiple of the timeout.
+const RETRY_TIMEOUTS: u32 = 6;
+/// The attempts that may time out, and that may lose their connection.
+const TIMED_OUT_MAX: u32 = 3;
+const BROKEN_MAX: u32 = 5;
+/// S3 takes a signature for 15 minutes, and then blames the clock.
+const SIGNATURE_AGE_MAX: Duration = Duration::from_secs(14 * 60);
+
+#[derive(Clone)]
+pub(super) struct Http {
+    pub(super) outside: Arc<Outside>,
+    /// [`TIMEOUT`], except in tests. All other times derive from it.
+    pub(super) timeout: Duration,
+}
+
+/// An extension of a request for a listing: the parameter `marker`, which `object_store` cannot
+/// send, and what is needed to sign the request again.
+#[derive(Clone)]
+pub(super) struct Marker {
+    pub(super) key: String,
+    pub(super) credential: Arc<AwsCredential>,
+    pub(super) region: String,
+}
+
+impl Http {
+    async fn exchange(&self, request: HttpRequest) -> Result<Response<Bytes>> {
+        let request = complete(request).await.map_err(|why| {
+            Fault::Usage
+                .error(format!("the request is invalid: {why}"), "check the variables AWS_*")
+        })?;
+        let mut response = self.repeat(&request).await?;
+        if is_listing(&request) {
+            let page = Page::parse(response.body())?;
+            response.extensions_mut().insert(page);
+            *response.body_mut() = "<ListBucketResult/>".into();
+        }
+        // `rclone serve s3` sends a range with the status of a whole object.
+        if response.status() == StatusCode::OK && response.headers().contains_key("content-range") {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        Ok(response)
+    }
+
+    async fn repeat(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
+        let drain = u32::try_from(request.body().len() / DRAIN_BYTES_PER_TIMEOUT);
+        let timeouts = match request.method() == Method::POST && !request.body().is_empty() {
+            true => COMPLETION_TIMEOUTS,
+            false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUTS),
+        };
+        let (began, mut first_failure) = (Instant::now(), None);
+        let (mut pause, mut timed_out, mut broken) = (self.timeout / 100, 0, 0);
+        loop {
+            let sent = self.outside.send(request.clone(), (self.timeout, self.timeout * timeouts));
+            let (error, asked) = match sent.await {
+                Ok(response) => match refusal(request, &response) {
+                    Some(error) => (error, retry_after(&response)),
+                    None => return Ok(response),
+                },
+                Err(failure) => {
+                    // A long wait uses up more attempts, so that the caller learns of it soon.
+                    timed_out +=
+                        timeouts.min(2) * u32::from(matches!(failure, Failure::TimedOut(_)));
+                    broken += u32::from(matches!(failure, Failure::Broken(_)));
+                    (refusals::of_failure(failure), None)
+                }
+            };
+            let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
+            let left = (self.timeout * RETRY_TIMEOUTS).saturating_sub(spent);
+            let is_over = left.is_zero() || SIGNATURE_AGE_MAX < began.elapsed() + left;
+            let has_attempts = timed_out < TIMED_OUT_MAX && broken < BROKEN_MAX;
+            if error.fault != Fault::Unreachable || is_over || !has_attempts {
+                return Err(error);
+            }
+            // Parallel requests must not return all at once.
+            let jittered = pause / 2 + pause * (getrandom::u32().unwrap_or(0) % 64) / 128;
+            tokio::time::sleep(jittered.max(asked.unwrap_or_default()).min(left)).await;
+            pause = self.timeout.min(pause * 2);
+        }
+    }
+}
+
+/// Adds what `object_store` leaves out.
+async fn complete(
+    mut request: HttpRequest,
+) -> std::result::Result<Request<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
+    let mut url = Url::parse(&request.uri().to_string())?;
+    if let Some(Marker { key, credential, region }) = request.extensions_mut().remove() {
+        url.query_pairs_mut().append_pair("marker", &key);
+        *request.uri_mut() = url.as_str().parse()?;
+        if request.headers_mut().remove("authorization").is_some() {
+            AwsAuthorizer::new(&credential, "s3", &region).try_authorize(&mut request, None)?;
+        }
+    }
+    let (mut head, body) = request.into_parts();
+    let body = HttpResponseBody::new(body).bytes().await?;
+    // The signature covers the host in lower case, and without a default port.
+    head.headers.insert("host", url[Position::BeforeHost..Position::AfterPort].parse()?);
+    // Object Lock needs a checksum. Unlike `x-amz-checksum-*`, this one is known to all servers.
+    if head.method == Method::PUT {
+        let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(&body)))?;
+        head.headers.insert("content-md5", checksum);
+    }
+    Ok(Request::from_parts(head, body))
+}
+
+fn is_listing(request: &Request<Bytes>) -> bool {
+    request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "list-type=2"))
+}
+
+/// Returns the error in a response, unless `object_store` is to get the response.
+fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
+    let (method, path, status) = (request.method(), request.uri().path(), response.status());
+    let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));
+    let read = name.as_ref().filter(|_| method == Method::GET);
+    // S3 may fail after it has sent the status 200.
+    let has_error = || read.is_none() && response.body().windows(7).any(|it| it == b"<Error>");
+    let is_expected = status.is_success() && !has_error()
+        || status == StatusCode::NOT_FOUND && method == Method::DELETE
+        // The sign for `AWS_IMDSV1_FALLBACK`.
+        || status == StatusCode::FORBIDDEN && path.ends_with("/latest/api/token");
+    (!is_expected).then(|| refusals::of_response(response, read))
+}
+
+fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
+    response.headers().get("retry-after")?.to_str().ok()?.parse().ok().map(Duration::from_secs)
+}
+
+impl fmt::Debug for Http {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Http")
+    }
+}
+
+impl HttpConnector for Http {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Http {
+    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        let response = self.exchange(request).await;
+        Ok(response.map_err(|why| HttpError::new(HttpErrorKind::Unknown, why))?.map(Into::into))
+    }
+}
