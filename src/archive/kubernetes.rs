@@ -3,26 +3,32 @@
 //! Kubernetes stores most objects as protobuf: four bytes, then an envelope with the kind and the
 //! object. In all objects, the first field is the metadata.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter::successors;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::past::Keys;
+use kat_proto::mvccpb::KeyValue;
 
 pub(crate) const REGISTRY: &str = "/registry/";
 /// The first bytes of an object in protobuf.
 const MAGIC: &[u8] = b"k8s\0";
 
-/// Resources that Kubernetes writes again by itself.
-const TRANSIENT: [&str; 2] = ["events", "leases"];
-/// Resources that the controller of their owner creates again.
-const OWNED: [&str; 3] = ["pods", "replicasets", "endpointslices"];
-
-/// Owners may form a circle.
-const DEPTH_MAX: usize = 16;
+/// The owners that create a missing pod again. For a node, that is the mirror of a static pod.
+const POD_CONTROLLERS: [(&str, &str); 5] = [
+    ("apps/v1", "ReplicaSet"),
+    ("apps/v1", "StatefulSet"),
+    ("apps/v1", "DaemonSet"),
+    ("v1", "ReplicationController"),
+    ("v1", "Node"),
+];
+/// The labels of the endpoints that Kubernetes derives from other objects.
+const DERIVED: [(&str, &str); 3] = [
+    ("endpointslice.kubernetes.io/managed-by", "endpointslice-controller.k8s.io"),
+    ("endpointslice.kubernetes.io/managed-by", "endpointslicemirroring-controller.k8s.io"),
+    ("endpoints.kubernetes.io/managed-by", "endpoint-controller"),
+];
 
 /// The kind and the name of an object.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -38,10 +44,10 @@ pub struct Object {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Metadata {
     pub(crate) uid: String,
-    /// `deletionTimestamp`, in milliseconds.
-    pub(crate) deleted: Option<i64>,
-    /// The UIDs of its owners.
-    owners: Vec<String>,
+    /// Whether it has a `deletionTimestamp`.
+    pub(crate) is_terminating: bool,
+    pub(crate) owners: Vec<Owner>,
+    labels: BTreeMap<String, String>,
 }
 
 /// `runtime.Unknown`.
@@ -76,21 +82,39 @@ struct ObjectMeta {
     #[prost(string, tag = "5")]
     uid: String,
     #[prost(message, optional, tag = "9")]
-    deletion_timestamp: Option<Time>,
+    deletion_timestamp: Option<()>,
+    #[prost(btree_map = "string, string", tag = "11")]
+    labels: BTreeMap<String, String>,
     #[prost(message, repeated, tag = "13")]
-    owner_references: Vec<OwnerReference>,
+    owner_references: Vec<Owner>,
 }
 
-#[derive(Message)]
-struct OwnerReference {
+/// `OwnerReference`.
+#[derive(Message, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Owner {
+    #[prost(string, tag = "1")]
+    pub(crate) kind: String,
+    #[prost(string, tag = "3")]
+    pub(crate) name: String,
     #[prost(string, tag = "4")]
-    uid: String,
+    pub(crate) uid: String,
+    #[prost(string, tag = "5")]
+    api_version: String,
+    #[prost(bool, tag = "6")]
+    controller: bool,
 }
 
 #[derive(Message)]
-struct Time {
-    #[prost(int64, tag = "1")]
-    seconds: i64,
+struct Pod {
+    #[prost(message, optional, tag = "3")]
+    status: Option<PodStatus>,
+}
+
+#[derive(Message)]
+struct PodStatus {
+    #[prost(string, tag = "1")]
+    phase: String,
 }
 
 impl Object {
@@ -117,24 +141,56 @@ impl Metadata {
     pub(crate) fn read(value: &[u8]) -> Option<Metadata> {
         if let Some(envelope) = value.strip_prefix(MAGIC) {
             let meta = Contents::decode(Envelope::decode(envelope).ok()?.object).ok()?.metadata?;
-            let deleted = meta.deletion_timestamp.map(|time| time.seconds.saturating_mul(1000));
             return Some(Metadata {
                 uid: meta.uid,
-                deleted,
-                owners: meta.owner_references.into_iter().map(|owner| owner.uid).collect(),
+                is_terminating: meta.deletion_timestamp.is_some(),
+                owners: meta.owner_references,
+                labels: meta.labels,
             });
         }
         let object: serde_json::Value = serde_json::from_slice(value).ok()?;
         let meta = object.get("metadata")?;
-        let uid = |of: &serde_json::Value| of["uid"].as_str().unwrap_or_default().to_owned();
-        let deleted =
-            meta["deletionTimestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
         Some(Metadata {
-            uid: uid(meta),
-            deleted: deleted.map(jiff::Timestamp::as_millisecond),
-            owners: meta["ownerReferences"].as_array().into_iter().flatten().map(uid).collect(),
+            uid: meta["uid"].as_str().unwrap_or_default().to_owned(),
+            is_terminating: meta["deletionTimestamp"].is_string(),
+            owners: Vec::deserialize(&meta["ownerReferences"]).unwrap_or_default(),
+            labels: BTreeMap::deserialize(&meta["labels"]).unwrap_or_default(),
         })
     }
+}
+
+/// Whether a key holds an object of Kubernetes whose deletion has begun.
+pub(crate) fn is_terminating(kv: &KeyValue) -> bool {
+    kv.key.starts_with(REGISTRY.as_bytes())
+        && Metadata::read(&kv.value).is_some_and(|it| it.is_terminating)
+}
+
+/// Whether Kubernetes' own controllers make up for the loss of an object.
+pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
+    let Metadata { owners, labels, .. } = Metadata::read(value).unwrap_or_default();
+    match resource {
+        "events" => true,
+        "endpointslices" | "services/endpoints" => {
+            labels.iter().any(|(name, value)| DERIVED.contains(&(name, value)))
+        }
+        "pods" => {
+            owners.iter().filter(|it| it.controller).any(|it| match (&*it.api_version, &*it.kind) {
+                ("batch/v1", "Job") => {
+                    !matches!(phase(value).as_deref(), Some("Succeeded" | "Failed"))
+                }
+                owner => POD_CONTROLLERS.contains(&owner),
+            })
+        }
+        _ => false,
+    }
+}
+
+fn phase(pod: &[u8]) -> Option<String> {
+    if let Some(envelope) = pod.strip_prefix(MAGIC) {
+        return Some(Pod::decode(Envelope::decode(envelope).ok()?.object).ok()?.status?.phase);
+    }
+    let object: serde_json::Value = serde_json::from_slice(pod).ok()?;
+    object["status"]["phase"].as_str().map(str::to_owned)
 }
 
 /// Returns the resource of a key that belongs to a namespace, or is the namespace itself.
@@ -149,36 +205,6 @@ pub(crate) fn resource<'a>(key: &'a [u8], namespace: &str) -> Option<&'a str> {
     let (second, rest) = if has_group { rest.split_once('/')? } else { ("", rest) };
     let resource = &path[..first.len() + usize::from(has_group) + second.len()];
     rest.split_once('/').filter(|(name, _)| *name == namespace).map(|_| resource)
-}
-
-/// Returns the objects of a namespace in the order in which they return, and then those that are
-/// left to Kubernetes. An object may be older than its owner, and the garbage collector would
-/// delete it if it came first.
-pub(crate) fn order(objects: &Keys, namespace: &str) -> (Vec<Bytes>, Vec<Bytes>) {
-    let read: Vec<_> = objects.values().map(|kv| (kv, Metadata::read(&kv.value))).collect();
-    let owners: BTreeMap<_, _> =
-        read.iter().filter_map(|(_, it)| it.as_ref()).map(|it| (&it.uid, &it.owners)).collect();
-    let (mut returning, mut left) = (Vec::new(), Vec::new());
-    for (kv, metadata) in &read {
-        let resource = resource(&kv.key, namespace).unwrap_or_default();
-        let is_owned = metadata.as_ref().is_none_or(|it| !it.owners.is_empty());
-        let is_deleted = metadata.as_ref().is_some_and(|it| it.deleted.is_some());
-        if is_deleted || TRANSIENT.contains(&resource) || OWNED.contains(&resource) && is_owned {
-            left.push(kv.key.clone());
-            continue;
-        }
-        let first: BTreeSet<_> = metadata.iter().flat_map(|it| &it.owners).collect();
-        let above = |level: &BTreeSet<&String>| {
-            Some(level.iter().filter_map(|uid| owners.get(uid)).copied().flatten().collect())
-        };
-        let depth = successors(Some(first), above)
-            .take(DEPTH_MAX)
-            .take_while(|level| !level.is_empty())
-            .count();
-        returning.push((resource != "namespaces", depth, kv.create_revision, kv.key.clone()));
-    }
-    returning.sort_unstable();
-    (returning.into_iter().map(|(.., key)| key).collect(), left)
 }
 
 #[cfg(test)]
@@ -207,11 +233,16 @@ mod tests {
         let json = br#"{"metadata":{"uid":"u","deletionTimestamp":"1970-01-01T00:00:07Z",
             "ownerReferences":[{}]}}"#;
         let protobuf = b"k8s\0\x12\x0b\x0a\x09\x2a\x01u\x4a\x02\x08\x07\x6a\x00";
-        let expected =
-            Metadata { uid: "u".to_owned(), deleted: Some(7000), owners: vec![String::new()] };
+        let (uid, owners) = ("u".to_owned(), vec![Owner::default()]);
+        let expected = Metadata { uid, is_terminating: true, owners, labels: BTreeMap::new() };
         assert_eq!(Metadata::read(json).as_ref(), Some(&expected));
         assert_eq!(Metadata::read(protobuf), Some(expected));
         assert_eq!(Metadata::read(b"k8s:enc:aescbc:v1:a:..."), None);
+    }
+
+    #[test]
+    fn the_phase_of_a_pod_is_read_from_protobuf() {
+        assert_eq!(phase(b"k8s\0\x12\x0a\x1a\x08\x0a\x06Failed").as_deref(), Some("Failed"));
     }
 
     /// A pod as the API server of Kubernetes writes it, with few fields.

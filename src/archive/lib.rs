@@ -38,6 +38,7 @@ pub mod kubernetes;
 mod lineage;
 mod moment;
 mod names;
+mod namespace;
 mod objects;
 mod past;
 mod replay;

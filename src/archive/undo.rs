@@ -1,7 +1,7 @@
 //! The query `undo`: plans which keys go back to an earlier state, and makes the txns for that.
 //!
 //! Each key has its own comparison of `mod_revision`, so a later write is kept, and a repeat finds
-//! nothing to do. The caller proposes the txns.
+//! nothing to do. The caller proposes the txns. `namespace.rs` chooses the keys of a namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Fault, Result};
 use crate::history::{Row, row};
-use crate::kubernetes::{Metadata, REGISTRY, order, resource};
+use crate::kubernetes::{Metadata, is_terminating};
 use crate::moment::Moment;
 use crate::past::{Keys, Past, all_keys, range_of};
-use crate::restore::SKEW_MILLIS;
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request;
@@ -24,12 +23,18 @@ use kat_proto::etcdserverpb::{
 };
 use kat_proto::mvccpb::KeyValue;
 
+pub use crate::namespace::Expected;
+
 pub const QUERY: &str = "undo";
 /// The limits of one txn.
 const TXN_KEYS_MAX: usize = 1000;
 const TXN_BYTES_MAX: usize = 256 << 10;
 /// The keys that a report names for each outcome.
 const EXAMPLES_MAX: usize = 100;
+/// The keys that a note or an error names.
+const NAMED_MAX: usize = 20;
+/// The revisions that the search for the start of a deletion reads first. Each round doubles them.
+const SEARCH_REVISIONS: i64 = 1000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Target {
@@ -52,6 +57,9 @@ pub enum Target {
 pub struct Arguments {
     pub target: Target,
     pub confirm: bool,
+    /// Whether the client knows [`Report::lost`]. One of 0.3.0 gets a loss as an error.
+    #[serde(default)]
+    pub reads_lost: bool,
 }
 
 /// What becomes of a key.
@@ -96,11 +104,15 @@ pub struct Report {
     /// Whether the txns have run, and the revision after the last one.
     pub done: bool,
     pub revision_after: Option<i64>,
+    /// The objects of a namespace that are not back after the undo, each with the reason. `None` if
+    /// the member has not looked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<BTreeMap<String, String>>,
 }
 
 /// The change of one key.
 pub struct Step {
-    key: Bytes,
+    pub(crate) key: Bytes,
     /// `None` deletes it.
     value: Option<Bytes>,
     /// 0 if the key does not exist.
@@ -112,10 +124,12 @@ pub struct Plan {
     pub report: Report,
     /// The steps of each txn.
     pub txns: Vec<Vec<Step>>,
+    /// The objects that a namespace must have afterwards.
+    pub expected: Option<Expected>,
 }
 
 impl Report {
-    fn add(&mut self, outcome: Outcome, key: &[u8]) {
+    pub(crate) fn add(&mut self, outcome: Outcome, key: &[u8]) {
         let count = self.outcomes.entry(outcome).or_default();
         count.count += 1;
         if count.keys.len() < EXAMPLES_MAX {
@@ -123,15 +137,18 @@ impl Report {
         }
     }
 
-    /// Counts the steps of a txn by its response; without one, as if all succeed.
+    /// Counts the steps of a txn by its response; without one, as if all succeed. A key in
+    /// `lost` counts as changed since.
     pub fn count(&mut self, steps: &[Step], response: Option<&TxnResponse>) {
         for (at, step) in steps.iter().enumerate() {
             let has_failed = response.is_some_and(|it| {
                 let inner = it.responses.get(at).and_then(|op| op.response.as_ref());
                 !matches!(inner, Some(Response::ResponseTxn(inner)) if inner.succeeded)
             });
+            let is_lost =
+                self.lost.as_ref().is_some_and(|it| it.contains_key(&key_text(&step.key)));
             let outcome = match (&step.value, step.mod_revision) {
-                _ if has_failed => Outcome::ChangedSince,
+                _ if has_failed || is_lost => Outcome::ChangedSince,
                 (None, _) => Outcome::Removed,
                 (Some(_), 0) => Outcome::Restored,
                 (Some(_), _) => Outcome::Reverted,
@@ -139,6 +156,25 @@ impl Report {
             self.add(outcome, &step.key);
         }
     }
+
+    /// Returns the error of an undo that has lost objects.
+    pub fn loss(&self) -> Option<Error> {
+        let lost = self.lost.as_ref().filter(|it| !it.is_empty())?;
+        let names = list(lost.iter().map(|(key, why)| format!("{key} ({why})")));
+        let fix = format!(
+            "restart the kube-controller-manager; then put back each object that you need, owners \
+             first: kat-agent undo KEY --to {} --confirm",
+            self.to_revision
+        );
+        Some(Fault::Unsafe.error(format!("the undo has run, but not all is back: {names}"), fix))
+    }
+}
+
+/// Joins the first names, and counts the others.
+pub(crate) fn list(names: impl ExactSizeIterator<Item = String>) -> String {
+    let more = names.len().saturating_sub(NAMED_MAX);
+    let more = (more > 0).then(|| format!("and {more} more"));
+    names.take(NAMED_MAX).chain(more).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the txn of some steps.
@@ -173,11 +209,12 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
 /// skipped.
 ///
 /// # Errors
-/// The earlier state is not known.
+/// The earlier state is not known, or is that of a terminating object.
 pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan> {
     let now = past.newest();
-    let mut planner = Planner { past, now, internal, report: Report::default(), steps: Vec::new() };
-    let mut keys_max = TXN_KEYS_MAX;
+    let (report, steps, refused) = Default::default();
+    let mut planner = Planner { past, now, internal, report, steps, refused };
+    let mut expected = None;
     match target {
         Target::Revision(revision) => planner.revision(*revision)?,
         Target::Keys { key, prefix: false, .. } if key.is_empty() => {
@@ -188,17 +225,25 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
         Target::Keys { key, prefix, to, until } => {
             planner.keys(&range_of(key, *prefix), *to, *until)?;
         }
-        Target::Namespace { name, to } => {
-            planner.namespace(name, *to)?;
-            // The garbage collector deletes an object that it sees before its owner.
-            keys_max = 1;
-        }
+        Target::Namespace { name, to } => expected = Some(planner.namespace(name, *to)?),
     }
+    // One such object must not keep a whole namespace from returning; it counts as lost there.
+    if let Some(refusal) = planner.refusal() {
+        if expected.is_none() {
+            return Err(refusal);
+        }
+        planner.report.notes.push(format!("Left out, because {refusal}."));
+    }
+    // Kubernetes expects a revision for each object. But encrypted objects hide their owners, and
+    // the garbage collector would delete one that came first: they share a txn with all that follow.
+    let is_readable = |step: &Step| step.value.as_deref().and_then(Metadata::read).is_some();
+    let has_room =
+        |txn: &[Step]| txn.len() < TXN_KEYS_MAX && (expected.is_none() || !is_readable(&txn[0]));
     let (mut txns, mut bytes): (Vec<Vec<Step>>, _) = (Vec::new(), 0);
     for step in planner.steps {
         let weight = 2 * step.key.len() + step.value.as_ref().map_or(0, Bytes::len) + 32;
         bytes += weight;
-        match txns.last_mut().filter(|last| last.len() < keys_max && bytes <= TXN_BYTES_MAX) {
+        match txns.last_mut().filter(|last| has_room(last) && bytes <= TXN_BYTES_MAX) {
             Some(last) => last.push(step),
             None => {
                 txns.push(vec![step]);
@@ -206,19 +251,21 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
             }
         }
     }
-    Ok(Plan { report: planner.report, txns })
+    Ok(Plan { report: planner.report, txns, expected })
 }
 
-struct Planner<'a> {
-    past: &'a Past,
-    now: i64,
+pub(crate) struct Planner<'a> {
+    pub(crate) past: &'a Past,
+    pub(crate) now: i64,
     internal: Option<&'a str>,
-    report: Report,
-    steps: Vec<Step>,
+    pub(crate) report: Report,
+    pub(crate) steps: Vec<Step>,
+    /// The keys whose known values are all terminating, with the revision of the oldest.
+    refused: BTreeMap<Bytes, i64>,
 }
 
 impl Planner<'_> {
-    fn revision_at(&mut self, moment: Moment) -> Result<i64> {
+    pub(crate) fn revision_at(&mut self, moment: Moment) -> Result<i64> {
         let (revision, is_exact) = self.past.revision_at(moment)?;
         if !(1..=self.now).contains(&revision) {
             let what = format!("there is no revision {revision}: the store is at {}", self.now);
@@ -253,8 +300,8 @@ impl Planner<'_> {
         // A key that the revision has created needs no earlier state.
         let older =
             changed.iter().filter(|(_, kv)| kv.version != 1).map(|(key, _)| (key.clone(), ()));
-        let before = self.past.values(&older.collect(), revision - 1)?;
-        self.decide(&changed.into_keys().collect::<Vec<_>>(), &before, (revision - 1, revision))
+        let mut before = self.past.values(&older.collect(), revision - 1)?;
+        self.decide(&changed.into_keys().collect::<Vec<_>>(), &mut before, (revision - 1, revision))
     }
 
     fn keys(&mut self, range: &KeyRange, to: Moment, until: Option<Moment>) -> Result<()> {
@@ -263,25 +310,30 @@ impl Planner<'_> {
         if until < to {
             return Err(Fault::Usage.error("--until is before --to", "swap them"));
         }
-        let before = self.past.state(range, to, &|_| true)?;
+        let mut before = self.past.state(range, to, &|_| true)?;
         let after = self.past.state(range, until, &|_| true)?;
         let revision = |keys: &Keys, key: &Bytes| keys.get(key).map(|kv| kv.mod_revision);
         let all: BTreeSet<_> = before.keys().chain(after.keys()).cloned().collect();
         let changed: Vec<_> =
             all.into_iter().filter(|it| revision(&before, it) != revision(&after, it)).collect();
         drop(after);
-        self.decide(&changed, &before, (to, until))
+        self.decide(&changed, &mut before, (to, until))
     }
 
     /// Decides about the keys that have changed from one revision to another, in their order.
-    fn decide(&mut self, keys: &[Bytes], before: &Keys, (to, until): (i64, i64)) -> Result<()> {
+    /// Terminating objects in `before` get their values from before the deletion.
+    pub(crate) fn decide(
+        &mut self,
+        keys: &[Bytes],
+        before: &mut Keys,
+        (to, until): (i64, i64),
+    ) -> Result<()> {
+        let began = self.rewind(keys, before)?;
         (self.report.to_revision, self.report.until_revision) = (to, until);
         let mut is_touched: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), false)).collect();
         let current = self.past.values(&is_touched, self.now)?;
         // A key that was written and deleted again has no `mod_revision` that shows it.
-        if let Some((first, last)) = keys.iter().min().zip(keys.iter().max()) {
-            let range =
-                KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) };
+        if let Some(range) = span(&is_touched) {
             let gaps =
                 self.past.newest_first(&range, (until + 1, self.now), &mut |revision, _| {
                     for kv in &revision.keys {
@@ -305,6 +357,9 @@ impl Planner<'_> {
                 Outcome::ChangedSince
             } else if before.into_iter().chain(current).any(|kv| kv.lease != 0) {
                 Outcome::Leased
+            } else if let Some(kv) = before.filter(|kv| is_terminating(kv)) {
+                self.refused.insert(key.clone(), kv.mod_revision);
+                continue;
             } else {
                 self.steps.push(Step {
                     key: key.clone(),
@@ -315,79 +370,90 @@ impl Planner<'_> {
             };
             self.report.add(skipped, key);
         }
+        self.note_deletions(before, &began);
         Ok(())
     }
 
-    fn namespace(&mut self, name: &str, to: Option<Moment>) -> Result<()> {
-        let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-        if name.is_empty() || !name.chars().all(is_plain) {
-            return Err(Fault::Usage.error("this is no name of a namespace", "use a-z, 0-9 and -"));
+    fn note_deletions(&mut self, before: &Keys, began: &BTreeMap<Bytes, i64>) {
+        let values = || self.steps.iter().filter_map(|step| before.get(&step.key));
+        let rewound = values().filter_map(|kv| {
+            Some(format!("{} (revision {})", key_text(&kv.key), began.get(&kv.key)? - 1))
+        });
+        let rewound = list(rewound.collect::<Vec<_>>().into_iter());
+        // A deletion begins with an update, so a first version is not terminating.
+        let is_opaque = |kv: &KeyValue| kv.version > 1 && kv.value.starts_with(b"k8s:enc:");
+        if !rewound.is_empty() {
+            let note = "Already terminating, so the value from before the deletion returns";
+            self.report.notes.push(format!("{note}: {rewound}."));
         }
-        let own = range_of(&format!("{REGISTRY}namespaces/{name}"), false);
-        let current = self.past.state(&own, self.now, &|_| true)?.remove(&own.from);
-        let metadata = |kv: &KeyValue| Metadata::read(&kv.value).unwrap_or_default();
-        if current.as_ref().is_some_and(|kv| metadata(kv).deleted.is_some()) {
-            let fix = "wait until it is gone; its controller would delete the objects again";
-            return Err(Fault::Unsafe.error(format!("namespace {name} is still terminating"), fix));
-        }
-        let (began, ended) = self.deletion(&own, name)?;
-        let to = match (to, began) {
-            (Some(to), _) => self.revision_at(to)?.min(ended - 1),
-            (None, Some(began)) => began - 1,
-            (None, None) => return Err(unknown_start(name)),
-        };
-        let before =
-            self.past.state(&range_of(REGISTRY, true), to, &|key| resource(key, name).is_some())?;
-        let old = before.get(&own.from).filter(|old| metadata(old).deleted.is_none());
-        let old = old.ok_or_else(|| unknown_start(name))?;
-        // An encrypted object has no UID that can be read.
-        let is_same = |kv: &KeyValue| {
-            kv.value == old.value
-                || !metadata(kv).uid.is_empty() && metadata(kv).uid == metadata(old).uid
-        };
-        if !current.as_ref().is_none_or(is_same) {
-            let fix = format!("wait until it is gone, or delete the new one; then add --to {to}");
-            return Err(Fault::Unsafe.error(format!("namespace {name} was created again"), fix));
-        }
-        let (keys, left) = order(&before, name);
-        left.iter().for_each(|key| self.report.add(Outcome::Recreated, key));
-        self.decide(&keys, &before, (to, ended))?;
-        for resource in self.steps.iter().filter_map(|step| resource(&step.key, name)) {
-            *self.report.resources.entry(resource.to_owned()).or_default() += 1;
-        }
-        if self.report.resources.contains_key("services/specs") {
-            let note = "Services get their old cluster IPs and node ports. If another service has \
-                        taken one since, recreate one of the two.";
+        if values().any(is_opaque) {
+            let note = "Encrypted objects do not show whether they were terminating. If Kubernetes \
+                        deletes one again, choose an earlier revision with --to.";
             self.report.notes.push(note.to_owned());
         }
-        let note = "Only objects return. The data of deleted volumes, load balancers and other \
-                    resources outside the cluster do not.";
-        self.report.notes.push(note.to_owned());
-        Ok(())
     }
 
-    /// Returns the revisions at which the last deletion of a namespace began and ended.
-    fn deletion(&self, own: &KeyRange, name: &str) -> Result<(Option<i64>, i64)> {
-        let (mut began, mut ended, mut since) = (None, None, i64::MIN);
-        self.past.newest_first(own, (0, self.now), &mut |revision, latest| {
-            let Some(kv) = revision.keys.last() else {
-                let is_before = latest.is_some_and(|it| it.saturating_add(SKEW_MILLIS) < since);
-                return if is_before { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-            };
-            match (ended, Metadata::read(&kv.value).and_then(|it| it.deleted)) {
-                (None, _) => ended = (kv.version == 0).then_some(revision.revision),
-                (Some(_), Some(deleted)) => (began, since) = (Some(revision.revision), deleted),
-                (Some(_), None) => return ControlFlow::Break(()),
+    fn refusal(&self) -> Option<Error> {
+        let to = self.refused.values().min()? - 1;
+        let names = list(self.refused.keys().map(|key| key_text(key)));
+        let what = format!("every known value is terminating, and would be deleted again: {names}");
+        let fix = format!(
+            "kat-agent undo KEY --to {to}   or an earlier revision, if kat-agent history KEY shows \
+             one; or else create the object again"
+        );
+        Some(Fault::Unsafe.error(what, fix))
+    }
+
+    /// Replaces each terminating object among `keys` by its last value before the deletion, and
+    /// returns the revisions at which the deletions began. An object stays terminating if that
+    /// value is not known.
+    pub(crate) fn rewind(&self, keys: &[Bytes], values: &mut Keys) -> Result<BTreeMap<Bytes, i64>> {
+        let terminating =
+            keys.iter().filter_map(|key| values.get(key)).filter(|kv| is_terminating(kv));
+        // The keys that are still searched, each with the revision of its oldest known value.
+        let mut open: BTreeMap<_, _> = terminating
+            .filter(|kv| kv.version > 1)
+            .map(|kv| (kv.key.clone(), kv.mod_revision))
+            .collect();
+        let (mut began, mut window) = (BTreeMap::new(), SEARCH_REVISIONS);
+        let mut offer = |open: &mut BTreeMap<Bytes, i64>, kv: KeyValue| {
+            let Some(known) = values.get_mut(&kv.key) else { return };
+            // The versions show whether a gap hides a value.
+            let is_previous =
+                (kv.create_revision, kv.version + 1) == (known.create_revision, known.version);
+            if is_previous && open.remove(&kv.key).is_some() {
+                if !is_terminating(&kv) {
+                    began.insert(kv.key.clone(), known.mod_revision);
+                } else if kv.version > 1 {
+                    open.insert(kv.key.clone(), kv.mod_revision);
+                }
+                *known = kv;
             }
-            ControlFlow::Continue(())
-        })?;
-        let what = format!("neither the store nor an archive has a deletion of namespace {name}");
-        let fix = format!("check the name with: kat-agent history {REGISTRY}namespaces/ --prefix");
-        Ok((began, ended.ok_or_else(|| Fault::NotCovered.error(what, fix))?))
+        };
+        while let Some((range, last)) = span(&open).zip(open.values().copied().max()) {
+            let first = last.saturating_sub(window);
+            self.past.newest_first(&range, (first, last - 1), &mut |revision, _| {
+                revision.keys.into_iter().for_each(|kv| offer(&mut open, kv));
+                if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            // A value may be far older than the deletion. One state has all such values.
+            let mut reached = open.clone();
+            reached.retain(|_, revision| first <= *revision);
+            if let Some(oldest) = reached.values().min() {
+                match self.past.values(&reached, oldest - 1) {
+                    Err(why) if why.fault == Fault::NotCovered => {}
+                    found => found?.into_values().for_each(|kv| offer(&mut open, kv)),
+                }
+            }
+            open.retain(|key, revision| reached.get(key) != Some(revision));
+            window = window.saturating_mul(2);
+        }
+        Ok(began)
     }
 }
 
-fn unknown_start(name: &str) -> Error {
-    let what = format!("the state of namespace {name} before its deletion is not known");
-    Fault::NotCovered.error(what, "name a time or a revision before the deletion began with --to")
+/// Returns the smallest range that holds some keys.
+fn span<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
+    let (first, last) = keys.keys().next().zip(keys.keys().next_back())?;
+    Some(KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) })
 }

@@ -72,15 +72,20 @@ pub(crate) fn run(args: &UndoArgs, global: &Global) -> Result<(), Failure> {
         (None, None, None) => unreachable!("the parser requires one of them"),
     };
     let is_open = matches!(target, Target::Keys { .. });
-    let report = block_on(async {
+    let is_namespace = matches!(target, Target::Namespace { .. });
+    let mut report = block_on(async {
         let member = SourceArgs::default().member(&args.endpoints, global).await?;
-        let arguments = Arguments { target, confirm };
+        let arguments = Arguments { target, confirm, reads_lost: true };
         Ok::<Report, Failure>(
             member.ask::<_, Result<_, Error>>(QUERY, &arguments, ANSWER_WITHIN).await??,
         )
     })??;
+    if is_namespace && report.done && report.lost.is_none() {
+        let note = "This member is too old to check that the objects stay: check with kubectl.";
+        report.notes.push(note.to_owned());
+    }
     global.show(&report, text(&report, is_open).join("\n"));
-    Ok(())
+    report.loss().map_or(Ok(()), |loss| Err(loss.into()))
 }
 
 /// Describes the outcome for a number of keys.
@@ -125,12 +130,14 @@ fn text(report: &Report, is_open: bool) -> Vec<String> {
             report.outcomes.get(&outcome).into_iter().flat_map(|it| it.keys.iter().take(NAMED_MAX));
         lines.extend(keys.map(|key| format!("  {reason}: {key}")));
     }
+    lines.extend(report.lost.iter().flatten().map(|(key, why)| format!("  {why}: {key}")));
     lines.extend(report.notes.iter().cloned());
     let phrases =
         report.outcomes.iter().map(|(outcome, it)| phrase(*outcome, it.count, report.done));
     let phrases = phrases.collect::<Vec<_>>().join("; ");
     let has_work = report.outcomes.keys().any(|outcome| *outcome <= Outcome::Removed);
     let next = match report.revision_after {
+        _ if report.loss().is_some() => "The namespace is not complete".to_owned(),
         _ if !has_work => "There is nothing to undo".to_owned(),
         Some(revision) => format!("The store is at revision {revision}"),
         None if is_open => format!("Repeat with --to {to} --until {until} --confirm"),

@@ -13,7 +13,8 @@ from servers import API_PORT, Server, check, run, until, with_kat
 NAMESPACE = "/api/v1/namespaces/shop"
 REPORTS = "/apis/example.com/v1/namespaces/shop/reports"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
-KEPT = [DEPLOYMENTS, REPORTS] + [
+REPLICA_SETS = "/apis/apps/v1/namespaces/shop/replicasets"
+KEPT = [DEPLOYMENTS, REPLICA_SETS, REPORTS] + [
     f"{NAMESPACE}/{resource}"
     for resource in ("configmaps", "secrets", "services", "serviceaccounts")
 ]
@@ -62,6 +63,15 @@ def fill(api):
     pod = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
     spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": pod}
     api.expect("POST", DEPLOYMENTS, {"metadata": {"name": "web"}, "spec": spec})
+    # A paused Deployment creates no replica set, so its own must return.
+    until("the replica set exists", lambda: items(api, REPLICA_SETS))
+
+    def pause():
+        deployment = json.loads(api.expect("GET", f"{DEPLOYMENTS}/web"))
+        deployment["spec"]["paused"] = True
+        return api.call("PUT", f"{DEPLOYMENTS}/web", deployment)[0] == 200
+
+    until("the deployment is paused", pause)
     service = {"metadata": {"name": "web"}, "spec": {"selector": labels, "ports": [{"port": 80}]}}
     api.expect("POST", f"{NAMESPACE}/services", service)
     # This object is older than its owner.

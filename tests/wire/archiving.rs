@@ -7,6 +7,7 @@ pub(crate) mod bucket;
 mod faults;
 mod members;
 mod model;
+mod namespaces;
 mod restores;
 mod servers;
 

@@ -2,22 +2,29 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::{Value, json};
+
 use super::site::{Site, instant};
 use crate::error::Result;
 use crate::history::{Arguments, history};
-use crate::undo::{Outcome, Target, plan, txn};
+use crate::undo::{Outcome, Plan, Target, plan, txn};
 use crate::{Fault, Moment, Past};
 use kat_core::store::{Reply, Request};
 
 /// Carries out an undo; `meanwhile` runs between the plan and the txns.
 fn undo(site: &Site, target: &Target, meanwhile: impl Fn()) -> Result<BTreeMap<Outcome, usize>> {
+    let plan = carry_out(site, target, meanwhile)?;
+    Ok(plan.report.outcomes.into_iter().map(|(outcome, it)| (outcome, it.count)).collect())
+}
+
+fn carry_out(site: &Site, target: &Target, meanwhile: impl Fn()) -> Result<Plan> {
     let mut plan = plan(&site.past(), target, Some("/kat/"))?;
     meanwhile();
     for steps in &plan.txns {
         let Reply::Txn(response) = site.propose(Request::Txn(txn(steps))) else { panic!("a txn") };
         plan.report.count(steps, Some(&response));
     }
-    Ok(plan.report.outcomes.into_iter().map(|(outcome, it)| (outcome, it.count)).collect())
+    Ok(plan)
 }
 
 fn values(site: &Site) -> String {
@@ -76,8 +83,7 @@ fn a_namespace_comes_back_as_before_its_deletion_began() {
         ("secrets/web/deeper", r#"{"metadata":{"ownerReferences":[{"uid":"2"}]}}"#),
         ("secrets/web/adopted", owned),
         ("deployments/web/d", live),
-        ("pods/web/p", owned),
-        ("events/web/e", live),
+        ("events/web/e", r#"{"metadata":{"uid":"3"}}"#),
     ];
     site.put("/registry/namespaces/web", live);
     objects.iter().for_each(|(key, value)| _ = site.put(&format!("/registry/{key}"), value));
@@ -92,7 +98,7 @@ fn a_namespace_comes_back_as_before_its_deletion_began() {
     site.turn();
     assert_eq!(
         undo(&site, &target, || {}),
-        Ok([(Outcome::Restored, 4), (Outcome::Recreated, 2)].into())
+        Ok([(Outcome::Restored, 4), (Outcome::Recreated, 1)].into())
     );
     let since = Some(Moment::Revision(deleted + 1));
     let rows =
@@ -101,10 +107,259 @@ fn a_namespace_comes_back_as_before_its_deletion_began() {
         rows.unwrap().rows.into_iter().map(|row| row.key[10..].to_owned()).collect();
     assert_eq!(
         order,
-        ["namespaces/web", "deployments/web/d", "secrets/web/adopted", "secrets/web/deeper"]
+        ["deployments/web/d", "secrets/web/adopted", "secrets/web/deeper", "namespaces/web"]
     );
     assert!(values(&site).contains(&format!("namespaces/web={live}")));
     assert_eq!(undo(&site, &target, || {}).unwrap()[&Outcome::Unchanged], 4);
+}
+
+const ENCRYPTED: &str = "k8s:enc:aescbc:v1:a:secret";
+
+/// The namespace `web`, whose objects have their keys as UIDs.
+struct Web(Site);
+
+fn object(path: &str, mut metadata: Value) -> String {
+    metadata["uid"] = path.into();
+    json!({ "metadata": metadata }).to_string()
+}
+
+/// The metadata of an object whose controller is the object at `path`.
+fn owned_by(api_version: &str, kind: &str, path: &str) -> Value {
+    let name = path.rsplit('/').next();
+    json!({ "ownerReferences": [
+        { "apiVersion": api_version, "kind": kind, "name": name, "uid": path, "controller": true }
+    ] })
+}
+
+fn terminating() -> Value {
+    json!({ "deletionTimestamp": "1999-01-01T00:00:00Z" })
+}
+
+impl Web {
+    fn new() -> Web {
+        let web = Web(Site::new());
+        web.add("namespaces/web");
+        web
+    }
+
+    fn write(&self, path: &str, value: &str) -> i64 {
+        self.0.put(&format!("/registry/{path}"), value)
+    }
+
+    fn put(&self, path: &str, metadata: Value) -> i64 {
+        self.write(path, &object(path, metadata))
+    }
+
+    fn add(&self, path: &str) -> i64 {
+        self.put(path, json!({}))
+    }
+
+    fn remove(&self, path: &str) -> i64 {
+        self.0.delete(&format!("/registry/{path}"))
+    }
+
+    fn is_live(&self, path: &str) -> bool {
+        let live = (object(path, json!({})).into_bytes(), 0);
+        self.0.keys().get(format!("/registry/{path}").as_bytes()) == Some(&live)
+    }
+
+    /// Deletes the namespace as Kubernetes does, and returns a revision at which it terminates.
+    fn delete(&self) -> i64 {
+        self.put("namespaces/web", terminating());
+        let during = self.put("namespaces/web", terminating());
+        self.remove("");
+        during
+    }
+
+    fn undo(&self, to: Option<i64>) -> Plan {
+        let target = Target::Namespace { name: "web".into(), to: to.map(Moment::Revision) };
+        carry_out(&self.0, &target, || {}).unwrap()
+    }
+
+    fn lost(&self, plan: &Plan) -> Vec<String> {
+        let lost = plan.expected.as_ref().unwrap().lost(self.0.replica.reader());
+        lost.into_iter().map(|(key, why)| format!("{} {why}", &key[10..])).collect()
+    }
+}
+
+/// Returns the objects of each txn.
+fn paths(plan: &Plan) -> Vec<String> {
+    let txns = plan.txns.iter().map(|steps| {
+        let paths = steps.iter().map(|step| String::from_utf8_lossy(&step.key[10..]));
+        paths.collect::<Vec<_>>().join(" ")
+    });
+    txns.collect()
+}
+
+fn note<'a>(plan: &'a Plan, words: &str) -> &'a str {
+    plan.report.notes.iter().find(|note| note.contains(words)).map_or("", |note| note)
+}
+
+#[test]
+fn claims_return_before_workloads_and_encrypted_objects_after_possible_owners() {
+    let web = Web::new();
+    web.write("secrets/web/tls", ENCRYPTED);
+    web.put("configmaps/web/copy", owned_by("v1", "Secret", "secrets/web/tls"));
+    web.add("statefulsets/web/db");
+    web.write("example.com/vaults/web/a", ENCRYPTED);
+    web.add("example.com/issuers/web/a");
+    web.add("persistentvolumeclaims/web/db-1");
+    web.add("serviceaccounts/web/default");
+    web.delete();
+    let expected = [
+        "persistentvolumeclaims/web/db-1",
+        "serviceaccounts/web/default",
+        "example.com/issuers/web/a",
+        "statefulsets/web/db",
+        "example.com/vaults/web/a secrets/web/tls configmaps/web/copy namespaces/web",
+    ];
+    assert_eq!(paths(&web.undo(None)), expected);
+}
+
+#[test]
+fn only_objects_that_a_controller_creates_again_are_skipped() {
+    let web = Web::new();
+    let managed = |by: &str| json!({ "labels": { "endpointslice.kubernetes.io/managed-by": by } });
+    let job = || owned_by("batch/v1", "Job", "jobs/web/a");
+    web.put("endpointslices/web/derived", managed("endpointslice-controller.k8s.io"));
+    web.put("pods/web/replica", owned_by("apps/v1", "ReplicaSet", "replicasets/web/a"));
+    web.put("pods/web/mirror", owned_by("v1", "Node", "minions/a"));
+    web.put("pods/web/running", job());
+    web.put("persistentvolumeclaims/web/scratch", owned_by("v1", "Pod", "pods/web/replica"));
+    web.put("endpointslices/web/handmade", managed("staff"));
+    web.put("replicasets/web/a", owned_by("apps/v1", "Deployment", "deployments/web/paused"));
+    web.put("pods/web/custom", owned_by("example.com/v1", "Job", "example.com/jobs/web/a"));
+    let finished = json!({ "metadata": job(), "status": { "phase": "Succeeded" } });
+    web.write("pods/web/finished", &finished.to_string());
+    web.delete();
+    let plan = web.undo(None);
+    let expected = [
+        "endpointslices/web/handmade",
+        "replicasets/web/a",
+        "pods/web/custom",
+        "pods/web/finished",
+        "namespaces/web",
+    ];
+    assert_eq!(paths(&plan), expected);
+    assert_eq!(plan.report.outcomes[&Outcome::Recreated].count, 5);
+    assert!(note(&plan, "Left out").contains("persistentvolumeclaims/web/scratch"));
+    assert_ne!(note(&plan, "restart the kube-controller-manager"), "");
+}
+
+#[test]
+fn a_terminating_object_returns_as_before_its_deletion_began() {
+    const CLAIM: &str = "persistentvolumeclaims/web/a";
+    for (way, is_compacted) in (0..4).flat_map(|way| [(way, false), (way, true)]) {
+        let mut web = Web::new();
+        web.put(CLAIM, json!({ "name": "older" }));
+        web.add(CLAIM);
+        web.put(CLAIM, terminating());
+        let to = Moment::Revision(web.put(CLAIM, terminating()));
+        let (during, name) = (Moment::Revision(web.delete()), "web".to_owned());
+        let target = match way {
+            0 => Target::Revision(web.0.revision()),
+            1 => Target::Keys { key: "/registry/".into(), prefix: true, to, until: None },
+            2 => Target::Namespace { name, to: None },
+            _ => Target::Namespace { name, to: Some(during) },
+        };
+        if is_compacted {
+            web.0.turn();
+            web.0.compact();
+        }
+        let plan = carry_out(&web.0, &target, || {}).unwrap();
+        assert!(web.is_live(CLAIM) && web.is_live("namespaces/web"), "{target:?}");
+        assert!(note(&plan, "terminating").contains(CLAIM), "{target:?}");
+        assert!(carry_out(&web.0, &target, || {}).unwrap().txns.is_empty());
+    }
+}
+
+#[test]
+fn the_value_before_a_deletion_is_found_however_old_it_is() {
+    let mut web = Web::new();
+    web.add("persistentvolumes/a");
+    (0..1001).for_each(|_| _ = web.0.put("/other", ""));
+    web.put("persistentvolumes/a", terminating());
+    let target = Target::Revision(web.remove("persistentvolumes/a"));
+    web.0.turn();
+    web.0.compact();
+    undo(&web.0, &target, || {}).unwrap();
+    assert!(web.is_live("persistentvolumes/a"));
+}
+
+#[test]
+fn an_object_that_is_known_only_as_terminating_is_named_and_stays_away() {
+    let web = Web::new();
+    web.add("secrets/web/stuck");
+    web.put("secrets/web/stuck", terminating());
+    web.0.put("/app/copy", &object("copy", terminating()));
+    web.0.compact();
+    web.0.forget();
+    let foreign = Target::Revision(web.0.delete("/app/"));
+    web.delete();
+    let past = Past { archive: None, ..web.0.past() };
+    let refusal = plan(&past, &Target::Revision(web.0.revision()), None).err().unwrap();
+    assert!(refusal.fault == Fault::Unsafe && refusal.what.contains("secrets/web/stuck"));
+    let namespace = plan(&past, &Target::Namespace { name: "web".into(), to: None }, None).unwrap();
+    assert_eq!(paths(&namespace), ["namespaces/web"]);
+    assert!(note(&namespace, "terminating").contains("secrets/web/stuck"));
+    assert_eq!(plan(&past, &foreign, None).unwrap().txns.len(), 1);
+}
+
+#[test]
+fn objects_deleted_just_before_their_namespace_are_named_with_their_revision() {
+    let web = Web::new();
+    web.add("configmaps/web/obsolete");
+    web.remove("configmaps/web/obsolete");
+    web.add("secrets/web/a");
+    web.add("deployments/web/a");
+    let to = web.put("pods/web/a", owned_by("apps/v1", "ReplicaSet", "replicasets/web/a"));
+    ["secrets/web/a", "pods/web/a", "deployments/web/a"].iter().for_each(|it| _ = web.remove(it));
+    web.add("jobs/web/hook");
+    web.remove("jobs/web/hook");
+    web.delete();
+    let plan = web.undo(None);
+    let pointer = note(&plan, "shortly before");
+    assert!(
+        pointer.contains(": /registry/deployments/web/a, /registry/secrets/web/a."),
+        "{pointer}"
+    );
+    assert!(pointer.ends_with(&format!("--to {to}")), "{pointer}");
+    let plan = web.undo(Some(to));
+    assert_eq!(paths(&plan), ["secrets/web/a", "deployments/web/a"]);
+    assert_eq!(note(&plan, "shortly before"), "");
+}
+
+#[test]
+fn objects_that_kubernetes_deletes_or_replaces_after_the_undo_are_lost() {
+    let web = Web::new();
+    let path = |name: &str| format!("configmaps/web/{name}");
+    for name in ["deleted", "ending", "kube-root-ca.crt", "taken", "updated"] {
+        web.add(&path(name));
+    }
+    ["secrets/web/replaced", "secrets/web/updated"]
+        .iter()
+        .for_each(|it| _ = web.write(it, ENCRYPTED));
+    web.delete();
+    for name in ["kube-root-ca.crt", "taken"] {
+        web.write(&path(name), &object("another", json!({})));
+    }
+    let plan = web.undo(None);
+    assert_eq!(web.lost(&plan), ["configmaps/web/taken replaced"]);
+    web.remove(&path("deleted"));
+    web.put(&path("ending"), terminating());
+    web.put(&path("updated"), json!({ "generation": 2 }));
+    web.remove("secrets/web/replaced");
+    for it in ["secrets/web/replaced", "secrets/web/replaced", "secrets/web/updated"] {
+        web.write(it, "k8s:enc:aescbc:v1:a:other");
+    }
+    let expected = [
+        "configmaps/web/deleted deleted",
+        "configmaps/web/ending terminating",
+        "configmaps/web/taken replaced",
+        "secrets/web/replaced replaced",
+    ];
+    assert_eq!(web.lost(&plan), expected);
+    assert_eq!(web.lost(&web.undo(None)), expected);
 }
 
 #[test]

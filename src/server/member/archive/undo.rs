@@ -2,7 +2,12 @@
 //!
 //! Each txn checks the quota and the alarms first, because the agent's own writes would pass both.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use super::archiver::Archiver;
 use kat_archive::{Error, Fault, Past, undo};
@@ -10,42 +15,43 @@ use kat_core::store::{Caller, Reply, Request};
 
 /// The keys that a node keeps for itself.
 const NODE_KEYS: &str = "/kat/";
+/// The time that Kubernetes gets to react to a namespace. It gets more while it deletes objects.
+const LOOK_AFTER: Duration = Duration::from_secs(5);
+const LOOKS_MAX: usize = 6;
+
+const AGAIN: &str = "run the same command again: it changes no key twice";
+
+fn stopped(why: impl Display) -> Error {
+    Fault::Unreachable.error(format!("the undo has stopped: {why}"), AGAIN)
+}
 
 impl Archiver {
     pub(super) async fn undo(
         self: Arc<Self>,
         arguments: undo::Arguments,
     ) -> Result<undo::Report, Error> {
-        let again = "run the same command again: it changes no key twice";
-        let stopped = |why: &dyn std::fmt::Display| {
-            Fault::Unreachable.error(format!("the undo has stopped: {why}"), again)
-        };
-        self.replica.linearize().await.map_err(|why| stopped(&why))?;
+        self.replica.linearize().await.map_err(stopped)?;
         let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEYS));
         let plan = move |past: &Past, problem: Option<Error>| {
             let plan = undo::plan(past, &target, internal);
             plan.map_err(|why| problem.filter(|_| why.fault == Fault::NotCovered).unwrap_or(why))
         };
-        let undo::Plan { mut report, txns } = self.with_past(plan).await?;
+        let undo::Plan { mut report, txns, expected } = self.with_past(plan).await?;
         let (caller, reader) =
             (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());
-        for steps in &txns {
-            if !arguments.confirm {
-                report.count(steps, None);
-                continue;
-            }
+        let mut responses = Vec::new();
+        for steps in txns.iter().filter(|_| arguments.confirm) {
             let request = Request::Txn(undo::txn(steps));
             if reader.exceeds_quota(&request) || !reader.alarms().is_empty() {
                 let fix =
-                    format!("see kat-agent status; make room and clear the alarm; then {again}");
+                    format!("see kat-agent status; make room and clear the alarm; then {AGAIN}");
                 return Err(Fault::Full
                     .error("the undo has stopped: the store is full, or has an alarm", fix));
             }
-            let reply =
-                self.replica.propose(&caller, request).await.map_err(|why| stopped(&why))?;
-            let Reply::Txn(response) = reply else { return Err(stopped(&"a txn has no response")) };
-            report.count(steps, Some(&response));
+            let reply = self.replica.propose(&caller, request).await.map_err(stopped)?;
+            let Reply::Txn(response) = reply else { return Err(stopped("a txn has no response")) };
             report.revision_after = response.header.map(|header| header.revision);
+            responses.push(response);
         }
         if arguments.confirm && !txns.is_empty() {
             let (from, to, after) =
@@ -58,6 +64,34 @@ impl Archiver {
                 "an administrator has undone revisions"
             );
         }
-        Ok(undo::Report { done: arguments.confirm, ..report })
+        if let Some(expected) = expected.filter(|_| arguments.confirm) {
+            let pause = if txns.is_empty() { Duration::ZERO } else { LOOK_AFTER };
+            report.lost = Some(self.look_again(expected, pause).await?);
+        }
+        txns.iter().enumerate().for_each(|(at, steps)| report.count(steps, responses.get(at)));
+        match report.loss() {
+            Some(loss) if !arguments.reads_lost => Err(loss),
+            _ => Ok(undo::Report { done: arguments.confirm, ..report }),
+        }
+    }
+
+    /// Returns the lost objects of a namespace, once a pause has added none.
+    async fn look_again(
+        &self,
+        expected: undo::Expected,
+        pause: Duration,
+    ) -> Result<BTreeMap<String, String>, Error> {
+        let (expected, mut lost) = (Arc::new(expected), BTreeMap::new());
+        for _ in 0..LOOKS_MAX {
+            sleep(pause).await;
+            self.replica.linearize().await.map_err(stopped)?;
+            let (expected, reader) = (Arc::clone(&expected), self.replica.reader().clone());
+            let known = lost.len();
+            lost = self.blocking(move || expected.lost(&reader)).await?;
+            if lost.len() <= known {
+                break;
+            }
+        }
+        Ok(lost)
     }
 }

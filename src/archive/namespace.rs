@@ -1,0 +1,291 @@
+//! The undo of a namespace of Kubernetes: which objects return, in which order, and whether they
+//! have stayed.
+//!
+//! Controllers react to each object as it returns. Two rules keep them from doing harm:
+//!
+//! - The namespace itself returns last. Until then the API server refuses to create objects in it,
+//!   so no controller takes the name of a claim or a secret that is still to come.
+//! - An object returns after its owners, or the garbage collector would delete it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Fault, Result};
+use crate::kubernetes::{Metadata, Owner, REGISTRY, is_recreated, is_terminating, resource};
+use crate::moment::Moment;
+use crate::past::{Keys, range_of};
+use crate::undo::{Outcome, Planner, list};
+use kat_core::store::{KeyRange, Reader, key_text};
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::mvccpb::KeyValue;
+
+/// The revisions before the deletion of a namespace that are searched for deletions in it.
+const RECENT_REVISIONS: i64 = 5000;
+/// Owners may form a circle.
+const DEPTH_MAX: usize = 16;
+
+/// Pods, and the resources that create pods. `controllers` are replication controllers.
+const WORKLOADS: [&str; 8] = [
+    "pods",
+    "replicasets",
+    "deployments",
+    "statefulsets",
+    "daemonsets",
+    "jobs",
+    "cronjobs",
+    "controllers",
+];
+/// Resources that younger objects often adopt, and that rarely own any.
+const ADOPTED: [&str; 3] = ["secrets", "configmaps", "persistentvolumeclaims"];
+/// Resources of which a controller's new object is as good as the old one.
+const REPLACEABLE: [&str; 3] = ["replicasets", "controllerrevisions", "leases"];
+
+/// The advice for a namespace that gets back objects of a resource.
+const NOTES: [(&str, &str); 3] = [
+    (
+        "services/specs",
+        "Services get their old cluster IPs and node ports. If another service has taken one \
+         since, recreate one of the two.",
+    ),
+    (
+        "persistentvolumeclaims",
+        "A claim is Lost if its PersistentVolume was deleted. If the data still exists, undo that \
+         deletion too: see kat-agent history /registry/persistentvolumes/ --prefix.",
+    ),
+    ("jobs", "Jobs that had not finished start their pods again."),
+];
+const NOTE: &str = "Only objects return. The data of deleted volumes, load balancers and other \
+                    resources outside the cluster do not.";
+const RESTART: &str = "After the undo, restart the kube-controller-manager: its garbage collector \
+                       remembers the owners as deleted, and may delete their objects later.";
+
+/// The objects that a namespace must have after its undo.
+pub struct Expected {
+    namespace: String,
+    objects: Keys,
+}
+
+impl Expected {
+    /// Returns the objects that the store does not have now, each with the reason.
+    pub fn lost(&self, reader: &Reader) -> BTreeMap<String, String> {
+        let lost = |old: &KeyValue| Some((key_text(&old.key), self.loss(old, reader)?.to_owned()));
+        self.objects.values().filter_map(lost).collect()
+    }
+
+    fn loss(&self, old: &KeyValue, reader: &Reader) -> Option<&'static str> {
+        let get = |revision| {
+            let request = RangeRequest { key: old.key.clone(), revision, ..Default::default() };
+            reader.range(&request).ok()?.kvs.pop()
+        };
+        let resource = resource(&old.key, &self.namespace).unwrap_or_default();
+        let is_readable = Metadata::read(&old.value).is_some();
+        let Some(now) = get(0) else {
+            // An encrypted slice may be a controller's, which deletes it when its pods are gone.
+            return (is_readable || resource != "endpointslices").then_some("deleted");
+        };
+        // An encrypted object that was updated is known by its first value, if the store has that.
+        let is_updated = || {
+            now.version > 1 && get(now.create_revision).is_none_or(|first| first.value == old.value)
+        };
+        let is_fine = is_same(old, &now)
+            || !is_readable && is_updated()
+            || REPLACEABLE.contains(&resource)
+            || resource == "configmaps" && old.key.ends_with(b"/kube-root-ca.crt");
+        if is_terminating(&now) { Some("terminating") } else { (!is_fine).then_some("replaced") }
+    }
+}
+
+impl Planner<'_> {
+    pub(crate) fn namespace(&mut self, name: &str, to: Option<Moment>) -> Result<Expected> {
+        let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        if name.is_empty() || !name.chars().all(is_plain) {
+            return Err(Fault::Usage.error("this is no name of a namespace", "use a-z, 0-9 and -"));
+        }
+        let own = range_of(&format!("{REGISTRY}namespaces/{name}"), false);
+        let current = self.past.state(&own, self.now, &|_| true)?.remove(&own.from);
+        if current.as_ref().is_some_and(is_terminating) {
+            let fix = "wait until it is gone; its controller would delete the objects again";
+            return Err(Fault::Unsafe.error(format!("namespace {name} is still terminating"), fix));
+        }
+        let last = current.as_ref().map_or(self.now, |kv| kv.create_revision);
+        let ended = self.end_of_deletion(&own, name, last)?;
+        let to = self.before_deletion(&own, name, to, ended)?;
+        let mut objects =
+            self.past.state(&range_of(REGISTRY, true), to, &|key| resource(key, name).is_some())?;
+        let old = objects.get(&own.from).ok_or_else(|| unknown_start(name))?;
+        if !current.is_none_or(|current| is_same(old, &current)) {
+            let fix = format!("wait until it is gone, or delete the new one; then add --to {to}");
+            return Err(Fault::Unsafe.error(format!("namespace {name} was created again"), fix));
+        }
+        self.note_recent_deletions(name, (old.create_revision.max(to - RECENT_REVISIONS), to));
+        self.leave_to_controllers(&mut objects, name);
+        self.decide(&order(&objects, name), &mut objects, (to, ended))?;
+        let report = &mut self.report;
+        for resource in self.steps.iter().filter_map(|step| resource(&step.key, name)) {
+            *report.resources.entry(resource.to_owned()).or_default() += 1;
+        }
+        let notes = NOTES.iter().filter(|(resource, _)| report.resources.contains_key(*resource));
+        report.notes.extend(notes.map(|(_, note)| *note).chain([NOTE, RESTART]).map(str::to_owned));
+        objects.retain(|_, kv| kv.lease == 0);
+        Ok(Expected { namespace: name.to_owned(), objects })
+    }
+
+    /// Returns the last revision up to `last` that has removed the key of a namespace.
+    fn end_of_deletion(&self, own: &KeyRange, name: &str, last: i64) -> Result<i64> {
+        let mut ended = None;
+        self.past.newest_first(own, (0, last), &mut |it, _| {
+            ended = it.keys.last().filter(|kv| kv.version == 0).map(|_| it.revision);
+            if ended.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        let what = format!("neither the store nor an archive has a deletion of namespace {name}");
+        let fix = format!("check the name with: kat-agent history {REGISTRY}namespaces/ --prefix");
+        ended.ok_or_else(|| Fault::NotCovered.error(what, fix))
+    }
+
+    /// Returns the last revision up to `to` at which a namespace was not terminating.
+    fn before_deletion(
+        &mut self,
+        own: &KeyRange,
+        name: &str,
+        to: Option<Moment>,
+        ended: i64,
+    ) -> Result<i64> {
+        let last = to.map_or(Ok(ended), |to| self.revision_at(to))?.min(ended - 1);
+        let mut values = self.past.values(&[(own.from.clone(), ())].into(), last)?;
+        match self.rewind(std::slice::from_ref(&own.from), &mut values)?.remove(&own.from) {
+            Some(began) => Ok(began - 1),
+            None if to.is_some() && !values.values().any(is_terminating) => Ok(last),
+            None => Err(unknown_start(name)),
+        }
+    }
+
+    /// Takes out the objects that controllers create again, and those that belong only to them.
+    fn leave_to_controllers(&mut self, objects: &mut Keys, name: &str) {
+        let (mut left, mut dependents) = (BTreeSet::new(), Vec::new());
+        for _ in 0..DEPTH_MAX {
+            let count = objects.len();
+            objects.retain(|key, kv| {
+                let Metadata { uid, owners, .. } = Metadata::read(&kv.value).unwrap_or_default();
+                if !is_recreated(resource(key, name).unwrap_or_default(), &kv.value) {
+                    if owners.is_empty() || !owners.iter().all(|it| left.contains(&it.uid)) {
+                        return true;
+                    }
+                    dependents.push(key_text(key));
+                }
+                left.insert(uid);
+                self.report.add(Outcome::Recreated, key);
+                false
+            });
+            if objects.len() == count {
+                break;
+            }
+        }
+        if !dependents.is_empty() {
+            let note = "Left out, because their owners are created anew, with other UIDs";
+            self.report.notes.push(format!("{note}: {}.", list(dependents.into_iter())));
+        }
+    }
+
+    /// Points to the revision at which the namespace had the most objects, if that is an earlier
+    /// one: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
+    fn note_recent_deletions(&mut self, name: &str, revisions: (i64, i64)) {
+        let (mut changes, mut matters) = (Vec::new(), BTreeMap::new());
+        let read = self.past.newest_first(&range_of(REGISTRY, true), revisions, &mut |it, _| {
+            for kv in &it.keys {
+                let Some(resource) = resource(&kv.key, name) else { continue };
+                let key = key_text(&kv.key);
+                // A deletion has no value, so the resource decides until an older write does.
+                let is_routine = match kv.version {
+                    0 => ["events", "pods", "endpointslices"].contains(&resource),
+                    _ => is_recreated(resource, &kv.value),
+                };
+                changes
+                    .extend((kv.version <= 1).then(|| (it.revision, key.clone(), kv.version == 0)));
+                matters.insert(key, !is_routine);
+            }
+            ControlFlow::Continue(())
+        });
+        if let Err(why) = read {
+            self.report.notes.push(format!("Earlier deletions in it are not known: {why}."));
+        }
+        changes.retain(|(_, key, _)| matters[key]);
+        let (mut surplus, mut most, mut first) = (0, 0, i64::MAX);
+        for (revision, _, is_deletion) in &changes {
+            surplus += if *is_deletion { 1 } else { -1 };
+            if most < surplus {
+                (most, first) = (surplus, *revision);
+            }
+        }
+        // The oldest change of each key counts.
+        let since = changes.into_iter().take_while(|(revision, ..)| first <= *revision);
+        let mut deleted: BTreeMap<_, _> =
+            since.map(|(_, key, is_deletion)| (key, is_deletion)).collect();
+        deleted.retain(|_, is_deletion| *is_deletion);
+        if !deleted.is_empty() {
+            let (keys, to) = (list(deleted.into_keys()), first - 1);
+            self.report.notes.push(format!(
+                "Deleted shortly before the namespace, and not part of this undo: {keys}. To bring \
+                 them back too, use --namespace {name} --to {to}"
+            ));
+        }
+    }
+}
+
+/// Returns the keys of a namespace in the order in which they return.
+fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
+    let (mut places, mut owners) = (Vec::new(), Vec::new());
+    let (mut by_uid, mut unreadable) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    for (at, kv) in objects.values().enumerate() {
+        let resource = resource(&kv.key, namespace).unwrap_or_default();
+        let metadata = Metadata::read(&kv.value);
+        places.push((stage(resource, metadata.is_some()), kv.create_revision, 0));
+        if let Some(metadata) = metadata {
+            by_uid.insert(metadata.uid, at);
+            owners.extend(metadata.owners.into_iter().map(|owner| (at, owner)));
+        } else {
+            let name = kv.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+            unreadable.entry(name).or_default().push((resource, at));
+        }
+    }
+    // An encrypted owner shows only its key, which has the plural of its kind.
+    let find = |Owner { uid, kind, name, .. }: &Owner| {
+        let kind = kind.to_lowercase();
+        let mut named = unreadable.get(name.as_bytes()).into_iter().flatten();
+        let found = named.find(|(resource, _)| resource.contains(kind.trim_end_matches('y')));
+        by_uid.get(uid).or(found.map(|(_, at)| at)).copied()
+    };
+    let edges: Vec<_> = owners.iter().filter_map(|(at, owner)| Some((*at, find(owner)?))).collect();
+    for (object, owner) in (0..DEPTH_MAX).flat_map(|_| &edges) {
+        let (stage, revision, depth) = places[*owner];
+        places[*object] = places[*object].max((stage, revision, depth + 1));
+    }
+    let mut keys: Vec<_> = places.into_iter().zip(objects.keys().cloned()).collect();
+    keys.sort_unstable();
+    keys.into_iter().map(|(_, key)| key).collect()
+}
+
+/// Returns when an object returns, unless an owner delays it: data, custom resources, workloads,
+/// then encrypted objects, which any of those may own.
+fn stage(resource: &str, is_readable: bool) -> u8 {
+    match is_readable {
+        _ if resource == "namespaces" => 5,
+        false if ADOPTED.contains(&resource) => 4,
+        false => 3,
+        true if WORKLOADS.contains(&resource) => 2,
+        true => u8::from(resource.contains('.')),
+    }
+}
+
+/// Whether two values are of one object. An encrypted object has no UID that can be read.
+fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
+    let uid =
+        |kv: &KeyValue| Metadata::read(&kv.value).map(|it| it.uid).filter(|it| !it.is_empty());
+    old.value == new.value || uid(old).is_some_and(|old| Some(old) == uid(new))
+}
+
+fn unknown_start(name: &str) -> Error {
+    let what = format!("the state of namespace {name} before its deletion is not known");
+    Fault::NotCovered.error(what, "name a time or a revision before the deletion began with --to")
+}
