@@ -235,7 +235,7 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
         planner.report.notes.push(format!("Left out, because {refusal}."));
     }
     // Kubernetes expects a revision for each object. But encrypted objects hide their owners, and
-    // the garbage collector would delete one that came first: they share a txn with all that follow.
+    // the garbage collector would delete one that came first: they share a txn with the rest.
     let is_readable = |step: &Step| step.value.as_deref().and_then(Metadata::read).is_some();
     let has_room =
         |txn: &[Step]| txn.len() < TXN_KEYS_MAX && (expected.is_none() || !is_readable(&txn[0]));
