@@ -76,13 +76,13 @@ fn a_namespace_comes_back_as_before_its_deletion_began() {
     let mut site = Site::new();
     let (live, owned) = (
         r#"{"metadata":{"uid":"1"}}"#,
-        r#"{"metadata":{"uid":"2","ownerReferences":[{"uid":"1"}]}}"#,
+        r#"{"metadata":{"uid":"2","ownerReferences":[{"uid":"4"}]}}"#,
     );
     let ending = r#"{"metadata":{"uid":"1","deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     let objects = [
         ("secrets/web/deeper", r#"{"metadata":{"ownerReferences":[{"uid":"2"}]}}"#),
         ("secrets/web/adopted", owned),
-        ("deployments/web/d", live),
+        ("deployments/web/d", r#"{"metadata":{"uid":"4"}}"#),
         ("events/web/e", r#"{"metadata":{"uid":"3"}}"#),
     ];
     site.put("/registry/namespaces/web", live);
