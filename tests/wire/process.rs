@@ -84,7 +84,7 @@ impl Process {
         self.child.id()
     }
 
-    /// What the process has logged so far.
+    /// What the process has logged so far. The last line may be incomplete.
     pub(crate) fn log(&self) -> String {
         let bytes = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes[self.begin.min(bytes.len())..]).into_owned()
@@ -106,10 +106,13 @@ impl Process {
 
     /// The first line of the log that contains a text, as JSON.
     pub(crate) fn line(&self, text: &str) -> Value {
-        let log = self.log();
-        let line = log.lines().find(|line| line.contains(text));
-        let line = line.unwrap_or_else(|| panic!("no line contains {text:?}:\n{log}"));
-        serde_json::from_str(line).unwrap()
+        // A reader can see a part of a write that crosses a page of the file.
+        until("the line is complete", || {
+            let log = self.log();
+            let line = log.split_inclusive('\n').find(|line| line.contains(text));
+            let line = line.unwrap_or_else(|| panic!("no line contains {text:?}:\n{log}"));
+            line.ends_with('\n').then(|| serde_json::from_str(line).unwrap())
+        })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
