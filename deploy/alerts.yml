@@ -172,8 +172,8 @@ groups:
         expr: kat_archive_verify_failed == 1
         labels: {severity: critical}
         annotations:
-          summary: "The archive of {{ $labels.instance }} is damaged, or differs from the store"
-          description: "A new base follows by itself. Then run `kat-agent archive verify`."
+          summary: "The archive of {{ $labels.instance }} has failed its verification"
+          description: "`kat-agent archive status` names the cause. A new base and another verification follow by themselves."
 
       # By job: another member may take over the writing meanwhile.
       - alert: KatArchiveBehind

@@ -124,7 +124,7 @@
 //! # Tests
 //!
 //! The store has scripts in `core/store/testscripts/`. `tests/sim` runs a cluster in one thread
-//! from one seed, with the procedures of `upkeep`.
+//! from one seed, with the procedures of `upkeep`; and the archive on a bucket in memory.
 //!
 //! `tests/wire` starts kat and stock etcd, sends both the same requests and
 //! compares the responses; its `main.rs` says where a new test goes, and `rows.md` which test

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::executor::block_on;
 
 use crate::error::{Error, Result};
+use crate::host::Job;
 use crate::lineage;
 use crate::names::{Entry, Kind};
 use crate::objects::Archive;
+use crate::timeline::Timeline;
 use kat_core::replica::Replica;
 use kat_core::store::{Cut, WriteSnapshot};
 use kat_proto::ids::LogIndex;
@@ -18,7 +19,9 @@ use kat_proto::kat::archive::{Lease, Object, State};
 
 /// A base that is being written. Dropping it waits for the thread, which holds the store.
 pub(crate) struct Base {
-    thread: Option<JoinHandle<(Result<[Entry; 2]>, Duration)>>,
+    /// Yields the base and its state.
+    pub(crate) job: Job<[Entry; 2]>,
+    pub(crate) began: Duration,
 }
 
 /// Returns the complete state of a cut.
@@ -32,12 +35,12 @@ impl Base {
     pub(crate) fn begin(
         archive: &Archive,
         replica: &Replica,
-        timeline: &Arc<str>,
+        timeline: &Timeline,
     ) -> Result<(Base, Cut)> {
-        let (archive, replica, timeline) = (archive.clone(), replica.clone(), Arc::clone(timeline));
-        let (sender, cut) = sync_channel(1);
+        let (host, began, (sender, cut)) = (&*archive.host, archive.host.now(), sync_channel(1));
+        let (archive, replica, timeline) = (archive.clone(), replica.clone(), timeline.clone());
         let work = move || {
-            let (began, paced) = (Instant::now(), archive.clone());
+            let paced = archive.clone();
             let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
             let mut outcome = Err(Error::interrupted());
             let write = |_: &_| {
@@ -47,41 +50,30 @@ impl Base {
                     outcome = upload(&archive, &replica, &timeline, &cut, snapshot);
                 });
             };
-            if let Some(Err(why)) = replica.contain(|| replica.read_whole(write)) {
-                outcome = Err(Error::io("read the store", &why));
+            match replica.contain(|| replica.read_whole(write)) {
+                Some(Err(why)) => Err(Error::io("read the store", &why)),
+                _ => outcome,
             }
-            (outcome, began.elapsed())
         };
-        let thread = thread::Builder::new().name("archive-base".to_owned()).spawn(work);
-        let base = Base { thread: Some(thread.map_err(|why| Error::io("start a thread", &why))?) };
+        let base = Base { job: Job::begin(host, "archive-base", work)?, began };
         Ok((base, cut.recv().map_err(|_ended| Error::interrupted())?))
-    }
-
-    pub(crate) fn is_finished(&self) -> bool {
-        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
-    }
-
-    /// Waits for the base and its state, and returns how long they took.
-    pub(crate) fn finish(mut self) -> (Result<[Entry; 2]>, Duration) {
-        let joined = self.thread.take().and_then(|thread| thread.join().ok());
-        joined.unwrap_or((Err(Error::interrupted()), Duration::ZERO))
     }
 }
 
 impl Drop for Base {
     fn drop(&mut self) {
-        self.thread.take().map(JoinHandle::join);
+        self.job.join();
     }
 }
 
 fn upload(
     archive: &Archive,
     replica: &Replica,
-    timeline: &Arc<str>,
+    timeline: &Timeline,
     cut: &Cut,
     snapshot: &mut WriteSnapshot<'_>,
 ) -> Result<[Entry; 2]> {
-    let name = archive.name(timeline, Kind::Base, cut.revision, cut.index);
+    let name = timeline.after(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
     let (state, lineage) = (Some(whole(cut)), Some(lineage::of(replica, cut.revision)));
     let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };

@@ -18,7 +18,10 @@ const LEVEL: i32 = 1;
 const HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// The keys of a file. The first one encrypts, and all decrypt.
-pub(crate) struct Codec(Vec<(Box<dyn Identity>, Box<dyn Recipient>)>);
+pub(crate) struct Codec(Vec<Pair>);
+
+/// A secret key, its public key, and the text of that.
+type Pair = (Box<dyn Identity>, Box<dyn Recipient>, String);
 
 /// Returns the text of a new key file, as `age-keygen` writes it.
 #[expect(deprecated, reason = "age opens post-quantum keys only from 1.3 on, and Debian has 1.1")]
@@ -33,6 +36,11 @@ impl Codec {
         let Key::File(path) = key else { return Ok(Codec(Vec::new())) };
         let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| unusable(path, why))?;
         Codec::parse(&text).map_err(|why| unusable(path, why))
+    }
+
+    /// Returns a text that changes with the keys.
+    pub(crate) fn id(&self) -> String {
+        self.0.iter().map(|(.., public)| &**public).collect()
     }
 
     /// The error has no part of the text.
@@ -63,7 +71,7 @@ impl Codec {
             fill(&mut encoder)?;
             encoder.finish().map(drop)
         };
-        let Some((_, recipient)) = self.0.first() else { return compress(sink) };
+        let Some((_, recipient, _)) = self.0.first() else { return compress(sink) };
         let encryptor = Encryptor::with_recipients(iter::once(&**recipient));
         let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(sink)?;
         compress(&mut encrypted)?;
@@ -106,7 +114,7 @@ impl Codec {
         }
         let source = io::Cursor::new(head).chain(source);
         let decryptor = Decryptor::new_buffered(BufReader::with_capacity(128 << 10, source));
-        match decryptor.and_then(|it| it.decrypt(self.0.iter().map(|(key, _)| &**key))) {
+        match decryptor.and_then(|it| it.decrypt(self.0.iter().map(|(key, ..)| &**key))) {
             Ok(reader) => Ok(Box::new(reader)),
             Err(DecryptError::NoMatchingKeys) => {
                 let what = format!("the key is wrong for {name}, or its header is damaged");
@@ -120,11 +128,9 @@ impl Codec {
     }
 }
 
-fn pair(
-    public: impl Recipient + 'static,
-    secret: impl Identity + 'static,
-) -> (Box<dyn Identity>, Box<dyn Recipient>) {
-    (Box::new(secret), Box::new(public))
+fn pair(public: impl Recipient + ToString + 'static, secret: impl Identity + 'static) -> Pair {
+    let text = public.to_string();
+    (Box::new(secret), Box::new(public), text)
 }
 
 fn unusable(path: &Path, why: impl std::fmt::Display) -> Error {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tempfile::TempPath;
 
 use crate::error::{Error, Result};
-use crate::names::{Entry, Name, number_of};
+use crate::names::{Entry, Kind, Name, number_of};
 use crate::room::Guarded;
 use crate::storage::{Skip, Storage, Upload};
 use kat_core::engine::pinned::{self, Bookmark, Pin, Resolved};
@@ -42,6 +42,8 @@ struct Partial<'a> {
     _timeline: Resolved,
     archive: &'a Directory,
     path: PathBuf,
+    /// Whether the object of another member with the same name is as good as this one.
+    is_shared: bool,
     bytes: u64,
 }
 
@@ -98,7 +100,8 @@ impl Directory {
             tempfile::Builder::new().prefix(PARTIAL).tempfile_in(&*timeline)?.into_parts();
         let file = Guarded::new(file, self.reserve.load(Ordering::Relaxed));
         let path = self.path.join(name.to_string());
-        Ok(Partial { file, temporary, _timeline: timeline, archive: self, path, bytes: 0 })
+        let (archive, is_shared) = (self, name.kind > Kind::State || name.is_damage);
+        Ok(Partial { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
     }
 
     fn failed(&self, action: &str, why: &io::Error) -> Error {
@@ -155,11 +158,18 @@ impl Storage for Directory {
     /// Also deletes what crashes have left.
     fn delete(&self, names: &[Name]) -> Result<()> {
         let _pin = self.enter().map_err(|why| self.failed("delete from", &why))?;
-        let is_abandoned = |(name, file): &(String, DirEntry)| {
-            let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
-            name.contains(PARTIAL) && age().is_some_and(|age| age > ABANDONED_AFTER)
+        let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
+        let files = self.files().unwrap_or_default();
+        let partial = files.iter().filter(|(name, _)| name.contains(PARTIAL));
+        // By the clock of the file system: that of this member may be another one.
+        let now = || {
+            let file = tempfile::tempfile_in(&*pinned::inside(&self.path).ok()?).ok()?;
+            file.metadata().ok()?.modified().ok()
         };
-        let partial = self.files().unwrap_or_default().into_iter().filter(is_abandoned);
+        let partial = partial.filter(|(_, file)| {
+            let age = now().zip(modified(file)).and_then(|(now, it)| now.duration_since(it).ok());
+            age.is_some_and(|age| age > ABANDONED_AFTER)
+        });
         let paths = names.iter().map(|name| self.path.join(name.to_string()));
         for path in paths.chain(partial.map(|(_, file)| file.path())) {
             unless_missing(pinned::remove_file(path))
@@ -186,10 +196,15 @@ impl Write for Partial<'_> {
 
 impl Upload for Partial<'_> {
     fn finish(self: Box<Self>) -> Result<u64> {
-        let Partial { file, temporary, _timeline, archive, path, bytes } = *self;
+        let Partial { file, temporary, _timeline, archive, path, is_shared, mut bytes } = *self;
         let publish = || {
             file.file.sync_all()?;
-            temporary.persist_noclobber(&*pinned::resolve(&path)?)?;
+            match temporary.persist_noclobber(&*pinned::resolve(&path)?) {
+                Err(why) if is_shared && why.error.kind() == ErrorKind::AlreadyExists => {
+                    bytes = fs::metadata(&path)?.len();
+                }
+                persisted => persisted?,
+            }
             path.parent().map_or(Ok(()), sync_directory)
         };
         publish().map_err(|why| Error::io(format_args!("write {}", path.display()), &why))?;

@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
+use crate::names::Name;
 use kat_proto::report::{Kind, Report};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,13 +35,16 @@ pub struct Error {
     pub fault: Fault,
     pub what: String,
     pub fix: String,
+    /// The object that cannot be read.
+    #[serde(skip)]
+    pub(crate) object: Option<Box<Name>>,
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl Fault {
     pub fn error(self, what: impl Into<String>, fix: impl Into<String>) -> Error {
-        Error { fault: self, what: what.into(), fix: fix.into() }
+        Error { fault: self, what: what.into(), fix: fix.into(), object: None }
     }
 }
 
@@ -65,6 +69,12 @@ impl Error {
         let fix = "put the object back, or choose a revision that does not need it: see \
                    kat-agent archive status";
         Fault::Damaged.error(format!("the object {name} is damaged: {why}"), fix)
+    }
+
+    /// Names the object that was being read, if the failure lies in that.
+    pub(crate) fn of(self, name: &Name) -> Error {
+        let is_own = matches!(self.fault, Fault::Damaged | Fault::Key);
+        Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }
 
     pub(crate) fn interrupted() -> Error {

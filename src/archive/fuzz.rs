@@ -13,7 +13,7 @@ use crate::codec::Codec;
 use crate::kubernetes::{Metadata, resource};
 use crate::names::{Kind, Name, timeline_name};
 use crate::objects::{Archive, decode};
-use crate::{Moment, Past, Scratch, Settings, Wanted, credentials, history, verify};
+use crate::{Moment, Past, Reach, Scratch, Settings, Wanted, credentials, history, verify};
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Accounts, Lease, Object, Revision, Row, State};
 use kat_proto::mvccpb::KeyValue;
@@ -39,7 +39,16 @@ pub fn run(data: &[u8]) {
 
 fn changes() -> Name {
     let (timeline, kind) = (timeline_name(1, 1, 1), Kind::Changes);
-    Name { timeline, to: 5, index: 9, time: 2000, kind, from: 2, is_encrypted: false }
+    Name {
+        timeline,
+        to: 5,
+        index: 9,
+        time: 2000,
+        kind,
+        from: 2,
+        is_encrypted: false,
+        is_damage: false,
+    }
 }
 
 /// Reads an archive of an empty base and this object in every way.
@@ -59,7 +68,7 @@ fn restore(object: Object) {
     for moment in [None, Some(Moment::Time(1500))] {
         verify::alone(&archive, &Wanted { moment, timeline: None }, &scratch, false).ok();
     }
-    let past = Past::of_archive(archive, None, scratch).expect("it has a timeline");
+    let past = Past::of_archive(archive, (None, Reach::All), scratch).expect("it has a timeline");
     let arguments = history::Arguments { prefix: true, diff: true, limit: 9, ..Default::default() };
     history::history(&past, &arguments).ok();
 }

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use similar::TextDiff;
 
 use crate::error::{Fault, Result};
+use crate::listing::Reach;
 use crate::moment::Moment;
 use crate::past::{Past, range_of};
-use crate::restore::SKEW_MILLIS;
+use crate::times::Fit;
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::mvccpb::KeyValue;
@@ -75,6 +76,17 @@ pub struct Diff {
     pub lines: Vec<String>,
 }
 
+impl Arguments {
+    /// The changes that the query lists first.
+    pub fn reach(&self) -> Reach {
+        match self.since.or(self.until) {
+            Some(Moment::Time(time)) => Reach::Time(time - 1),
+            Some(Moment::Revision(revision)) => Reach::Revision(revision),
+            None => Reach::Revision(i64::MAX),
+        }
+    }
+}
+
 /// Answers the query.
 ///
 /// # Errors
@@ -87,39 +99,39 @@ pub fn history(past: &Past, arguments: &Arguments) -> Result<Report> {
         );
     }
     let (range, began) = (range_of(key, *prefix), Instant::now());
-    let (first, since) = match *since {
-        Some(Moment::Revision(revision)) => (revision, i64::MIN),
-        Some(Moment::Time(time)) => (0, time),
-        None => (0, i64::MIN),
-    };
-    let last =
-        until.and_then(|it| past.revision_at(it).ok()).map_or(i64::MAX, |(revision, _)| revision);
-    let until = if let Some(Moment::Time(time)) = *until { time } else { i64::MAX };
     let (mut report, mut shown, mut bytes) = (Report::default(), Vec::new(), 0);
-    let gaps =
-        past.newest_first(&range, (first, last.min(past.newest())), &mut |revision, latest| {
-            if latest.is_some_and(|latest| latest.saturating_add(SKEW_MILLIS) < since) {
-                return ControlFlow::Break(());
+    past.is_impatient.set(true);
+    let mut bound = |moment: Option<Moment>, shift: i64| match moment {
+        None => Ok((0, i64::MAX)),
+        Some(Moment::Revision(revision)) => Ok((revision, revision)),
+        Some(Moment::Time(time)) => past.place(time - shift).map(|place| {
+            if matches!(place.fit, Fit::Ambiguous(_)) {
+                let (low, high) = (place.low, place.high);
+                let note = format!(
+                    "A clock was wrong: the time may be any revision from {low} to {high}."
+                );
+                report.notes.push(note);
             }
-            let is_in_time =
-                latest.is_none_or(|latest| latest >= since) && revision.millis <= until;
-            let row = (is_in_time && !revision.keys.is_empty()).then(|| row(&revision));
-            let row = row.filter(|row| client.as_deref().is_none_or(|client| is_by(row, client)));
-            let is_full =
-                report.rows.len() >= (*limit).clamp(1, ROWS_MAX) || bytes > DIFFS_BYTES_MAX;
-            if is_full && row.is_some() || began.elapsed() > SEARCH_FOR {
-                report.more_until = Some(revision.revision);
-                return ControlFlow::Break(());
-            }
-            if *diff && row.is_some() {
-                let keys: Vec<_> =
-                    revision.keys.iter().take(DIFF_KEYS_MAX).map(Value::of).collect();
-                bytes += keys.iter().map(|(key, value)| key.len() + value.bytes()).sum::<usize>();
-                shown.push(keys);
-            }
-            report.rows.extend(row);
-            ControlFlow::Continue(())
-        })?;
+            (place.low + shift, if place.fit == Fit::After { i64::MAX } else { place.high })
+        }),
+    };
+    let ((first, _), (_, last)) = (bound(*since, 1)?, bound(*until, 0)?);
+    let gaps = past.walk(&range, (first, last.min(past.newest())), true, &mut |revision, _| {
+        let row = (!revision.keys.is_empty()).then(|| row(&revision));
+        let row = row.filter(|row| client.as_deref().is_none_or(|client| is_by(row, client)));
+        let is_full = report.rows.len() >= (*limit).clamp(1, ROWS_MAX) || bytes > DIFFS_BYTES_MAX;
+        if is_full && row.is_some() || began.elapsed() > SEARCH_FOR {
+            report.more_until = Some(revision.revision);
+            return ControlFlow::Break(());
+        }
+        if *diff && row.is_some() {
+            let keys: Vec<_> = revision.keys.iter().take(DIFF_KEYS_MAX).map(Value::of).collect();
+            bytes += keys.iter().map(|(key, value)| key.len() + value.bytes()).sum::<usize>();
+            shown.push(keys);
+        }
+        report.rows.extend(row);
+        ControlFlow::Continue(())
+    })?;
     report.rows.reverse();
     shown.reverse();
     if *diff && let Err(why) = add_diffs(past, &range, &mut report.rows, &shown) {
@@ -134,8 +146,9 @@ fn notes(past: &Past, report: &Report, gaps: &[(i64, i64)]) -> Vec<String> {
         2 => format!("The changes up to revision {to} are not kept."),
         _ => format!("The changes of revisions {from} to {to} are not kept."),
     };
-    let mut notes: Vec<_> = gaps.iter().take(10).map(gap).collect();
-    if past.archive.is_some() && report.rows.iter().any(|row| row.millis.is_none()) {
+    let lack = past.lack().map(|why| format!("{why}: this is what the store still has."));
+    let mut notes: Vec<_> = lack.iter().cloned().chain(gaps.iter().take(10).map(gap)).collect();
+    if lack.is_none() && report.rows.iter().any(|row| row.millis.is_none()) {
         let unknown = "Time and author are unknown before the archive began, during a migration, \
                        and for writes through a member without an archive.";
         notes.push(unknown.to_owned());

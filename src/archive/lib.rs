@@ -1,18 +1,21 @@
 //! The archive: every change of the store, in a directory or a bucket, and the code that reads it.
 //!
 //! ```text
-//!   write   writer ─ base, lineage, survey ────┐
-//!   read    restore, verify ─ replay ──────────┼─ objects ─ codec
-//!           history, undo ─ past ─ replay ─────┘          └ storage ─ directory, bucket
+//!   write   writer ─ lineage, schedule, base, survey, shortage ─┐
+//!           survey ─ retention, damage                          │
+//!   read    restore, verify ─ choice, replay ───────────────────┼─ objects ─ codec
+//!           history, undo ─ past ─ times, replay ───────────────┘  listing ─ storage
 //! ```
 //!
 //! The archive holds rows, which are equal on all members. Objects never change, and their names
 //! (`names.rs`) say all that a reader needs to choose them (`timeline.rs`). So two writers may
 //! overlap, and no request is conditional.
 //!
-//! - All functions block. The caller has the threads and decides which member writes.
+//! - All functions block. The caller decides which member writes. Clocks and threads come from a
+//!   [`Host`], and objects from a [`Storage`]: a directory, a bucket, or that of the simulator.
+//! - Revisions give the order. A time selects a revision only if no other stamp contradicts it.
 //! - No reader returns a state for which an object is missing or damaged.
-//! - Nothing here delays the store: the writer reads what `Journal` and the history still have.
+//! - Nothing here delays a write: the writer reads what `Journal` and the history still have.
 //!
 //! This crate is a part of `kat`, and promises nothing by itself. The format is promised.
 
@@ -22,6 +25,7 @@
 mod base;
 #[cfg(feature = "full")]
 mod bucket;
+mod choice;
 #[cfg(feature = "full")]
 mod codec;
 #[cfg(not(feature = "full"))]
@@ -29,13 +33,16 @@ mod codec;
 mod codec;
 #[cfg(feature = "full")]
 mod credentials;
+pub mod damage;
 mod directory;
 mod error;
 #[cfg(all(feature = "full", any(test, fuzzing)))]
 pub mod fuzz;
 pub mod history;
+mod host;
 pub mod kubernetes;
 mod lineage;
+mod listing;
 mod moment;
 mod names;
 mod namespace;
@@ -45,24 +52,32 @@ mod replay;
 mod restore;
 mod retention;
 mod room;
+mod schedule;
 mod settings;
+mod shortage;
 mod storage;
 mod survey;
 #[cfg(test)]
 #[cfg(feature = "full")]
 mod tests;
 mod timeline;
+mod times;
 pub mod undo;
 pub mod verify;
 mod writer;
 
+pub use choice::{Point, Wanted};
 pub use codec::new_key;
 pub use error::{Error, Fault};
+pub use host::{Host, Work};
+pub use listing::Reach;
 pub use moment::{Moment, now_millis, short_time, show_time};
+pub use names::{Entry, Name};
 pub use objects::Archive;
-pub use past::Past;
-pub use restore::{Point, Restored, Wanted, files, restore};
+pub use past::{Listed, Open, Past};
+pub use restore::{Restored, files, restore};
 pub use room::Scratch;
 pub use settings::{Credentials, Key, Location, Settings, VARIABLES};
-pub use timeline::{Check, Span, Summary, Timeline};
+pub use storage::{Skip, Storage, Upload};
+pub use timeline::{Check, ClockStep, Span, Summary, Timeline};
 pub use writer::{Files, Writer};

@@ -1,4 +1,4 @@
-//! Decides whether a member has the history of a timeline, and may continue it.
+//! Decides which timeline a member writes, and which one a new timeline continues.
 //!
 //! A restore or `--force-new-cluster` can reuse ids and revisions, so the id proves nothing. After
 //! a compaction the last rows may be gone; then the other facts decide.
@@ -9,25 +9,54 @@ use std::sync::Arc;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use crate::names::{number_of, timeline_name};
-use crate::past::all_keys;
+use crate::error::{Error, Fault, Result};
+use crate::listing::Reach;
+use crate::names::{Entry, Kind, Name, number_of, timeline_name};
+use crate::objects::Archive;
+use crate::past::{all_keys, scan_store};
+use crate::replay::Replay;
+use crate::room::Scratch;
+use crate::settings::Key;
 use crate::timeline::Timeline;
 use kat_core::replica::{History, Replica};
 use kat_core::store::Reader;
 use kat_proto::ids;
 use kat_proto::kat::archive::Lineage;
+use kat_proto::mvccpb::KeyValue;
 
 /// The revisions that have a checksum.
 const CHECKSUMS: i64 = 4;
 
+/// The reason for which a member must begin a timeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Break {
+    Forced,
+    /// Another cluster has written to its timeline.
+    Forked,
+}
+
+/// The history of a member, compared with that of a timeline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Relation {
+    Same,
+    /// The member has taken the place of that cluster.
+    Continues(&'static str),
+    /// Both began as one, and either may be the right one.
+    Diverged(&'static str),
+    Foreign,
+}
+
 /// Returns the lineage of a member at a revision that it has applied.
 pub(crate) fn of(replica: &Replica, revision: i64) -> Lineage {
+    replica.complete_history();
     let history = replica.history().map(|it| vec![it.revision, it.checksum, it.run]);
     Lineage {
         cluster: replica.identity().cluster.0,
         history: history.unwrap_or_default(),
         voters: replica.reader().voters().iter().map(|voter| voter.0).collect(),
         checksums: checksums(replica.reader(), revision),
+        removed: replica.reader().removed_members().iter().map(|member| member.0).collect(),
+        keys: Some(replica.reader().keys_total()),
     }
 }
 
@@ -43,39 +72,207 @@ fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
     ((last - CHECKSUMS + 1).max(1)..=last).filter_map(checksum).collect()
 }
 
-/// Returns why a member that has applied all committed entries cannot continue an object.
-pub(crate) fn conflict(
-    replica: &Replica,
-    archived: &Lineage,
-    revision: i64,
-) -> Option<&'static str> {
-    if replica.reader().revision() < revision {
-        return Some("the store is older than the archive");
-    }
-    let own = of(replica, revision);
+/// Compares a member that has applied all committed entries with the lineage of an object.
+pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> Relation {
+    let (own, member) = (of(replica, revision), replica.identity().member.0);
     let history = |numbers: &[u64]| match *numbers {
         [revision, checksum, run] => Some(History { revision, checksum, run }),
         _ => None,
     };
     let histories = history(&own.history).zip(history(&archived.history));
     let differs = |(revision, sum)| own.checksums.get(revision).is_some_and(|own| own != sum);
-    if histories.is_some_and(|(own, archived)| own.conflicts_with(archived)) {
-        Some("the cluster was restored or created again")
-    } else if archived.checksums.iter().any(differs) {
-        Some("the store has other writes than the archive")
+    let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
+    let (is_older, has_others) =
+        (replica.reader().revision() < revision, archived.checksums.iter().any(differs));
+    // Without its run, a cluster may be any other one with the same flags.
+    let is_unproven = histories.is_some() && !is_same_run && (is_older || has_others);
+    let is_kin =
+        is_same_run || own.cluster == archived.cluster || archived.voters.contains(&member);
+    if !is_kin
+        || is_unproven
+        || histories.is_some_and(|(own, archived)| own.conflicts_with(archived))
+    {
+        Relation::Foreign
+    } else if archived.removed.contains(&member) && !own.removed.contains(&member) {
+        Relation::Diverged("that cluster has removed this member")
+    } else if own.cluster != archived.cluster {
+        Relation::Continues("the cluster was recovered")
     } else if own.voters.len() == 1 && archived.voters.len() > 1 {
         // The others may have continued too.
-        Some("all other voters were removed")
+        Relation::Continues("all other voters were removed")
+    } else if is_older {
+        Relation::Diverged("the store is older than the archive")
+    } else if has_others {
+        Relation::Diverged("the store has other writes than the archive")
     } else {
-        None
+        Relation::Same
     }
 }
 
-/// Names the timeline after all others.
-pub(crate) fn next_timeline(replica: &Replica, all: &[Timeline]) -> Arc<str> {
+/// Compares a member with a timeline, and marks its last object in memory if that is damaged.
+fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) -> Result<Relation> {
+    let is_own = timeline.name.ends_with(&next_name(replica, 0)[4..]);
+    let Some(tip) = timeline.tip().cloned() else {
+        // Another member has just begun it.
+        let origin = timeline.origin.as_ref().filter(|_| is_own).map(|it| archive.read(it));
+        let origin = match origin.transpose() {
+            Err(why) if why.fault == Fault::Damaged => None,
+            read => read?.and_then(|it| it.lineage),
+        };
+        let is_own = is_own && origin.is_none_or(|it| relation(replica, &it, 1) == Relation::Same);
+        return Ok(if is_own { Relation::Same } else { Relation::Foreign });
+    };
+    let mut reader = archive.clone();
+    if !tip.name.is_encrypted {
+        reader.settings.key = Key::None;
+    }
+    let has_all = replica.reader().revision() >= tip.name.to;
+    let state = timeline.all(Kind::State).next_back().filter(|it| **it != tip).cloned();
+    for Entry { name, bytes } in [Some(tip.clone()), state].into_iter().flatten() {
+        let lineage = match reader.read(&Entry { name: name.clone(), bytes }) {
+            Ok(object) => object.lineage.unwrap_or_default(),
+            Err(why) if why.fault == Fault::Damaged => {
+                timeline.marks.insert(name.damage());
+                continue;
+            }
+            Err(why) => return Err(why),
+        };
+        return Ok(match relation(replica, &lineage, name.to) {
+            Relation::Same if !has_all => Relation::Diverged("the store is older than the archive"),
+            Relation::Same if archive.is_encrypted() && !tip.name.is_encrypted => {
+                Relation::Continues("the last one is not encrypted")
+            }
+            relation => relation,
+        });
+    }
+    let may_continue = is_own && has_all && replica.status().applied.0 >= tip.name.index;
+    Ok(if may_continue {
+        Relation::Continues("the last one cannot be read")
+    } else {
+        Relation::Foreign
+    })
+}
+
+/// Returns the timeline for a member that has applied all committed entries. A new one has the mark
+/// of its origin, which is not written yet.
+///
+/// # Errors
+/// The archive belongs to another cluster, or has another key.
+pub(crate) fn choose(
+    archive: &Archive,
+    replica: &Replica,
+    (all, cause): (&[Timeline], Option<Break>),
+    scratch: &Scratch,
+) -> Result<Timeline> {
+    let (mut parent, mut locked) = (None, None::<Error>);
+    let mut why = cause.map(|cause| match cause {
+        Break::Forced => "the member has forced a new cluster",
+        Break::Forked => "another cluster has written to the last one",
+    });
+    for timeline in all.iter().rev().filter(|_| cause != Some(Break::Forked)) {
+        let mut found = timeline.clone();
+        let is_last = all.last().is_some_and(|last| last.name == timeline.name);
+        match relation_to(archive, replica, &mut found) {
+            Ok(Relation::Same) if found.tip().is_none() && (cause.is_some() || !is_last) => {}
+            Ok(Relation::Same) if cause.is_none() => return Ok(found),
+            Ok(Relation::Foreign) => {}
+            Ok(Relation::Diverged(how)) if cause.is_none() => why = why.or(Some(how)),
+            Ok(Relation::Continues(how)) if why.is_none() => {
+                (parent, why) = (Some(timeline), Some(how))
+            }
+            Ok(_) => parent = cause.map(|_| timeline),
+            Err(error) if error.fault == Fault::Key => locked = locked.or(Some(error)),
+            Err(error) => return Err(error),
+        }
+        if parent.is_some() {
+            break;
+        }
+    }
+    if why.is_none()
+        && let Some(last) = all.last()
+    {
+        if replica.history().is_some_and(|it| it.revision == 0) {
+            return Err(locked.unwrap_or_else(|| foreign(archive, last)));
+        }
+        parent = restored_from(archive, replica, all, scratch)?;
+        locked.filter(|_| parent.is_none()).map_or(Ok(()), Err)?;
+        why = Some(parent.map_or("the archive has none of this history", |_| "it was restored"));
+    }
     let last = all.iter().filter_map(|it| number_of(&it.name)).map(|(number, _)| number).max();
+    let mut own = Timeline::new(next_name(replica, last.unwrap_or(0) + 1));
+    let end = parent.and_then(Timeline::tip).map_or(1, |tip| tip.name.to);
+    own.marks.insert(archive.name(
+        &own.name,
+        Kind::Origin,
+        end,
+        parent.map_or(0, Timeline::number),
+    ));
+    let (event, timeline, continues) = ("archive_timeline", &*own.name, parent.map(|it| &*it.name));
+    tracing::info!(event, timeline, continues, why, "the archive begins a timeline");
+    Ok(own)
+}
+
+fn foreign(archive: &Archive, last: &Timeline) -> Error {
+    let (place, name) = (&archive.settings.location, &last.name);
+    let what = format!(
+        "the archive {place} holds an earlier or another cluster (timeline {name}), so this one, \
+         which began empty, writes nothing to it"
+    );
+    let fix = "if this cluster has lost its data, stop it and restore it from that archive; \
+               otherwise name another archive";
+    Fault::Unsafe.error(what, fix)
+}
+
+/// Finds the timeline that has the last write of a restored store.
+fn restored_from<'a>(
+    archive: &Archive,
+    replica: &Replica,
+    all: &'a [Timeline],
+    scratch: &Scratch,
+) -> Result<Option<&'a Timeline>> {
+    let restored = replica.history().and_then(|it| i64::try_from(it.revision).ok());
+    let highest = all.iter().map(Timeline::known_revision).max().unwrap_or(0);
+    let (bound, mut last) = (restored.unwrap_or(highest), KeyValue::default());
+    scan_store(replica.reader(), &all_keys(), 0, &mut |kv| {
+        if (last.mod_revision..=bound).contains(&kv.mod_revision) {
+            last = kv;
+        }
+        archive.check_stop()
+    })?;
+    let holds = |name: &Name| name.holds(last.mod_revision);
+    let has_write = |timeline: &Timeline| match timeline.entries.iter().find(|it| holds(&it.name)) {
+        Some(changes) => {
+            Ok(archive.read(changes)?.revisions.iter().any(|it| it.keys.contains(&last)))
+        }
+        // A base has the writes of earlier timelines too.
+        None if all.len() > 1 => Ok(false),
+        None => {
+            let base = timeline.bases().find(|base| base.name.to >= last.mod_revision);
+            let Some(base) = base else { return Ok(false) };
+            let replay = Replay::begin(archive, timeline, (base.name.to, i64::MAX), scratch)?;
+            let (row, mut is_found) = (last.encode_to_vec(), false);
+            replay.scan_base(&mut |_, _, value| {
+                is_found |= value == row;
+                Ok(())
+            })?;
+            Ok(is_found)
+        }
+    };
+    for timeline in archive.list(Reach::Revision(last.mod_revision))?.iter().rev() {
+        match has_write(timeline) {
+            Ok(true) => return Ok(all.iter().find(|it| it.name == timeline.name)),
+            Err(why @ Error { fault: Fault::Unreachable | Fault::Interrupted, .. }) => {
+                return Err(why);
+            }
+            Ok(false) | Err(_) => {}
+        }
+    }
+    Ok(None)
+}
+
+fn next_name(replica: &Replica, number: u32) -> Arc<str> {
     // Not `run`: the members learn it at different times.
     let history = replica.history().map_or(0, |it| it.checksum & u64::from(u32::MAX));
     let history = u32::try_from(history).expect("it is masked");
-    timeline_name(last.unwrap_or(0) + 1, replica.identity().cluster.0, history)
+    timeline_name(number, replica.identity().cluster.0, history)
 }

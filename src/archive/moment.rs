@@ -11,6 +11,9 @@ pub enum Moment {
     Revision(i64),
 }
 
+/// A write gets its stamp before its revision, so stamps may go back by this much.
+pub(crate) const TOLERANCE_MILLIS: i64 = 5000;
+
 const FORMS: &str = "write 14:02:00, \"2026-12-26 14:02:00\", 2026-12-26T14:02:00Z, or 2h for \
                      two hours ago";
 

@@ -6,9 +6,13 @@
 //! TIMELINE/state-REVISION-INDEX-TIME.zst     its leases and users; written last, it commits a base
 //! TIMELINE/files-REVISION-INDEX-TIME.zst     the CA and the revocations
 //! TIMELINE/verified-REVISION-INDEX-TIME.zst  a restore from the base at INDEX was right; or failed
+//! TIMELINE/origin-REVISION-NUMBER-TIME.zst   it continues timeline NUMBER, which ended at REVISION
+//! TIMELINE/outlived-1-NUMBER-TIME.zst        its cluster still ran after timeline NUMBER had begun
+//! TIMELINE/damaged-NAME                      a member could not read the object NAME
 //! ```
 //!
-//! An encrypted object ends in `.age`. A timeline is `NUMBER-CLUSTER-HISTORY`.
+//! The last three are marks, whose names say what readers need. An encrypted object ends in `.age`.
+//! A timeline is `NUMBER-CLUSTER-HISTORY`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,6 +22,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 const TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
+const DAMAGED: &str = "damaged-";
 /// As in the store: there is room to add to a revision.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
@@ -29,44 +34,51 @@ pub(crate) enum Kind {
     Files,
     Verified,
     Failed,
+    Origin,
+    Outlived,
 }
 
-const KINDS: [(Kind, &str); 6] = [
+const KINDS: [(Kind, &str); 8] = [
     (Kind::Base, "base"),
     (Kind::State, "state"),
     (Kind::Changes, "changes"),
     (Kind::Files, "files"),
     (Kind::Verified, "verified"),
     (Kind::Failed, "failed"),
+    (Kind::Origin, "origin"),
+    (Kind::Outlived, "outlived"),
 ];
 
 /// The order of the fields is that in which a restore applies objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name {
+pub struct Name {
     pub(crate) timeline: Arc<str>,
     /// The last revision.
     pub(crate) to: i64,
     /// The raft index at which leases and users were read.
     pub(crate) index: u64,
     /// No revision of the object was written later, apart from the skew of the clocks.
-    pub(crate) time: i64,
+    pub time: i64,
     pub(crate) kind: Kind,
     /// The first revision of changes; otherwise `to + 1`.
     pub(crate) from: i64,
     pub(crate) is_encrypted: bool,
+    /// Whether this is the mark for the damage of the object.
+    pub(crate) is_damage: bool,
 }
 
 /// An object and its size.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Entry {
-    pub(crate) name: Name,
-    pub(crate) bytes: u64,
+pub struct Entry {
+    pub name: Name,
+    pub bytes: u64,
 }
 
 impl Name {
     /// Reads a name; `None` for any other file.
-    pub(crate) fn parse(text: &str) -> Option<Name> {
+    pub fn parse(text: &str) -> Option<Name> {
         let (timeline, file) = text.split_once('/').filter(|(it, _)| number_of(it).is_some())?;
+        let (is_damage, file) = (file.starts_with(DAMAGED), file.trim_start_matches(DAMAGED));
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
         let (kind, _) = KINDS.into_iter().find(|(_, name)| *name == word)?;
@@ -78,19 +90,36 @@ impl Name {
         let time =
             DateTime::strptime(TIME, parts.next()?).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?;
         let (time, is_encrypted) = (time.timestamp().as_millisecond(), text.ends_with(".age"));
-        let name = Name { timeline: timeline.into(), to, index, time, kind, from, is_encrypted };
+        let timeline = timeline.into();
+        let name = Name { timeline, to, index, time, kind, from, is_encrypted, is_damage };
         (from <= to + 1 && name.to_string() == text).then_some(name)
     }
 
     pub(crate) fn with(&self, kind: Kind) -> Name {
         Name { kind, ..self.clone() }
     }
+
+    /// Returns the name of the mark for the damage of this object. A base and its state have one.
+    pub(crate) fn damage(&self) -> Name {
+        let kind = if self.kind == Kind::State { Kind::Base } else { self.kind };
+        Name { kind, is_damage: true, ..self.clone() }
+    }
+
+    pub(crate) fn is_mark(&self) -> bool {
+        self.is_damage || self.kind >= Kind::Origin
+    }
+
+    /// Tells whether the object has a revision.
+    pub(crate) fn holds(&self, revision: i64) -> bool {
+        (self.from..=self.to).contains(&revision)
+    }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Name { timeline, to, index, kind, from, .. } = self;
-        write!(f, "{timeline}/{}-", KINDS[*kind as usize].1)?;
+        let damaged = if self.is_damage { DAMAGED } else { "" };
+        write!(f, "{timeline}/{damaged}{}-", KINDS[*kind as usize].1)?;
         if *kind == Kind::Changes {
             write!(f, "{from:012}-")?;
         }
@@ -126,6 +155,7 @@ mod tests {
         let name = of(changes).unwrap();
         assert_eq!((name.from, name.to, name.index, name.time % 1000), (2, 9, 14, 120));
         assert!(of("base-000000000009-14-20261226T140735.000Z.db.zst").is_some());
+        assert_eq!(of(&format!("damaged-{changes}")), Some(name.damage()));
         let others =
             [format!("{changes}.part"), format!("._{changes}"), changes.replace("02-", "11-")];
         assert!(others.iter().all(|other| of(other).is_none()));

@@ -21,6 +21,10 @@ impl Codec {
         Err(absent())
     }
 
+    pub(crate) fn id(&self) -> String {
+        match *self {}
+    }
+
     pub(crate) fn encode(
         &self,
         _: &mut dyn Write,

@@ -16,11 +16,12 @@ use tokio_util::sync::CancellationToken;
 use crate::codec::Codec;
 use crate::directory::Directory;
 use crate::error::{Error, Fault, Result};
-use crate::moment::now_millis;
+use crate::host::Host;
 use crate::names::{Entry, Kind, Name, REVISION_MAX, number_of};
 use crate::settings::{Key, Location, Settings};
 use crate::storage::Storage;
 use crate::timeline::Timeline;
+use kat_core::replica::SystemClock;
 use kat_proto::kat::archive::Object;
 use kat_wire::net::chunked::Chunked;
 
@@ -33,13 +34,16 @@ pub(crate) const OBJECT_FIELDS_MAX: usize = 4 << 20;
 /// So many objects are fetched at a time, unless they have more bytes.
 const BATCH_OBJECTS: usize = 16;
 const BATCH_BYTES: u64 = 4 << 20;
+/// The beginning of an object that has the header of its encryption.
+const HEAD_BYTES: u64 = 32 << 10;
 const HASH_BYTES: usize = 32;
 
 /// An archive; cheap to clone.
 #[derive(Clone)]
 pub struct Archive {
     pub settings: Settings,
-    pub(crate) storage: Arc<dyn Storage>,
+    pub storage: Arc<dyn Storage>,
+    pub host: Arc<dyn Host>,
     /// The free bytes that a directory leaves on its disk.
     pub(crate) reserve: Arc<AtomicU64>,
     /// The bytes of objects that a restore has to read, and has read.
@@ -74,6 +78,7 @@ impl Archive {
         Ok(Archive {
             settings: settings.clone(),
             storage,
+            host: Arc::new(SystemClock),
             reserve,
             progress: Default::default(),
             stop,
@@ -84,14 +89,6 @@ impl Archive {
     pub fn is_in(directory: &Path) -> bool {
         let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
         entries.any(|entry| number_of(&entry.file_name().to_string_lossy()).is_some())
-    }
-
-    /// Lists the timelines, the oldest first.
-    ///
-    /// # Errors
-    /// Those of the directory or the bucket.
-    pub fn timelines(&self) -> Result<Vec<Timeline>> {
-        Ok(Timeline::of(self.storage.list(&mut |_| None)?))
     }
 
     /// Tells whether it has any object. This is quick also for a large archive.
@@ -110,6 +107,19 @@ impl Archive {
         timeline.tip().map_or(Ok(()), |tip| self.read(tip).map(drop))
     }
 
+    /// Checks that the beginning of an object can be read, and that the key opens it.
+    pub(crate) fn probe(&self, entry: &Entry) -> Result<()> {
+        let (codec, name) = (Codec::of(&self.settings.key)?, &entry.name);
+        let head = Entry { bytes: entry.bytes.min(HEAD_BYTES), ..entry.clone() };
+        let head = self.storage.read_all(&[&head]).map_err(|why| why.of(name))?.concat();
+        codec.decode(name, Box::new(&head[..])).map(drop).map_err(|why| why.of(name))
+    }
+
+    /// Returns a text that changes with the keys of the key file.
+    pub(crate) fn key_id(&self) -> Result<String> {
+        Ok(Codec::of(&self.settings.key)?.id())
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self.settings.key, Key::File(_))
     }
@@ -121,7 +131,13 @@ impl Archive {
     /// Names an object of this moment without revisions.
     pub(crate) fn name(&self, timeline: &Arc<str>, kind: Kind, to: i64, index: u64) -> Name {
         let (timeline, is_encrypted) = (Arc::clone(timeline), self.is_encrypted());
-        Name { timeline, to, index, time: now_millis(), kind, from: to + 1, is_encrypted }
+        let time = self.host.millis();
+        Name { timeline, to, index, time, kind, from: to + 1, is_encrypted, is_damage: false }
+    }
+
+    /// Writes an object without content.
+    pub(crate) fn mark(&self, name: Name) -> Result<Entry> {
+        self.write(name, Object::default())
     }
 
     pub(crate) fn write(&self, name: Name, object: Object) -> Result<Entry> {
@@ -197,12 +213,20 @@ impl Archive {
             let count = entries.iter().take(BATCH_OBJECTS).take_while(fits).count();
             let (batch, rest) = entries.split_at(count.max(1));
             if batch[0].bytes > 2 * OBJECT_BYTES_MAX {
-                return Err(Error::damaged(&batch[0].name, "it is too large"));
+                return Err(Error::damaged(&batch[0].name, "it is too large").of(&batch[0].name));
             }
-            for (entry, bytes) in batch.iter().zip(self.storage.read_all(batch)?) {
+            let mut fetched = match self.storage.read_all(batch) {
+                // One of them is gone, and it may not be needed.
+                Err(why) if why.fault == Fault::Damaged => Vec::new().into_iter(),
+                fetched => fetched?.into_iter(),
+            };
+            for entry in batch {
                 self.check_stop()?;
+                let alone = || Ok(self.storage.read_all(&[entry])?.concat().into());
+                let object = fetched.next().map_or_else(alone, Ok);
+                let object = object.and_then(|bytes| decode(&codec, &entry.name, &bytes));
                 self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
-                if visit(&entry.name, decode(&codec, &entry.name, &bytes)?)?.is_break() {
+                if visit(&entry.name, object.map_err(|why| why.of(&entry.name))?)?.is_break() {
                     return Ok(());
                 }
             }
@@ -219,8 +243,19 @@ impl Archive {
         state: &Object,
         sink: &mut dyn Write,
     ) -> Result<()> {
+        let codec = Codec::of(&self.settings.key)?;
+        self.copy_base(&codec, base, state, sink).map_err(|why| why.of(&base.name))
+    }
+
+    fn copy_base(
+        &self,
+        codec: &Codec,
+        base: &Entry,
+        state: &Object,
+        sink: &mut dyn Write,
+    ) -> Result<()> {
         let source = Counted(self.storage.open(base)?, &self.progress[1]);
-        let mut source = Codec::of(&self.settings.key)?.decode(&base.name, Box::new(source))?;
+        let mut source = codec.decode(&base.name, Box::new(source))?;
         let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
         loop {
             self.check_stop()?;

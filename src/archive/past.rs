@@ -1,19 +1,25 @@
 //! [`Past`]: the earlier revisions and states of a cluster, from its archive and from a member.
+//!
+//! The member comes first, and the archive is listed only for what the member lacks.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::choice::{Wanted, has};
 use crate::error::{Error, Fault, Result};
-use crate::moment::{Moment, show_time};
+use crate::listing::Reach;
+use crate::moment::{Moment, TOLERANCE_MILLIS, now_millis, show_time};
 use crate::names::{Entry, Kind};
 use crate::objects::Archive;
 use crate::replay::{Head, ROW_KEY_BYTES, Replay};
-use crate::restore::{Wanted, at_time};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
+use crate::times::{self, Fit, Place, Stamp};
 use kat_core::budget;
 use kat_core::replica::Replica;
 use kat_core::store::{KeyRange, Reader, parse_key_text};
@@ -31,11 +37,27 @@ pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
 /// Takes a revision, and a time that it is not after, if one is known.
 pub(crate) type Visit<'a> = dyn FnMut(Revision, Option<i64>) -> ControlFlow<()> + 'a;
 
+/// Lists the archive from some changes on. If the second argument is false, it fails unless the
+/// archive answers soon.
+pub type Open = Box<dyn Fn(Reach, bool) -> Result<Listed>>;
+
+/// An archive, and its timelines.
+pub struct Listed {
+    pub archive: Archive,
+    pub own: Timeline,
+    pub others: Vec<Timeline>,
+}
+
 pub struct Past {
-    pub archive: Option<(Archive, Timeline)>,
-    pub replica: Option<Replica>,
-    pub scratch: Scratch,
-    pub stop: CancellationToken,
+    open: Option<Open>,
+    listed: RefCell<Option<Rc<Listed>>>,
+    /// The failure for which the query does without the archive.
+    problem: RefCell<Option<Error>>,
+    /// Whether the query does without an archive that does not answer, even if it loses revisions.
+    pub(crate) is_impatient: Cell<bool>,
+    replica: Option<Replica>,
+    scratch: Scratch,
+    stop: CancellationToken,
 }
 
 pub(crate) fn all_keys() -> KeyRange {
@@ -74,35 +96,91 @@ pub(crate) fn scan_store(
 }
 
 impl Past {
-    /// The past of an archive without its cluster.
+    /// The past of a member, which may have an archive.
+    pub fn new(
+        replica: Option<Replica>,
+        open: Option<Open>,
+        scratch: Scratch,
+        stop: CancellationToken,
+    ) -> Past {
+        let (listed, problem, is_impatient) = Default::default();
+        Past { open, listed, problem, is_impatient, replica, scratch, stop }
+    }
+
+    /// The past of an archive without its cluster, for a query that begins with this reach.
     ///
     /// # Errors
-    /// The archive cannot be listed, or has no such timeline.
+    /// The archive cannot be listed, or the timeline is not clear.
     pub fn of_archive(
         archive: Archive,
-        timeline: Option<String>,
+        (timeline, reach): (Option<String>, Reach),
         scratch: Scratch,
     ) -> Result<Past> {
-        let all = archive.timelines()?;
-        let timeline = Wanted { moment: None, timeline }.timelines(&archive, &all)?[0].clone();
-        Ok(Past {
-            archive: Some((archive, timeline)),
-            replica: None,
-            scratch,
-            stop: CancellationToken::new(),
-        })
+        let open = move |reach, _| {
+            let (others, timeline) = (archive.list(reach)?, timeline.clone());
+            let own = Wanted { moment: None, timeline }.current(&archive, &others)?.clone();
+            Ok(Listed { archive: archive.clone(), own, others })
+        };
+        let past = Past::new(None, Some(Box::new(open)), scratch, CancellationToken::new());
+        past.list(reach, true)?;
+        Ok(past)
     }
 
     pub(crate) fn newest(&self) -> i64 {
-        self.replica.as_ref().map_or_else(|| self.archived(), |it| it.reader().revision())
+        let archived = || Some(self.listed.borrow().as_ref()?.own.tip()?.name.to);
+        self.replica.as_ref().map(|it| it.reader().revision()).or_else(archived).unwrap_or(0)
     }
 
-    fn archived(&self) -> i64 {
-        self.archive.as_ref().and_then(|(_, timeline)| timeline.tip()).map_or(0, |tip| tip.name.to)
+    /// Says why the query has done without an archive, if it has.
+    pub(crate) fn lack(&self) -> Option<String> {
+        let problem = self.problem.borrow();
+        let problem = problem.as_ref().map(|why| format!("The archive cannot be read ({why})"));
+        problem.or(self.open.is_none().then(|| "There is no archive".to_owned()))
     }
 
     fn check_stop(&self) -> Result<()> {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
+    }
+
+    /// Returns a listing with this reach; `None` without an archive, or if one that is not
+    /// `needed` does not answer.
+    fn list(&self, reach: Reach, is_needed: bool) -> Result<Option<Rc<Listed>>> {
+        let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
+        let Some(open) =
+            self.open.as_ref().filter(|_| is_needed || self.problem.borrow().is_none())
+        else {
+            return Ok(None);
+        };
+        let known = self.listed.borrow().clone();
+        let reach = match (known.as_ref().map(|it| (&it.own, it.own.listed_after)), reach) {
+            (None, _) => reach,
+            // The member may have forgotten what was uploaded since.
+            (Some((own, _)), Reach::Revision(at))
+                if at > own.known_revision() && self.replica.is_some() =>
+            {
+                reach
+            }
+            (Some((_, None | Some(0))), _) => return Ok(known),
+            (Some((_, Some(after))), Reach::Revision(at)) if at > after => return Ok(known),
+            (Some((own, _)), Reach::Time(time))
+                if own.uploads().next().is_some_and(|first| first.time < time) =>
+            {
+                return Ok(known);
+            }
+            _ => Reach::All,
+        };
+        let listed = self.tolerate(open(reach, is_needed || known.is_some()), is_needed)?;
+        self.listed.borrow_mut().clone_from(&listed.map(Rc::new));
+        Ok(self.listed.borrow().clone())
+    }
+
+    /// Notes the failure of an archive that the query can do without.
+    fn tolerate<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
+        self.check_stop()?;
+        if is_needed && !self.is_impatient.get() || self.replica.is_none() {
+            return outcome.map(Some);
+        }
+        Ok(outcome.map_err(|why| self.problem.replace(Some(why))).ok())
     }
 
     /// Visits the revisions from `last` down to `first` that change a range. Returns those among
@@ -110,84 +188,92 @@ impl Past {
     pub(crate) fn newest_first(
         &self,
         range: &KeyRange,
-        (first, last): (i64, i64),
+        bounds: (i64, i64),
         visit: &mut Visit<'_>,
     ) -> Result<Vec<(i64, i64)>> {
-        let changes = self.archive.iter().flat_map(|(_, timeline)| timeline.all(Kind::Changes));
-        let mut objects: Vec<_> = changes.filter(|it| it.name.from <= it.name.to).collect();
-        objects.sort_by_key(|it| it.name.from);
-        let (mut next, first, mut gaps) = (last, first.max(2), Vec::new());
+        self.walk(range, bounds, false, visit)
+    }
+
+    /// Does the same. With `wants_times` it reads the archive for the revisions whose times and
+    /// authors the member has forgotten.
+    pub(crate) fn walk(
+        &self,
+        range: &KeyRange,
+        (first, mut next): (i64, i64),
+        wants_times: bool,
+        visit: &mut Visit<'_>,
+    ) -> Result<Vec<(i64, i64)>> {
+        let (first, mut gaps, mut lost) = (first.max(2), Vec::new(), 0);
         while next >= first {
             self.check_stop()?;
-            objects.truncate(objects.partition_point(|it| it.name.from <= next));
-            let archived = objects.iter().map(|it| it.name.to).max().unwrap_or(0).max(first - 1);
-            let step = match archived >= next {
-                true => self.visit_objects(&objects, range, (first, next), visit)?,
-                false => self.visit_store(range, (archived + 1, next), visit)?,
+            let journal = self.replica.as_ref().map(|it| (it.journal(), it.reader()));
+            let stored = journal.map_or(i64::MAX, |(it, reader)| it.oldest(reader)).max(lost + 1);
+            let timed = journal.and_then(|(journal, _)| journal.oldest_time());
+            let preferred =
+                if wants_times { stored.max(timed.unwrap_or(i64::MAX)) } else { stored };
+            let listed = match next < preferred {
+                true => self.list(Reach::Revision(next), next < stored)?,
+                false => None,
             };
-            match step {
-                ControlFlow::Break(()) => break,
-                ControlFlow::Continue(reached) if reached == next => {
+            let own = listed.as_ref().map(|it| &it.own);
+            let changes = own.into_iter().flat_map(|own| {
+                own.all(Kind::Changes).filter(|it| own.is_intact(it) && it.name.from <= it.name.to)
+            });
+            let mut objects: Vec<_> = changes.filter(|it| it.name.from <= next).collect();
+            objects.sort_by_key(|it| it.name.from);
+            let archived =
+                objects.iter().map(|it| it.name.to).chain(own.and_then(|it| it.listed_after));
+            let archived = archived.fold(first - 1, i64::max);
+            let before = next;
+            let flow = match listed.as_ref().filter(|_| archived >= next) {
+                Some(listed) => {
+                    let read =
+                        visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
+                    self.tolerate(read, next < stored)?.unwrap_or(ControlFlow::Continue(()))
+                }
+                None if next >= stored => {
+                    let until =
+                        if next >= preferred { preferred } else { stored.max(archived + 1) };
+                    let flow = self.visit_store(range, (first.max(until), &mut next), visit)?;
+                    // A compaction or an upload has taken the next revision from the member.
+                    lost = if next == before { next } else { lost };
+                    flow
+                }
+                None => {
                     gaps.push((archived + 1, next));
                     next = archived;
+                    ControlFlow::Continue(())
                 }
-                ControlFlow::Continue(reached) => next = reached,
+            };
+            if flow.is_break() {
+                break;
             }
         }
         Ok(gaps)
     }
 
-    /// Visits objects as far as they join, and returns the revision before them.
-    fn visit_objects(
-        &self,
-        objects: &[&Entry],
-        range: &KeyRange,
-        (first, mut next): (i64, i64),
-        visit: &mut Visit<'_>,
-    ) -> Result<ControlFlow<(), i64>> {
-        let (archive, _) = self.archive.as_ref().expect("objects come from an archive");
-        let mut wanted = next;
-        let joins = |it: &&Entry| {
-            let has_it = wanted >= first && (it.name.from..=it.name.to).contains(&wanted);
-            wanted = if has_it { it.name.from - 1 } else { wanted };
-            has_it
-        };
-        let (chain, mut flow): (Vec<_>, _) =
-            (objects.iter().rev().copied().filter(joins).collect(), ControlFlow::Continue(()));
-        archive.read_each(&chain, &mut |name, object| {
-            self.check_stop()?;
-            let inside =
-                object.revisions.into_iter().filter(|it| (first..=next).contains(&it.revision));
-            flow = inside.rev().try_for_each(|mut revision| {
-                revision.keys.retain(|kv| range.holds(&kv.key));
-                let time = if revision.millis == 0 { name.time } else { revision.millis };
-                visit(revision, Some(time))
-            });
-            next = name.from - 1;
-            Ok(flow)
-        })?;
-        Ok(flow.map_continue(|()| next))
-    }
-
-    /// Visits what the member has, and returns the revision before that.
+    /// Visits what the member has, and lowers `last` to the revision before that.
     fn visit_store(
         &self,
         range: &KeyRange,
-        (first, mut last): (i64, i64),
+        (first, last): (i64, &mut i64),
         visit: &mut Visit<'_>,
-    ) -> Result<ControlFlow<(), i64>> {
-        let Some(replica) = &self.replica else { return Ok(ControlFlow::Continue(last)) };
+    ) -> Result<ControlFlow<()>> {
+        let replica = self.replica.as_ref().expect("only a member has revisions in a store");
         let (journal, reader, mut window) = (replica.journal(), replica.reader(), WINDOW);
-        'windows: while last >= first.max(journal.oldest(reader)) {
-            let from = first.max(journal.oldest(reader)).max(last - window + 1).min(last);
+        'windows: while *last >= first {
+            let from = first.max(*last - window + 1);
             let (mut found, mut next) = (Vec::new(), from);
-            while next <= last {
+            while next <= *last {
                 self.check_stop()?;
-                let Some((more, after)) = journal.read(reader, range, (next, last)) else {
-                    break 'windows;
-                };
-                found.extend(more);
-                next = after;
+                match journal.read(reader, range, (next, *last)) {
+                    Some((more, after)) => (_, next) = (found.extend(more), after),
+                    None if window == 1 => break 'windows,
+                    None => {
+                        window = 1;
+                        continue 'windows;
+                    }
+                }
             }
             // A quiet range takes few windows, and a busy one little memory.
             window = if found.len() < 16 { (2 * window).min(WINDOW << 10) } else { WINDOW };
@@ -197,9 +283,26 @@ impl Past {
                     return Ok(ControlFlow::Break(()));
                 }
             }
-            last = from - 1;
+            *last = from - 1;
         }
-        Ok(ControlFlow::Continue(last))
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Places a time among the revisions of the archive and of the member.
+    pub(crate) fn place(&self, time: i64) -> Result<Place> {
+        let times = self.replica.iter().flat_map(|it| it.journal().times());
+        let mut stamps: Vec<_> = times.map(|(at, millis)| Stamp::of_write(at, millis)).collect();
+        let is_needed = !stamps.iter().any(|it| it.millis() <= time);
+        let listed = self.list(Reach::Time(time), is_needed)?;
+        let read = listed.as_ref().map(|it| times::stamps(&it.archive, &it.own, time));
+        stamps.extend(self.tolerate(read.transpose(), is_needed)?.flatten().into_iter().flatten());
+        let now = listed.map_or_else(now_millis, |it| it.archive.host.millis());
+        let mut place = times::place(stamps, time, now);
+        if place.fit == Fit::After && self.replica.is_some() && time <= now + TOLERANCE_MILLIS {
+            place.fit = Fit::Inside;
+            place.high = self.newest();
+        }
+        Ok(place)
     }
 
     /// Returns the revision of a moment, and whether it is exact.
@@ -208,31 +311,50 @@ impl Past {
             Moment::Revision(revision) => return Ok((revision, true)),
             Moment::Time(time) => time,
         };
-        let Some((archive, timeline)) = &self.archive else {
-            let fix = "name a revision in place of the time; kat-agent history KEY   shows them";
+        let fix = "name a revision in place of the time; kat-agent history KEY   shows them";
+        if self.open.is_none() {
             return Err(Fault::NotCovered.error("without an archive, revisions have no times", fix));
+        }
+        let (place, shown) = (self.place(time)?, show_time(time));
+        let (next, is_exact) = (place.low + 1, place.low == place.high);
+        let has_next = || {
+            let gaps =
+                self.newest_first(&all_keys(), (next, next), &mut |_, _| ControlFlow::Break(()));
+            gaps.map(|gaps| gaps.is_empty())
         };
-        let end = timeline.spans().last().map(|span| span.to_millis);
-        if self.replica.is_none() || end.is_none_or(|end| time <= end) {
-            return at_time(archive, timeline, time).map(|point| (point.revision, point.is_exact));
-        }
-        let (mut found, mut is_exact) = (self.archived(), true);
-        let gaps =
-            self.newest_first(&all_keys(), (found + 1, self.newest()), &mut |it, latest| {
-                if latest.is_some_and(|latest| latest <= time) {
-                    found = it.revision;
-                    return ControlFlow::Break(());
-                }
-                is_exact = it.millis != 0;
-                ControlFlow::Continue(())
-            })?;
-        let what = format!("{} is in a gap of the archive", show_time(time));
-        let fix = "choose another time; kat-agent archive status   shows the gaps";
-        if gaps.is_empty() {
-            Ok((found, is_exact))
-        } else {
-            Err(Fault::NotCovered.error(what, fix))
-        }
+        let what = match &place.fit {
+            Fit::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
+            Fit::Ambiguous(crossings) => return Err(times::ambiguous(time, &place, crossings)),
+            Fit::After => {
+                let what = format!("{shown} is in the future, by the clock of the member");
+                return Err(Fault::Usage.error(what, format!("check the time zone, or {fix}")));
+            }
+            Fit::Inside => format!("{shown} is in a gap of the archive"),
+            Fit::Before => format!("{shown} is before the timeline of this cluster"),
+        };
+        Err(Fault::NotCovered.error(what, "choose another time; see kat-agent archive status"))
+    }
+
+    /// Adds to the lack of a revision or a time which other timeline has it.
+    pub(crate) fn refer(&self, moment: Moment, why: Error) -> Error {
+        let has_it = |it: &&Timeline| match moment {
+            Moment::Revision(revision) => has(it, revision),
+            Moment::Time(time) => {
+                it.spans().iter().any(|it| (it.from_millis..=it.to_millis).contains(&time))
+            }
+        };
+        let listed = (why.fault == Fault::NotCovered).then(|| self.list(Reach::All, false));
+        let Some(Ok(Some(listed))) = listed else { return why };
+        let mut others = listed.others.iter().filter(|it| it.name != listed.own.name);
+        let Some(other) = others.rfind(has_it) else { return why };
+        let (name, number) = (&other.name, other.number());
+        let what =
+            format!("{}; timeline {name} has it, from before a restore or a recovery", why.what);
+        let fix = format!(
+            "undo works only in the cluster's own timeline. To read the other one, add --timeline \
+             {number} to kat-agent history, or to kat-agent archive restore"
+        );
+        Fault::NotCovered.error(what, fix)
     }
 
     /// Returns some keys of a range as they were at a revision.
@@ -251,8 +373,10 @@ impl Past {
                 return Ok(state.keys);
             }
         }
-        let Some((archive, timeline)) = &self.archive else {
-            let what = format!("revision {revision} is compacted, and there is no archive");
+        let listed = self.list(Reach::Revision(revision), true)?;
+        let Some(Listed { archive, own: timeline, .. }) = listed.as_deref() else {
+            let lack = self.lack().unwrap_or_default().to_lowercase();
+            let what = format!("revision {revision} is compacted, and {lack}");
             return Err(
                 Fault::NotCovered.error(what, "restore a snapshot; an archive would keep it")
             );
@@ -297,6 +421,36 @@ impl Past {
         let range = KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) };
         self.state(&range, revision, &|key| names.contains_key(key))
     }
+}
+
+/// Visits objects as far as they join, and lowers `next` to the revision before them.
+fn visit_objects(
+    archive: &Archive,
+    objects: &[&Entry],
+    range: &KeyRange,
+    (first, next): (i64, &mut i64),
+    visit: &mut Visit<'_>,
+) -> Result<ControlFlow<()>> {
+    let mut wanted = *next;
+    let joins = |it: &&Entry| {
+        let has_it = wanted >= first && it.name.holds(wanted);
+        wanted = if has_it { it.name.from - 1 } else { wanted };
+        has_it
+    };
+    let (chain, mut flow): (Vec<_>, _) =
+        (objects.iter().rev().copied().filter(joins).collect(), ControlFlow::Continue(()));
+    archive.read_each(&chain, &mut |name, object| {
+        let inside =
+            object.revisions.into_iter().filter(|it| (first..=*next).contains(&it.revision));
+        flow = inside.rev().try_for_each(|mut revision| {
+            revision.keys.retain(|kv| range.holds(&kv.key));
+            let time = if revision.millis == 0 { name.time } else { revision.millis };
+            visit(revision, Some(time))
+        });
+        *next = name.from - 1;
+        Ok(flow)
+    })?;
+    Ok(flow)
 }
 
 /// Keys in memory, within the limit.

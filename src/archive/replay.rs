@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -31,6 +32,8 @@ pub(crate) struct Replay<'a> {
     file: File,
     revision: i64,
     until: i64,
+    /// False if the listing may lack changes of leases and users; then they are left out.
+    has_all: bool,
     pub(crate) held: Held,
 }
 
@@ -52,12 +55,14 @@ impl<'a> Replay<'a> {
         (revision, until): (i64, i64),
         scratch: &Scratch,
     ) -> Result<Replay<'a>> {
-        let spans = timeline.spans();
+        let spans = [timeline.intact_spans(), timeline.spans()].concat();
         let span = spans.iter().find(|it| (it.from_revision..=it.to_revision).contains(&revision));
         let first = span.ok_or_else(|| not_covered(timeline, &format!("revision {revision}")))?;
         let bases =
             || timeline.bases().filter(|it| (first.from_revision..=revision).contains(&it.name.to));
-        let base = bases().rfind(|it| it.name.time <= until).or_else(|| bases().next());
+        let is_early = |it: &&Entry| it.name.to < revision || it.name.time <= until;
+        let intact = || bases().filter(|it| timeline.is_intact(it));
+        let base = intact().rfind(is_early).or(intact().next()).or(bases().next_back());
         let base = base.expect("a span begins with a base");
         let is_needed = |it: &&Entry| {
             (it.name.to, it.name.index) > (base.name.to, base.name.index)
@@ -72,7 +77,8 @@ impl<'a> Replay<'a> {
         archive.read_base(base, &state, &mut file)?;
         let mut held = Held::default();
         held.apply(&base.name, state.state.unwrap_or_default())?;
-        Ok(Replay { archive, base, changes, file: scratch.close(file)?, revision, until, held })
+        let (file, has_all) = (scratch.close(file)?, timeline.listed_after.is_none());
+        Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
 
     /// Visits each row of the base.
@@ -94,17 +100,19 @@ impl<'a> Replay<'a> {
         visit: &mut dyn FnMut(Revision) -> Result<()>,
     ) -> Result<()> {
         let (mut reached, last, until) = (self.base.name.to, self.revision, self.until);
-        let held = &mut self.held;
+        let (held, has_all) = (&mut self.held, self.has_all);
+        let mut seen = Seen::of(reached, &self.changes);
         self.archive.read_each(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
             // Otherwise a later object covers these revisions.
             if name.from <= reached + 1 {
+                seen.check(name, &revisions)?;
                 let is_new = |it: &Revision| (reached + 1..=last).contains(&it.revision);
                 revisions.into_iter().filter(is_new).try_for_each(&mut *visit)?;
                 reached = name.to;
             }
             held.ttls.extend(used.iter().map(|lease| (lease.id, lease.ttl)));
-            let is_due = name.to < last || name.to == last && name.time <= until;
+            let is_due = has_all && (name.to < last || name.to == last && name.time <= until);
             if let Some(state) = state.filter(|_| is_due && name.index > held.index) {
                 held.apply(name, state)?;
             }
@@ -115,13 +123,49 @@ impl<'a> Replay<'a> {
     }
 }
 
+/// The checksums of the revisions after a base, if objects overlap. Those of two members are equal,
+/// and those of a cluster and its copy are not.
+struct Seen {
+    base: i64,
+    sums: Option<Vec<u64>>,
+    hasher: RandomState,
+}
+
+impl Seen {
+    fn of(base: i64, changes: &[&Entry]) -> Seen {
+        let overlaps = changes.windows(2).any(|pair| pair[1].name.from <= pair[0].name.to);
+        Seen { base, sums: overlaps.then(Vec::new), hasher: RandomState::new() }
+    }
+
+    fn check(&mut self, name: &Name, revisions: &[Revision]) -> Result<()> {
+        let Some(sums) = &mut self.sums else { return Ok(()) };
+        for Revision { revision, keys, .. } in revisions {
+            let Ok(place) = usize::try_from(revision - self.base - 1) else { continue };
+            let sum = self.hasher.hash_one(keys);
+            sums.extend((place == sums.len()).then_some(sum));
+            if sums.get(place).is_some_and(|known| *known != sum) {
+                let what =
+                    format!("two clusters have written revision {revision} of this timeline");
+                let fix = format!("choose a later timeline, or --revision {}", revision - 1);
+                return Err(Fault::Damaged.error(what, fix).of(name));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the leases and users of an object build on those at an index.
+pub(crate) fn follows(name: &Name, state: &State, index: u64) -> Result<()> {
+    if state.since <= index {
+        return Ok(());
+    }
+    let what = format!("the object with the index {} before {name} is missing", state.since);
+    Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision").of(name))
+}
+
 impl Held {
     fn apply(&mut self, name: &Name, state: State) -> Result<()> {
-        if state.since > self.index {
-            let what =
-                format!("the object with the index {} before {name} is missing", state.since);
-            return Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision"));
-        }
+        follows(name, &state, self.index)?;
         if state.since == 0 {
             self.leases.clear();
         }
@@ -151,7 +195,7 @@ pub(crate) struct Head {
 pub(crate) fn not_covered(timeline: &Timeline, wanted: &str) -> Error {
     const SPANS_MAX: usize = 5;
     let show = crate::moment::show_time;
-    let spans = timeline.spans();
+    let spans = timeline.intact_spans();
     let spans = spans[spans.len().saturating_sub(SPANS_MAX)..].iter().map(|it| {
         let (from, to) = (show(it.from_millis + 999), show(it.to_millis));
         format!("\n  revisions {} to {}, from {from} to {to}", it.from_revision, it.to_revision)

@@ -1,4 +1,4 @@
-//! Chooses a point in an archive, and writes its state as an etcd snapshot.
+//! Writes the state of a point in an archive as an etcd snapshot.
 //!
 //! The snapshot has one row for each live key, so it is no larger than the store was. Memory grows
 //! with the number of keys, and not with their values: those stay in temporary files.
@@ -7,48 +7,26 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, Write};
-use std::ops::ControlFlow;
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Fault, Result};
-use crate::moment::{Moment, show_time};
+use crate::choice::Point;
+use crate::error::{Error, Result};
 use crate::names::Kind;
 use crate::objects::Archive;
-use crate::replay::{Head, Held, ROW_KEY_BYTES, Replay, not_covered};
+use crate::replay::{Head, Held, ROW_KEY_BYTES, Replay};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Lease, Row};
 
-/// The clocks of the members differ by less: a join refuses more.
-pub(crate) const SKEW_MILLIS: i64 = 60_000;
 /// The distance to the highest archived revision. Clients may have seen the writes that were lost.
-const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 /// The TTL of a lease that began and ended while no member could record it.
 const TTL_UNKNOWN: i64 = 60;
 /// The size limit of the buckets that pass from the base unchanged.
 const COPIED_BYTES_MAX: usize = 16 << 20;
-
-/// The operator's choice; by default the newest state.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Wanted {
-    pub moment: Option<Moment>,
-    /// The name of a timeline, or its number.
-    pub timeline: Option<String>,
-}
-
-/// A state of an archive.
-#[derive(Clone, Copy)]
-pub struct Point<'a> {
-    pub timeline: &'a Timeline,
-    pub revision: i64,
-    /// The time that was asked for, or that of the newest state.
-    pub millis: Option<i64>,
-    /// False if the next revision has no time, and may have been written before that.
-    pub is_exact: bool,
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -61,142 +39,13 @@ pub struct Restored {
     pub users: usize,
 }
 
-impl Wanted {
-    /// Returns the timelines that the choice allows, the newest first.
-    ///
-    /// # Errors
-    /// There is none.
-    pub fn timelines<'a>(
-        &self,
-        archive: &Archive,
-        all: &'a [Timeline],
-    ) -> Result<Vec<&'a Timeline>> {
-        let is_named = |it: &&Timeline| {
-            let number = |text: &str| text.split('-').next()?.parse::<u32>().ok();
-            self.timeline.as_deref().is_none_or(|name| {
-                *it.name == *name || !name.contains('-') && number(name) == number(&it.name)
-            })
-        };
-        let found: Vec<_> = all.iter().rev().filter(is_named).collect();
-        let (place, fix) =
-            (&archive.settings.location, "check the URL, or: kat-agent archive status");
-        match &self.timeline {
-            _ if all.is_empty() => {
-                Err(Fault::NotCovered.error(format!("there is no archive in {place}"), fix))
-            }
-            Some(name) if found.is_empty() => {
-                Err(Fault::NotCovered.error(format!("{place} has no timeline {name}"), fix))
-            }
-            _ => Ok(found),
-        }
-    }
-
-    /// Finds the point.
-    ///
-    /// # Errors
-    /// No timeline has it, or several do.
-    pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<Point<'a>> {
-        let timelines = self.timelines(archive, all)?;
-        let Some(moment) = self.moment else { return newest(&timelines) };
-        let covers = |timeline: &&Timeline| {
-            timeline.spans().iter().any(|it| match moment {
-                Moment::Time(time) => (it.from_millis..=it.to_millis).contains(&time),
-                Moment::Revision(at) => (it.from_revision..=it.to_revision).contains(&at),
-            })
-        };
-        let covering: Vec<_> = timelines.iter().copied().filter(covers).collect();
-        let timeline = *covering.first().unwrap_or(&timelines[0]);
-        match moment {
-            _ if covering.len() > 1 => Err(ambiguous("have that point", &covering)),
-            Moment::Time(time) => at_time(archive, timeline, time),
-            Moment::Revision(revision) if covering.is_empty() => {
-                Err(not_covered(timeline, &format!("revision {revision}")))
-            }
-            Moment::Revision(revision) => {
-                Ok(Point { timeline, revision, millis: None, is_exact: true })
-            }
-        }
-    }
-}
-
-fn ambiguous(why: &str, timelines: &[&Timeline]) -> Error {
-    let names: Vec<_> = timelines.iter().map(|it| &*it.name).collect();
-    let what = format!("several timelines {why}: {}", names.join(", "));
-    Fault::Usage.error(what, "choose one with --timeline; kat-agent archive status   shows them")
-}
-
-fn newest<'a>(timelines: &[&'a Timeline]) -> Result<Point<'a>> {
-    let timeline = timelines[0];
-    let times = |it: &'a Timeline| it.entries.iter().map(|entry| entry.name.time);
-    let began = times(timeline).min().unwrap_or(0);
-    let is_alive = |it: &&Timeline| it.tip().is_some_and(|tip| tip.name.time > began + SKEW_MILLIS);
-    if let Some(other) = timelines[1..].iter().copied().find(is_alive) {
-        return Err(ambiguous("were written at the same time", &[timeline, other]));
-    }
-    let (spans, tip) = (timeline.spans(), timeline.tip().map_or(0, |tip| tip.name.to));
-    match spans.last() {
-        Some(span) if span.to_revision == tip => {
-            Ok(Point { timeline, revision: tip, millis: Some(span.to_millis), is_exact: true })
-        }
-        Some(span) => {
-            let last = span.to_revision;
-            let what = format!(
-                "the archive reaches revision {tip}, but an object after {last} is missing"
-            );
-            Err(Fault::Damaged
-                .error(what, format!("put it back, or accept the loss: --revision {last}")))
-        }
-        None => {
-            let what = format!("timeline {} has no complete base", timeline.name);
-            Err(Fault::Damaged.error(what, "put it back, or choose another one with --timeline"))
-        }
-    }
-}
-
-/// Finds the revision before the first one that was written after a time.
-pub(crate) fn at_time<'a>(
-    archive: &Archive,
-    timeline: &'a Timeline,
-    time: i64,
-) -> Result<Point<'a>> {
-    let span =
-        timeline.spans().into_iter().find(|it| (it.from_millis..=it.to_millis).contains(&time));
-    let span = span.ok_or_else(|| not_covered(timeline, &show_time(time)))?;
-    let inside = timeline.all(Kind::Changes).filter(|it| {
-        it.name.to > span.from_revision
-            && it.name.to <= span.to_revision
-            && it.name.from <= it.name.to
-    });
-    let late: Vec<_> = inside.skip_while(|it| it.name.time < time - SKEW_MILLIS).collect();
-    let mut point =
-        Point { timeline, revision: span.to_revision, millis: Some(time), is_exact: true };
-    let mut reached = span.from_revision.max(late.first().map_or(0, |first| first.name.from - 1));
-    archive.read_each(&late, &mut |name, object| {
-        if name.from > reached + 1 {
-            return Ok(ControlFlow::Continue(()));
-        }
-        let mut new = object.revisions.iter().filter(|it| it.revision > reached);
-        let Some(after) = new.find(|it| if it.millis == 0 { name.time } else { it.millis } > time)
-        else {
-            reached = name.to;
-            return Ok(ControlFlow::Continue(()));
-        };
-        (point.revision, point.is_exact) = (after.revision - 1, after.millis != 0);
-        Ok(ControlFlow::Break(()))
-    })?;
-    Ok(point)
-}
-
-/// Returns the newest CA and revocations of a timeline, and then those of each later one, which may
-/// be of the same cluster: an older state must not let a revoked client in again.
+/// Returns the newest CA and revocations of a timeline; none if it is not encrypted.
 ///
 /// # Errors
-/// An object cannot be read.
-pub fn files(archive: &Archive, all: &[Timeline], timeline: &Timeline) -> Result<Vec<Vec<Row>>> {
-    let later =
-        all.iter().skip_while(|it| it.name != timeline.name).filter(|_| timeline.has_files());
-    let newest = later.filter_map(|it| it.all(Kind::Files).rfind(|it| it.name.is_encrypted));
-    newest.map(|entry| Ok(archive.read(entry)?.files)).collect()
+/// The object cannot be read.
+pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
+    let newest = timeline.all(Kind::Files).rfind(|it| it.name.is_encrypted);
+    newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read(entry)?.files))
 }
 
 /// The last row of each key that exists, by a hash of the key.
@@ -253,7 +102,7 @@ pub fn restore(
         Ok(())
     })?;
     let (spool, keys) = (scratch.close(spool)?, live.keys.len());
-    let highest = all.iter().filter_map(|it| Some(it.entries.last()?.name.to)).max();
+    let highest = all.iter().map(Timeline::known_revision).max();
     let revision_after = highest.unwrap_or(0).max(point.revision) + REVISIONS_SKIPPED;
     let is_live = complete(&mut buckets, live, &replay.held, revision_after);
     let fill = |file: &mut bolt::Writer<'_>| {

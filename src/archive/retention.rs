@@ -1,36 +1,60 @@
 //! Chooses the objects of a timeline that may be deleted.
+//!
+//! The age of a base is not the difference of two times, because either may be wrong. It is the
+//! sum of the steps in which the times of the later objects have advanced.
 
 use crate::names::{Entry, Kind, Name};
 use crate::timeline::Timeline;
 
-/// An incomplete base of this age is not being written any more.
-const ABANDONED_MILLIS: i64 = 24 * 3_600_000;
+/// A cluster verifies its archive daily. So a longer step is downtime or a wrong clock.
+const STEP_MILLIS_MAX: i64 = 26 * 3_600_000;
 
-/// Returns the objects that no state since a time needs. The last verified base stays.
-pub(crate) fn expired(timeline: &Timeline, since: i64, now: i64) -> Vec<Name> {
+/// Returns the objects that no state of the retention needs. The last verified base stays.
+pub(crate) fn expired(timeline: &Timeline, retention: i64, now: i64) -> Vec<Name> {
     let verified = timeline.all(Kind::Verified).next_back().map(|it| &it.name);
     let is_verified = |name: &Name| {
         matches!(name.kind, Kind::Base | Kind::State | Kind::Verified)
             && verified.is_some_and(|verified| verified.index == name.index)
     };
-    let first = timeline.bases().rfind(|base| base.name.time <= since);
+    let first = last_base_of_age(timeline, retention, now);
     let mut names = first.map(|first| before(timeline, first)).unwrap_or_default();
     names.retain(|name| !is_verified(name));
-    let is_abandoned = |it: &&Entry| {
-        it.name.time < now - ABANDONED_MILLIS && timeline.find(&it.name.with(Kind::State)).is_none()
-    };
-    names.extend(timeline.all(Kind::Base).filter(is_abandoned).map(|it| it.name.clone()));
     names
 }
 
+fn last_base_of_age(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry> {
+    let (mut earliest, mut age, mut longest, mut later) = (now, 0, 0, None);
+    timeline.entries.iter().rev().find(|entry| {
+        let Name { to, index, kind, .. } = entry.name;
+        // A check has the index of its base, so it may be younger than changes that follow it.
+        if kind < Kind::Verified {
+            later = Some((to, index));
+        } else if later.is_some_and(|later| later.0 == to && later.1 > index) {
+            return false;
+        }
+        // A time after that of a later object is wrong, and adds nothing.
+        let step = (earliest - entry.name.time).max(0);
+        earliest -= step;
+        if step <= STEP_MILLIS_MAX {
+            (age, longest) = (age + step, longest.max(step));
+        }
+        // A shorter jump of a clock lies within one step.
+        age - longest >= wanted
+            && kind == Kind::Base
+            && timeline.is_intact(entry)
+            && timeline.find(&entry.name.with(Kind::State)).is_some()
+    })
+}
+
 /// Returns the objects before a base. The bases come first, so an interrupted deletion leaves none
-/// whose changes are missing.
+/// whose changes are missing; and the marks of damage last.
 pub(crate) fn before(timeline: &Timeline, base: &Entry) -> Vec<Name> {
     let (files, check) = (timeline.all(Kind::Files).next_back(), timeline.last_check());
     let older = timeline.entries.iter().take_while(|entry| *entry < base);
     let older = older.filter(|entry| Some(*entry) != files && Some(&entry.name) != check);
-    let mut names: Vec<_> = older.map(|entry| entry.name.clone()).collect();
-    names.sort_by_key(|name| name.kind);
+    let marks = timeline.marks.iter().filter(|mark| mark.is_damage && **mark < base.name);
+    let mut names: Vec<_> = older.map(|entry| &entry.name).chain(marks).cloned().collect();
+    names.sort_by_key(|name| (name.is_damage, name.kind));
     names
 }
 
@@ -39,23 +63,31 @@ mod tests {
     use super::*;
     use crate::timeline::tests::timeline;
 
-    fn spans_after(text: &str, since: i64) -> Vec<(i64, i64)> {
-        let mut timeline = timeline(text);
-        let expired = expired(&timeline, since, since);
-        timeline.entries.retain(|entry| !expired.contains(&entry.name));
-        timeline.spans().iter().map(|span| (span.from_revision, span.to_revision)).collect()
+    const DAY: i64 = 86_400_000;
+
+    /// Returns the first base that is left of those of these days, with a retention of two.
+    fn first_left(days: &[i64], now: i64) -> i64 {
+        let words = (1..).zip(days).map(|(at, day)| format!("b{at}@{}", day * DAY));
+        let mut timeline = timeline(&words.collect::<Vec<_>>().join(" "));
+        timeline.remove(&expired(&timeline, 2 * DAY, now * DAY));
+        timeline.spans()[0].from_revision
     }
 
     #[test]
-    fn every_time_of_the_retention_stays_restorable() {
-        let text = "b1 2-5 6-12 b10 13-20 b20 21-30";
-        assert_eq!(spans_after(text, 9), [(1, 30)]);
-        assert_eq!(spans_after(text, 19), [(10, 30)]);
-        assert_eq!(spans_after(text, 99), [(20, 30)]);
+    fn a_wrong_clock_makes_no_base_older() {
+        assert_eq!(first_left(&[1, 2, 3, 4, 5, 6], 6), 3);
+        assert_eq!(first_left(&[1, 2, 3], 33), 1, "ahead now");
+        assert_eq!(first_left(&[1, 2, 32, 62, 92, 93], 93), 1, "ahead again and again");
+        assert_eq!(first_left(&[1, 2, 1, 2, 1, 2, 1, 2], 2), 1, "two clocks in turn");
+        assert_eq!(first_left(&[31, 32, 2, 33], 33), 1, "behind for a while");
+        assert_eq!(first_left(&[365, 1, 2, 3, 4], 4), 2, "a base of the future expires too");
     }
 
     #[test]
     fn the_last_verified_base_never_expires() {
-        assert_eq!(spans_after("b1 v1 2-10 b10 v10 11-19 20-20 b20", 99), [(10, 10), (20, 20)]);
+        let mut timeline = timeline("b1 v1 2-10 b10 v10 11-19 20-20 b20 21-30 31-40");
+        timeline.remove(&expired(&timeline, 10, 40));
+        let spans: Vec<_> = timeline.spans().iter().map(|it| it.from_revision).collect();
+        assert_eq!(spans, [10, 20]);
     }
 }

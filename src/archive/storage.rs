@@ -7,9 +7,9 @@ use bytes::Bytes;
 use crate::error::Result;
 use crate::names::{Entry, Name};
 
-pub(crate) type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
+pub type Skip<'a> = dyn FnMut(&[Entry]) -> Option<String> + 'a;
 
-pub(crate) trait Storage: Send + Sync {
+pub trait Storage: Send + Sync {
     /// Lists the objects that have our names. A storage that lists in pages, in the order of the
     /// names, calls `skip` with the entries of each page but the last. If that returns a text, the
     /// listing may leave out the names up to it.
@@ -31,7 +31,7 @@ pub(crate) trait Storage: Send + Sync {
     fn delete(&self, names: &[Name]) -> Result<()>;
 }
 
-pub(crate) trait Upload: Write {
+pub trait Upload: Write {
     /// Makes the object durable and visible, and returns its size.
     fn finish(self: Box<Self>) -> Result<u64>;
 }

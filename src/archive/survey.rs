@@ -1,70 +1,76 @@
-//! [`Survey`]: lists the archive and deletes expired objects on a thread of its own. Both can take
-//! longer than the writes may wait for their upload.
+//! [`Survey`]: lists the archive, deletes expired objects and tries the bases, on a thread of its
+//! own. It also compares the listing with what the writer knew.
 
 use std::collections::BTreeSet;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::thread;
-use std::time::Duration;
 
-use crate::error::{Error, Result};
-use crate::moment::now_millis;
-use crate::names::{Entry, Kind};
+use crate::error::Result;
+use crate::host::Job;
+use crate::names::{Entry, Kind, Name};
 use crate::objects::Archive;
-use crate::retention;
 use crate::timeline::Timeline;
+use crate::{damage, retention};
 
 pub(crate) struct Survey {
     /// The timeline as the writer knew it when the listing began.
     known: Timeline,
-    listing: Receiver<Result<Vec<Timeline>>>,
+    pub(crate) job: Job<Vec<Timeline>>,
 }
 
 impl Survey {
     pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<Survey> {
-        let (archive, name, (sender, listing)) = (archive.clone(), own.name.clone(), channel());
+        let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
         let work = move || {
-            let mut all = archive.timelines();
-            if let Some(own) = all.iter_mut().flatten().find(|it| it.name == name) {
+            let mut all = archive.timelines()?;
+            if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {
                 expire(&archive, own);
+                let marks = own.marks.clone();
+                own.marks.extend(vanished(&known, own));
+                damage::probe(&archive, own)?;
+                damage::record(&archive, &marks, own)?;
             }
-            sender.send(all).ok();
+            Ok(all)
         };
-        let thread = thread::Builder::new().name("archive-list".to_owned()).spawn(work);
-        thread.map_err(|why| Error::io("start a thread", &why))?;
-        Ok(Survey { known: own.clone(), listing })
-    }
-
-    /// Returns the listing, if it ends within a time.
-    pub(crate) fn wait(&self, limit: Duration) -> Option<Result<Vec<Timeline>>> {
-        match self.listing.recv_timeout(limit) {
-            Ok(listing) => Some(listing),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => Some(Err(Error::interrupted())),
-        }
+        Ok(Survey { known: own.clone(), job: Job::begin(host, "archive-list", work)? })
     }
 
     /// Puts a listing in the place of what the writer knew, and keeps the writer's changes since.
-    /// Returns false if the newest state has lost an object.
-    pub(crate) fn reconcile(&self, all: &[Timeline], own: &mut Timeline) -> bool {
+    /// Returns the objects of other writers, and whether the newest state still has all its own.
+    pub(crate) fn reconcile(&self, all: &[Timeline], own: &mut Timeline) -> (Vec<Entry>, bool) {
         let known = &self.known;
         let listed = all.iter().find(|it| it.name == own.name).cloned();
         let mut listed = listed.unwrap_or_else(|| Timeline::new(own.name.clone()));
-        let (base, files) = (known.bases().next_back(), known.all(Kind::Files).next_back());
+        let base = known.bases().next_back();
         let needed = known.entries.iter().filter(|it| base.is_none_or(|base| *it >= base));
-        let is_whole = needed.chain(files).all(|entry| listed.entries.contains(entry))
+        let is_needed = |it: &&Entry| it.name.kind <= Kind::Changes;
+        let is_whole = needed.filter(is_needed).all(|entry| listed.entries.contains(entry))
             // Another member that shares the directory may have deleted them after a newer base.
             || listed.bases().next_back() > base;
         let deleted: BTreeSet<&Entry> = known.entries.difference(&own.entries).collect();
         listed.entries.retain(|entry| !deleted.contains(entry));
+        // A partial listing has left out older objects, and those without revisions.
+        let is_news =
+            |it: &&Entry| known.listed_after.is_none() || Some(*it) > known.entries.last();
+        let arrived = listed.entries.difference(&own.entries).filter(is_news).cloned().collect();
         listed.entries.extend(own.entries.difference(&known.entries).cloned());
+        listed.marks.extend(own.marks.difference(&known.marks).cloned());
         *own = listed;
-        is_whole
+        (arrived, is_whole)
     }
 }
 
+/// Marks the first changes after each base that are gone or have another size. The names do not
+/// show the loss of an object without revisions.
+fn vanished(known: &Timeline, listed: &Timeline) -> Vec<Name> {
+    let bases: Vec<_> = listed.bases().collect();
+    let mut gone: Vec<_> = known.entries.difference(&listed.entries).collect();
+    gone.retain(|it| it.name.kind == Kind::Changes && bases.first().is_some_and(|base| it > base));
+    gone.dedup_by_key(|it| bases.partition_point(|base| base < it));
+    gone.into_iter().map(|it| it.name.damage()).collect()
+}
+
 fn expire(archive: &Archive, own: &mut Timeline) {
-    let (now, days) = (now_millis(), i64::from(archive.settings.retention_days));
-    let expired = retention::expired(own, now - days * 86_400_000, now);
+    let retention = i64::from(archive.settings.retention_days) * 86_400_000;
+    let expired = retention::expired(own, retention, archive.host.millis());
     match archive.storage.delete(&expired) {
         Ok(()) => own.remove(&expired),
         // A bucket may forbid deletions, and remove old objects by itself.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::moment::TOLERANCE_MILLIS;
 use crate::names::{Entry, Kind, Name, number_of};
 
 #[derive(Clone, Debug)]
@@ -14,6 +15,11 @@ pub struct Timeline {
     pub name: Arc<str>,
     /// In the order of their last revisions.
     pub(crate) entries: BTreeSet<Entry>,
+    pub(crate) marks: BTreeSet<Name>,
+    /// The first object, whose lineage tells the cluster before there is any other.
+    pub(crate) origin: Option<Entry>,
+    /// If the listing has skipped changes: the revision after which it has all that have keys.
+    pub(crate) listed_after: Option<i64>,
 }
 
 /// Revisions that can all be restored, from a base on.
@@ -34,6 +40,15 @@ pub struct Check {
     pub passed: bool,
 }
 
+/// A step back in the times of the objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClockStep {
+    pub revision: i64,
+    pub from_millis: i64,
+    pub to_millis: i64,
+}
+
 /// A timeline, for the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -46,6 +61,14 @@ pub struct Summary {
     pub last_check: Option<Check>,
     pub objects: usize,
     pub bytes: u64,
+    /// The number of the timeline that this one continues.
+    pub continues: Option<u64>,
+    /// The objects that a member could not read. No span needs them.
+    pub damaged: usize,
+    /// Whether that has cost the oldest span.
+    pub lacks_beginning: bool,
+    /// The last one.
+    pub clock_step: Option<ClockStep>,
 }
 
 impl Timeline {
@@ -55,18 +78,51 @@ impl Timeline {
         for entry in entries {
             let name = Arc::clone(&entry.name.timeline);
             let timeline = all.entry((number_of(&name), Arc::clone(&name)));
-            timeline.or_insert_with(|| Timeline::new(name)).entries.insert(entry);
+            timeline.or_insert_with(|| Timeline::new(name)).add(entry);
         }
         all.into_values().collect()
     }
 
     pub(crate) fn new(name: Arc<str>) -> Timeline {
-        Timeline { name, entries: BTreeSet::new() }
+        let (entries, marks, origin, listed_after) = Default::default();
+        Timeline { name, entries, marks, origin, listed_after }
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        number_of(&self.name).map_or(0, |(number, _)| number.into())
+    }
+
+    pub(crate) fn add(&mut self, entry: Entry) {
+        if entry.name.kind == Kind::Origin && !entry.name.is_damage {
+            self.origin = Some(entry.clone());
+        }
+        if entry.name.is_mark() {
+            self.marks.insert(entry.name)
+        } else {
+            self.entries.insert(entry)
+        };
     }
 
     pub(crate) fn remove(&mut self, names: &[Name]) {
         let names: BTreeSet<_> = names.iter().collect();
         self.entries.retain(|entry| !names.contains(&entry.name));
+        self.marks.retain(|mark| !names.contains(mark));
+    }
+
+    /// Makes a new name sort after all with its revision and index, whatever the clock says.
+    pub(crate) fn after(&self, name: Name) -> Name {
+        let names = self.entries.iter().map(|entry| &entry.name).chain(&self.marks);
+        let equal = names.filter(|it| (it.to, it.index) == (name.to, name.index));
+        Name { time: equal.map(|it| it.time + 1).fold(name.time, i64::max), ..name }
+    }
+
+    pub(crate) fn marked(&self, kind: Kind) -> impl Iterator<Item = &Name> {
+        self.marks.iter().filter(move |mark| mark.kind == kind && !mark.is_damage)
+    }
+
+    /// Tells whether no member has failed to read an object.
+    pub(crate) fn is_intact(&self, entry: &Entry) -> bool {
+        self.marks.is_empty() || !self.marks.contains(&entry.name.damage())
     }
 
     pub(crate) fn all(&self, kind: Kind) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -88,33 +144,92 @@ impl Timeline {
         self.entries.iter().rfind(|it| matches!(it.name.kind, Kind::Changes | Kind::State))
     }
 
+    /// The highest revision that the cluster is known to have had.
+    pub(crate) fn known_revision(&self) -> i64 {
+        let damaged = self.marks.iter().filter(|mark| mark.is_damage);
+        let names = self.entries.last().map(|entry| &entry.name).into_iter().chain(damaged);
+        names.map(|name| name.to).max().unwrap_or(0)
+    }
+
+    /// The spans that a reader may try: an object may have been put back, or the key.
     pub(crate) fn spans(&self) -> Vec<Span> {
-        let mut spans: Vec<Span> = Vec::new();
-        // An object that does not join the spans yet is covered by the one that will.
-        for Entry { name, .. } in &self.entries {
-            let is_base = name.kind == Kind::Base && self.find(&name.with(Kind::State)).is_some();
-            if is_base {
+        self.spans_without(std::iter::empty())
+    }
+
+    /// The spans that the status offers.
+    pub(crate) fn intact_spans(&self) -> Vec<Span> {
+        let damaged = self.marks.iter().filter(|mark| mark.is_damage);
+        self.spans_without(damaged.filter(|mark| mark.kind <= Kind::Changes))
+    }
+
+    fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> Vec<Span> {
+        let is_complete = |name: &Name| self.find(&name.with(Kind::State)).is_some();
+        let names = self.entries.iter().map(|entry| &entry.name);
+        let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
+        let names = names.filter(|it| it.kind == Kind::Changes || it.kind == Kind::Base);
+        let mut names: Vec<_> =
+            names.filter(|it| it.kind != Kind::Base || is_complete(it)).collect();
+        names.extend(damaged);
+        // The mark of an object follows it.
+        names.sort();
+        // The spans before `closed` end at damage.
+        let (mut spans, mut closed) = (Vec::<Span>::new(), 0);
+        for name in names.iter().copied() {
+            if name.is_damage {
+                // The state at its own revision needs even an object without revisions.
+                let last = name.from.min(name.to) - 1;
+                spans.retain(|span| span.from_revision <= last);
+                let before = names[..names.partition_point(|it| it.to <= last)].last();
+                for span in spans.iter_mut().filter(|span| span.to_revision > last) {
+                    span.to_revision = last;
+                    span.to_millis = before.map_or(span.from_millis, |it| it.time);
+                }
+                closed = spans.len();
+                continue;
+            }
+            if name.kind == Kind::Base {
                 let (from_revision, from_millis) = (name.to, name.time);
                 let (to_revision, to_millis) = (from_revision, from_millis);
                 spans.push(Span { from_revision, from_millis, to_revision, to_millis });
-            } else if name.kind != Kind::Changes {
-                continue;
             }
-            let joined = spans.iter().position(|span| name.from <= span.to_revision + 1);
-            if let Some(first) = joined {
-                let newest = spans.drain(first + 1..).map(|span| span.to_millis).max();
-                let span = &mut spans[first];
-                span.to_revision = name.to;
-                span.to_millis = span.to_millis.max(name.time).max(newest.unwrap_or(0));
+            // An object that does not join the spans yet is covered by the one that will.
+            let joins = |span: &Span| name.from <= span.to_revision + 1;
+            let Some(first) = spans[closed..].iter().position(joins) else { continue };
+            spans.truncate(closed + first + 1);
+            let span = &mut spans[closed + first];
+            span.to_revision = name.to;
+            if name.time > span.to_millis || name.time < span.to_millis - TOLERANCE_MILLIS {
+                span.to_millis = name.time;
             }
+        }
+        for span in spans.iter_mut().filter(|span| span.from_millis > span.to_millis) {
+            let inside = names.iter().filter(|it| it.to >= span.from_revision).map(|it| it.time);
+            let mut earlier = inside.filter(|time| *time <= span.to_millis);
+            span.from_millis = earlier.next().unwrap_or(span.to_millis);
         }
         spans
     }
 
     /// Tells whether the newest revision can be restored.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub fn is_whole(&self) -> bool {
         let tip = self.tip().map(|tip| tip.name.to);
-        self.spans().last().is_some_and(|span| Some(span.to_revision) == tip)
+        let is_cut = |span: &Span| {
+            let base =
+                self.bases().rfind(|it| self.is_intact(it) && it.name.to <= span.to_revision);
+            let mut damaged =
+                self.marks.iter().filter(|it| it.is_damage && it.kind <= Kind::Changes);
+            damaged.any(|mark| base.is_none_or(|base| *mark > base.name))
+        };
+        self.intact_spans()
+            .last()
+            .is_some_and(|span| Some(span.to_revision) == tip && !is_cut(span))
+    }
+
+    /// The changes and the complete bases, whose times date their revisions.
+    pub(crate) fn uploads(&self) -> impl DoubleEndedIterator<Item = &Name> {
+        let names = self.entries.iter().map(|entry| &entry.name);
+        let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
+        names.filter(|it| matches!(it.kind, Kind::Changes | Kind::State))
     }
 
     pub(crate) fn last_check(&self) -> Option<&Name> {
@@ -134,9 +249,21 @@ impl Timeline {
             revision: name.to,
             passed: name.kind == Kind::Verified,
         };
+        let step = |(before, name): (&Name, &Name)| {
+            let step =
+                ClockStep { revision: name.to, from_millis: before.time, to_millis: name.time };
+            (name.time < before.time - TOLERANCE_MILLIS).then_some(step)
+        };
+        let (spans, mut damaged) =
+            (self.intact_spans(), self.marks.iter().filter(|it| it.is_damage));
+        let first = spans.first().map_or(0, |span| span.from_revision);
         Summary {
             timeline: self.name.to_string(),
-            spans: self.spans(),
+            continues: self.marked(Kind::Origin).map(|it| it.index).find(|number| *number > 0),
+            damaged: damaged.clone().count(),
+            lacks_beginning: damaged.any(|it| it.kind == Kind::Base && it.to <= first),
+            clock_step: self.uploads().rev().skip(1).zip(self.uploads().rev()).find_map(step),
+            spans,
             revision: self.tip().map_or(0, |tip| tip.name.to),
             last_check: self.last_check().map(check),
             objects: self.entries.len(),
@@ -146,10 +273,16 @@ impl Timeline {
 }
 
 impl Summary {
-    /// Counts the gaps, also one at the end.
+    pub(crate) fn number(&self) -> u64 {
+        number_of(&self.timeline).map_or(0, |(number, _)| number.into())
+    }
+
+    /// Counts the gaps, also one at either end.
     pub fn gaps(&self) -> usize {
         let is_open = self.spans.last().is_some_and(|span| span.to_revision < self.revision);
-        self.spans.len().saturating_sub(1) + usize::from(is_open)
+        self.spans.len().saturating_sub(1)
+            + usize::from(is_open)
+            + usize::from(self.lacks_beginning)
     }
 }
 
@@ -158,22 +291,28 @@ pub(crate) mod tests {
     use super::*;
     use crate::names::timeline_name;
 
-    /// Reads `b5` as a base, `6-9` as changes and `v5` as a check; the time is the last revision.
+    /// Reads `b5` as a base, `6-9` as changes, `v5` as a check, and `!` as a mark of damage. The
+    /// time is the last revision, or follows `@`.
     pub(crate) fn timeline(text: &str) -> Timeline {
         let mut timeline = Timeline::new(timeline_name(1, 1, 1));
-        for word in text.split(' ') {
+        for (index, word) in (1..).zip(text.split(' ')) {
+            let (word, time) = word.split_once('@').unwrap_or((word, ""));
+            let (is_damaged, word) = (word.starts_with('!'), word.trim_start_matches('!'));
             let (kinds, from, to): (&[Kind], _, _) = match word.split_once('-') {
                 Some((from, to)) => (&[Kind::Changes], from.parse().ok(), to),
                 None if word.starts_with('v') => (&[Kind::Verified], None, &word[1..]),
                 None => (&[Kind::Base, Kind::State], None, &word[1..]),
             };
             let to: i64 = to.parse().unwrap();
+            let base = timeline.bases().next_back().filter(|_| kinds == [Kind::Verified]);
+            let index = base.map_or(index, |base| base.name.index);
             for &kind in kinds {
-                let (from, index) = (from.unwrap_or(to + 1), to.cast_unsigned());
-                let of = Arc::clone(&timeline.name);
+                let (from, time) = (from.unwrap_or(to + 1), time.parse().unwrap_or(to));
+                let (of, is_encrypted, is_damage) = (Arc::clone(&timeline.name), false, false);
                 let name =
-                    Name { timeline: of, to, index, time: to, kind, from, is_encrypted: false };
-                timeline.entries.insert(Entry { name, bytes: 1 });
+                    Name { timeline: of, to, index, time, kind, from, is_encrypted, is_damage };
+                timeline.marks.extend(is_damaged.then(|| name.damage()));
+                timeline.add(Entry { name, bytes: 1 });
             }
         }
         timeline
@@ -188,6 +327,10 @@ pub(crate) mod tests {
             ("b1 2-5 8-12 b9 13-14", vec![(1, 5), (9, 14)], 1),
             ("b1 2-5 b6", vec![(1, 5), (6, 6)], 1),
             ("2-5", vec![], 0),
+            ("b1 2-5 !6-7 2-9 b9 10-11", vec![(1, 5), (9, 11)], 1),
+            ("b1 2-5 !6-5 6-9", vec![(1, 4)], 1),
+            ("!b1 2-5 b5 6-9", vec![(5, 9)], 1),
+            ("b1 2-5 b8 !6-9 10-11", vec![(1, 5)], 1),
         ] {
             let summary = timeline(text).summary();
             let found = summary.spans.iter().map(|it| (it.from_revision, it.to_revision));

@@ -215,17 +215,21 @@ pub fn plan(past: &Past, target: &Target, internal: Option<&str>) -> Result<Plan
     let (report, steps, refused) = Default::default();
     let mut planner = Planner { past, now, internal, report, steps, refused };
     let mut expected = None;
+    let refer = |moment: Moment| move |why| past.refer(moment, why);
     match target {
-        Target::Revision(revision) => planner.revision(*revision)?,
+        Target::Revision(at) => planner.revision(*at).map_err(refer(Moment::Revision(*at)))?,
         Target::Keys { key, prefix: false, .. } if key.is_empty() => {
             return Err(
                 Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
             );
         }
         Target::Keys { key, prefix, to, until } => {
-            planner.keys(&range_of(key, *prefix), *to, *until)?;
+            planner.keys(&range_of(key, *prefix), *to, *until).map_err(refer(*to))?;
         }
-        Target::Namespace { name, to } => expected = Some(planner.namespace(name, *to)?),
+        Target::Namespace { name, to } => {
+            let planned = planner.namespace(name, *to);
+            expected = Some(planned.map_err(|why| to.iter().fold(why, |why, to| refer(*to)(why)))?);
+        }
     }
     // One such object must not keep a whole namespace from returning; it counts as lost there.
     if let Some(refusal) = planner.refusal() {
@@ -285,7 +289,7 @@ impl Planner<'_> {
     fn revision(&mut self, revision: i64) -> Result<()> {
         self.revision_at(Moment::Revision(revision))?;
         let mut found = None;
-        self.past.newest_first(&all_keys(), (revision, revision), &mut |it, _| {
+        self.past.walk(&all_keys(), (revision, revision), true, &mut |it, _| {
             found = Some(it);
             ControlFlow::Break(())
         })?;

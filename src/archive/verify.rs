@@ -5,22 +5,23 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::ops::ControlFlow;
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
+use crate::choice::{Point, Wanted};
+use crate::damage;
 use crate::error::{Error, Fault, Result};
 use crate::moment::Moment;
-use crate::names::Kind;
+use crate::names::{Kind, Name};
 use crate::objects::Archive;
 use crate::past::{all_keys, scan_store};
-use crate::restore::{Point, Restored, Wanted, files, restore};
+use crate::restore::{Restored, files, restore};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
 use kat_core::store::{Cut, KeyVersion, Reader, examine_snapshot};
-use kat_proto::kat::archive::{Accounts, Lease, Object, Row};
+use kat_proto::kat::archive::{Accounts, Lease, Row};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,6 +32,9 @@ pub struct Verified {
     pub compared: bool,
     /// Whether all other objects of the timeline were read too.
     pub all: bool,
+    /// A higher revision that the cluster has had, and that the archive lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_until: Option<i64>,
 }
 
 /// The state of a member that the newest state of the archive must equal.
@@ -44,7 +48,6 @@ pub struct Expected<'a> {
 }
 
 /// A checksum of keys in any order.
-#[derive(Clone)]
 struct Sum {
     hasher: RandomState,
     total: u64,
@@ -68,9 +71,9 @@ pub fn alone(archive: &Archive, wanted: &Wanted, scratch: &Scratch, all: bool) -
     let point = wanted.find(archive, &timelines)?;
     let (restored, _) = restore_and_read(archive, &timelines, point, scratch, &mut |_| {})?;
     if all {
-        read_all(archive, point.timeline)?;
+        read_all(archive, &mut point.timeline.clone())?;
     }
-    Ok(Verified { restored, compared: false, all })
+    Ok(Verified { restored, compared: false, all, lost_until: point.lost_until })
 }
 
 /// Verifies the newest state against a member, and records the result in the archive.
@@ -84,53 +87,70 @@ pub fn against(
     scratch: &Scratch,
     all: bool,
 ) -> Result<Verified> {
+    // First: a compaction may follow at any time.
+    let live = sum_of_store(archive, expected)?;
     let timelines = archive.timelines()?;
     let timeline = timelines.iter().find(|it| *it.name == *expected.timeline);
     let gone =
         || Fault::Damaged.error("the objects of this cluster are gone", "check who deletes them");
     let timeline = timeline.ok_or_else(gone)?;
-    let outcome =
-        compare(archive, (&timelines, timeline), expected, scratch).and_then(|restored| {
-            if all { read_all(archive, timeline).map(|()| restored) } else { Ok(restored) }
-        });
+    let mut checked = timeline.clone();
+    let mut outcome = compare(archive, (&timelines, timeline), expected, live, scratch);
+    let blamed = outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage));
+    if all {
+        outcome = read_all(archive, &mut checked).and(outcome);
+    } else if blamed.is_some() {
+        damage::probe(archive, &mut checked).ok();
+    }
+    checked.marks.extend(blamed);
+    let recorded = damage::record(archive, &timeline.marks, &checked);
     let kind = match &outcome {
         Ok(_) => Kind::Verified,
-        Err(why) if why.fault == Fault::Damaged => Kind::Failed,
+        Err(why) if matches!(why.fault, Fault::Damaged | Fault::Key | Fault::Denied) => {
+            Kind::Failed
+        }
+        // A new base would not help.
         Err(why) => return Err(why.clone()),
     };
     let base = timeline.bases().rfind(|base| base.name.to <= expected.revision);
-    let name =
-        archive.name(&timeline.name, kind, expected.revision, base.map_or(0, |it| it.name.index));
-    let recorded = archive.write(name, Object::default());
-    outcome.and_then(|restored| recorded.map(|_| Verified { restored, compared: true, all }))
+    let earlier = timeline.last_check().filter(|check| check.to == expected.revision);
+    let index = base.map(|it| it.name.index).max(earlier.map(|it| it.index)).unwrap_or(0);
+    let name = timeline.after(archive.name(&timeline.name, kind, expected.revision, index));
+    let recorded = archive.mark(name).and(recorded);
+    let verified = |restored| Verified { restored, compared: true, all, lost_until: None };
+    outcome.and_then(|restored| recorded.map(|()| verified(restored)))
+}
+
+fn overtaken() -> Error {
+    let what = "a compaction or a change of the users has overtaken the comparison";
+    Fault::Interrupted.error(what, "try again")
+}
+
+fn sum_of_store(archive: &Archive, expected: &Expected<'_>) -> Result<Sum> {
+    let mut live = Sum { hasher: RandomState::new(), total: 0, keys: 0 };
+    let is_read = scan_store(expected.reader, &all_keys(), expected.revision, &mut |kv| {
+        let (key, value, lease) = (&*kv.key, &*kv.value, kv.lease);
+        let (create_revision, version) = (kv.create_revision, kv.version);
+        live.add(KeyVersion { key, value, create_revision, version, lease });
+        archive.check_stop()
+    })?;
+    if is_read { Ok(live) } else { Err(overtaken()) }
 }
 
 fn compare(
     archive: &Archive,
     (timelines, timeline): (&[Timeline], &Timeline),
     expected: &Expected<'_>,
+    live: Sum,
     scratch: &Scratch,
 ) -> Result<Restored> {
     let &Expected { reader, before, revision, .. } = expected;
     // After the listing: the leases and users of the archive lie between the two cuts.
     let after = reader.cut();
-    let mut live = Sum { hasher: RandomState::new(), total: 0, keys: 0 };
-    let mut archived = live.clone();
-    let is_read = scan_store(reader, &all_keys(), revision, &mut |kv| {
-        let (key, value, lease) = (&*kv.key, &*kv.value, kv.lease);
-        live.add(KeyVersion {
-            key,
-            value,
-            create_revision: kv.create_revision,
-            version: kv.version,
-            lease,
-        });
-        archive.check_stop()
-    })?;
-    if !is_read || before.accounts != after.accounts {
-        let what = "a compaction or a change of the users has overtaken the comparison";
-        return Err(Fault::Interrupted.error(what, "try again"));
+    if before.accounts != after.accounts {
+        return Err(overtaken());
     }
+    let mut archived = Sum { hasher: live.hasher, total: 0, keys: 0 };
     let differs = |what: &str| {
         let what = format!("the archive differs from the store at revision {revision}: {what}");
         Fault::Damaged.error(what, "a new base follows; verify again, and run kat-agent scrub")
@@ -173,7 +193,7 @@ fn restore_and_read(
     let file = scratch.close(file)?;
     examine_snapshot(&file, visit)
         .map_err(|why| Error::damaged(format!("of revision {}", point.revision), why))?;
-    files(archive, timelines, point.timeline)?;
+    files(archive, point.timeline)?;
     Ok((restored, file))
 }
 
@@ -193,21 +213,14 @@ pub(crate) fn leases_and_accounts(file: &File) -> io::Result<(BTreeMap<i64, i64>
     Ok((leases, accounts))
 }
 
-/// Reads every object of a timeline.
-fn read_all(archive: &Archive, timeline: &Timeline) -> Result<()> {
-    read_listed(archive, timeline).or_else(|why| {
-        // The oldest ones may have expired meanwhile.
-        let now = archive.timelines()?.into_iter().find(|it| it.name == timeline.name);
-        let shorter = now.filter(|now| now.entries.first() != timeline.entries.first());
-        shorter.map_or(Err(why), |now| read_listed(archive, &now))
-    })
-}
-
-fn read_listed(archive: &Archive, timeline: &Timeline) -> Result<()> {
-    for base in timeline.bases() {
-        let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
-        archive.read_base(base, &archive.read(state)?, &mut io::sink())?;
-    }
-    let others: Vec<_> = timeline.all(Kind::Changes).chain(timeline.all(Kind::Files)).collect();
-    archive.read_each(&others, &mut |_, _| Ok(ControlFlow::Continue(())))
+/// Reads every object that a state needs, and marks the damaged ones in memory.
+fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
+    let Some(why) = damage::read_all(archive, timeline)? else { return Ok(()) };
+    // The oldest ones may have expired meanwhile.
+    let now = archive.timelines()?.into_iter().find(|it| it.name == timeline.name);
+    let Some(shorter) = now.filter(|now| now.entries.first() != timeline.entries.first()) else {
+        return Err(why);
+    };
+    *timeline = shorter;
+    damage::read_all(archive, timeline)?.map_or(Ok(()), Err)
 }

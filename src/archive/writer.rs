@@ -6,23 +6,23 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::executor::block_on;
 use prost::Message as _;
 
 use crate::base::{Base, whole};
 use crate::error::{Error, Fault, Result};
-use crate::moment::now_millis;
-use crate::names::{Entry, Kind, Name, number_of};
+use crate::lineage::{self, Break, Relation};
+use crate::listing::Reach;
+use crate::names::{Entry, Kind, Name};
 use crate::objects::{Archive, OBJECT_BYTES_MAX, OBJECT_FIELDS_MAX};
 use crate::past::all_keys;
 use crate::room::Scratch;
-use crate::settings::Location;
+use crate::schedule::Schedule;
+use crate::shortage::Shortage;
 use crate::survey::Survey;
 use crate::timeline::{Summary, Timeline};
-use crate::{lineage, retention};
 use kat_core::replica::Replica;
 use kat_core::store::Cut;
 use kat_proto::ids::LogIndex;
@@ -30,18 +30,11 @@ use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
 /// An object of changes ends with the revision that exceeds this size.
 const CHANGES_BYTES: usize = 4 << 20;
-/// The age of a base, or the least changes after it, at which the next one is due.
-const BASE_EVERY_MILLIS: i64 = 6 * 3_600_000;
-const BASE_AFTER_BYTES_MIN: u64 = 64 << 20;
 /// The time between two listings, and what each object adds to it: a listing costs money.
 const LIST_EVERY: Duration = Duration::from_secs(60);
 const LIST_EVERY_OBJECT: Duration = Duration::from_millis(30);
 /// The time that a turn waits for a listing which a command has demanded.
 const LIST_WITHIN: Duration = Duration::from_secs(4);
-/// A shortage of space that is not severe deletes nothing before this time.
-const SHORT_FOR: Duration = Duration::from_secs(30);
-/// To delete a smaller archive would not help the store.
-const WORTH_DELETING_BYTES: u64 = 4 << 20;
 
 /// The directory of a node's certificates, and the function that reads those which an encrypted
 /// archive holds.
@@ -52,26 +45,29 @@ pub struct Writer {
     replica: Replica,
     data_dir: PathBuf,
     files: Option<Files>,
-    /// Whether the next timeline must be a new one.
-    is_forced: bool,
+    /// The reason for which the next timeline must be a new one.
+    cause: Option<Break>,
     /// The listing from which the next turn chooses its timeline.
     listing: Option<Vec<Timeline>>,
     survey: Option<Survey>,
     /// When the last listing ended, or its failure.
-    listed: Option<Result<Instant>>,
+    listed: Option<Result<Duration>>,
     timeline: Option<Timeline>,
     /// The other timelines, as of the last listing.
     pub others: Vec<Summary>,
+    /// The marks that the timeline must have.
+    marks: BTreeSet<Name>,
+    /// The objects of other writers that are not compared with the store yet.
+    arrived: Vec<Entry>,
     /// The last revision that is uploaded, or is in the base that is being written.
     revision: Option<i64>,
     /// The leases and users of the last upload.
     cut: Option<Cut>,
     uploaded_files: Vec<Row>,
-    bytes_since_base: u64,
+    key_id: Option<String>,
     base: Option<Base>,
-    /// The failure of the last base, and the time of the next attempt.
-    failed_base: Option<(Error, Instant)>,
-    short_since: Option<Instant>,
+    schedule: Schedule,
+    shortage: Shortage,
 }
 
 impl Writer {
@@ -87,19 +83,21 @@ impl Writer {
             archive,
             replica,
             data_dir: data_dir.to_owned(),
-            is_forced,
+            cause: is_forced.then_some(Break::Forced),
             listing: None,
             survey: None,
             listed: None,
             timeline: None,
             others: Vec::new(),
+            marks: BTreeSet::new(),
+            arrived: Vec::new(),
             revision: None,
             cut: None,
             uploaded_files: Vec::new(),
-            bytes_since_base: 0,
+            key_id: None,
             base: None,
-            failed_base: None,
-            short_since: None,
+            schedule: Schedule::default(),
+            shortage: Shortage::default(),
         }
     }
 
@@ -109,10 +107,13 @@ impl Writer {
 
     /// Tells whether all that was uploaded can be restored, and no base has to close a gap.
     pub fn is_whole(&self) -> bool {
-        let reaches = |it: &Timeline| {
-            it.tip().zip(self.revision).is_some_and(|(tip, own)| tip.name.to >= own)
-        };
-        self.timeline.as_ref().is_some_and(|it| reaches(it) && it.is_whole())
+        self.restorable().is_some()
+    }
+
+    /// Returns the newest revision, if that holds.
+    pub fn restorable(&self) -> Option<i64> {
+        let (own, revision) = self.timeline.as_ref().zip(self.revision)?;
+        own.tip().map(|tip| tip.name.to).filter(|tip| *tip >= revision && own.is_whole())
     }
 
     /// The raft index of the last upload.
@@ -124,9 +125,26 @@ impl Writer {
         self.base.is_some()
     }
 
-    /// Forgets the timeline, because another member writes from now on.
-    pub fn resign(&mut self) {
-        (self.timeline, self.listing, self.survey, self.revision, self.cut) = Default::default();
+    /// Uploads what is new, and forgets the timeline: another member writes from now on. Returns
+    /// the newest revision that can be restored.
+    pub fn resign(&mut self) -> Option<i64> {
+        if self.timeline.is_some() {
+            self.upload_changes(false).ok();
+        }
+        let restorable = self.restorable();
+        self.forget();
+        restorable
+    }
+
+    fn forget(&mut self) {
+        (self.timeline, self.listing, self.survey, self.arrived) = Default::default();
+        self.restart();
+    }
+
+    /// Lets a new base be the beginning of the next changes.
+    fn restart(&mut self) {
+        (self.revision, self.cut) = (None, None);
+        self.replica.journal().want_from(self.replica.reader(), None);
     }
 
     /// Lists the archive if that is due or demanded. The member then applies all that is
@@ -136,38 +154,51 @@ impl Writer {
     /// The archive cannot be listed.
     pub fn survey(&mut self, is_demanded: bool) -> Result<()> {
         self.collect_base();
-        let Some(own) = &mut self.timeline else {
-            self.listing = Some(self.archive.timelines()?);
-            return Ok(());
-        };
-        let objects = u32::try_from(own.entries.len()).unwrap_or(u32::MAX);
-        let every = LIST_EVERY.max(LIST_EVERY_OBJECT * objects);
-        let is_fresh = matches!(&self.listed, Some(Ok(listed)) if listed.elapsed() < every);
-        let survey = match self.survey.take() {
-            // One that has ended may be older than the demand.
-            Some(survey) if !is_demanded => survey,
-            None if is_fresh && !is_demanded => return Ok(()),
-            Some(_) | None => Survey::begin(&self.archive, own)?,
-        };
-        let Some(listing) = survey.wait(if is_demanded { LIST_WITHIN } else { Duration::ZERO })
-        else {
-            self.survey = Some(survey);
-            return Ok(());
-        };
-        if listing.as_ref().is_ok_and(|all| !survey.reconcile(all, own)) {
-            let (event, hint) = ("archive_lost", "find out what deletes them; a new base follows");
-            tracing::warn!(event, hint, "objects of the archive are gone or changed");
-            (self.revision, self.cut) = (None, None);
-            self.uploaded_files.clear();
+        let key_id = self.archive.key_id()?;
+        if self.key_id.replace(key_id.clone()).is_some_and(|known| known != key_id) {
+            // The old key may be gone.
+            (self.schedule.is_demanded, self.listed) = (true, None);
         }
-        self.listed = Some(listing.map(|all| self.on_listed(&all)));
+        if self.timeline.is_none() {
+            self.listing = Some(self.archive.list(Reach::Revision(i64::MAX))?);
+            return Ok(());
+        }
+        let limit = if is_demanded { LIST_WITHIN } else { Duration::ZERO };
+        let was_running = self.survey.is_some();
+        self.collect_survey(limit);
+        let objects = u32::try_from(self.own().entries.len()).unwrap_or(u32::MAX);
+        let (every, now) = (LIST_EVERY.max(LIST_EVERY_OBJECT * objects), self.archive.host.now());
+        let is_fresh = match &self.listed {
+            Some(Ok(listed)) => now < *listed + every,
+            _ => was_running,
+        };
+        // One that has ended may be older than the demand.
+        if self.survey.is_none() && (is_demanded || !is_fresh) {
+            self.survey = Some(Survey::begin(&self.archive, self.own())?);
+            self.collect_survey(limit);
+        }
         Ok(())
     }
 
-    fn on_listed(&mut self, all: &[Timeline]) -> Instant {
+    fn collect_survey(&mut self, limit: Duration) {
+        let Some(listing) = self.survey.as_ref().and_then(|it| it.job.wait(limit)) else { return };
+        let (Some(survey), Some(own)) = (self.survey.take(), &mut self.timeline) else { return };
+        if let Ok(all) = &listing {
+            let (arrived, is_whole) = survey.reconcile(all, own);
+            self.arrived.extend(arrived);
+            if !is_whole {
+                let hint = "find out what deletes them; a new base follows";
+                tracing::warn!(event = "archive_lost", hint, "objects of the archive are gone");
+                self.restart();
+            }
+            self.on_listed(all);
+        }
+        self.listed = Some(listing.map(|_| self.archive.host.now()));
+    }
+
+    fn on_listed(&mut self, all: &[Timeline]) {
         let others = all.iter().filter(|it| it.name != self.own().name);
         self.others = others.map(Timeline::summary).collect();
-        Instant::now()
     }
 
     /// Uploads what is new. `is_current` says that the member has applied all that was committed at
@@ -179,115 +210,114 @@ impl Writer {
         if self.timeline.is_none() {
             let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum)?;
             self.resume(&all)?;
-            self.listed = Some(Ok(self.on_listed(&all)));
         }
-        self.give_way()?;
-        self.upload_changes()?;
-        self.maybe_begin_base()?;
-        self.upload_files()?;
-        match (&self.failed_base, &self.listed) {
-            (Some((why, _)), _) | (_, Some(Err(why))) => Err(why.clone()),
+        if is_current {
+            self.check_others()?;
+        }
+        let uploaded = self.upload(is_current);
+        // No compaction waits for an archive that fails.
+        let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
+        self.replica.journal().want_from(self.replica.reader(), next);
+        match (uploaded.as_ref().err().or(self.schedule.failure()), &self.listed) {
+            (Some(why), _) | (_, Some(Err(why))) => Err(why.clone()),
             _ if is_current => Ok(()),
             _ => Err(no_quorum()),
         }
+    }
+
+    fn upload(&mut self, is_current: bool) -> Result<()> {
+        let (scratch, own) = (self.scratch(), self.timeline.as_mut().expect("a turn has one"));
+        let (had_some, room) =
+            (!own.entries.is_empty(), self.shortage.give_way(&self.archive, own, &scratch));
+        if had_some && own.entries.is_empty() {
+            self.restart();
+        }
+        room?;
+        for mark in self.marks.difference(&self.own().marks).cloned().collect::<Vec<_>>() {
+            let lineage = (mark.kind == Kind::Origin).then(|| lineage::of(&self.replica, 1));
+            let entry = self.archive.write(mark, Object { lineage, ..Object::default() })?;
+            self.add(entry);
+        }
+        self.marks.retain(|mark| !mark.is_damage);
+        self.upload_changes(is_current)?;
+        self.maybe_begin_base()?;
+        self.upload_files()
     }
 
     fn own(&self) -> &Timeline {
         self.timeline.as_ref().expect("a turn has a timeline")
     }
 
+    fn scratch(&self) -> Scratch {
+        Scratch::beside_store(&self.data_dir, self.replica.reader().sizes().in_use)
+    }
+
     fn add(&mut self, entry: Entry) {
         if let Some(timeline) = self.timeline.as_mut().filter(|it| it.name == entry.name.timeline) {
-            timeline.entries.insert(entry);
+            timeline.add(entry);
         }
     }
 
-    fn delete(&mut self, names: &[Name]) -> Result<()> {
-        self.archive.storage.delete(names)?;
-        self.timeline.iter_mut().for_each(|own| own.remove(names));
-        Ok(())
-    }
-
-    /// Continues the newest timeline of this cluster if it has this history, or begins one.
+    /// Continues the timeline that has the history of this member, or begins one.
     fn resume(&mut self, all: &[Timeline]) -> Result<()> {
-        let cluster = self.replica.identity().cluster.0;
-        let newest =
-            all.iter().rfind(|it| number_of(&it.name).is_some_and(|(_, of)| of == cluster));
-        let conflict = match newest.and_then(Timeline::tip) {
-            _ if self.is_forced => Some("the member has forced a new cluster"),
-            // Another member has just begun it.
-            None if newest.is_some() => None,
-            None => Some("the archive has none of this cluster"),
-            Some(tip) if self.archive.is_encrypted() && !tip.name.is_encrypted => {
-                Some("the last one is not encrypted")
-            }
-            Some(tip) => match self.archive.read(tip) {
-                Ok(object) => lineage::conflict(
-                    &self.replica,
-                    &object.lineage.unwrap_or_default(),
-                    tip.name.to,
-                ),
-                Err(why) if why.fault == Fault::Damaged => Some("the last object is damaged"),
-                Err(why) => return Err(why),
-            },
-        };
-        let timeline = match (newest, conflict) {
-            (Some(newest), None) => newest.clone(),
-            (_, why) => {
-                let name = lineage::next_timeline(&self.replica, all);
-                let (event, timeline) = ("archive_timeline", &*name);
-                tracing::info!(event, timeline, why, "the archive begins a timeline");
-                Timeline::new(name)
-            }
-        };
-        let base = timeline.bases().next_back().map_or(0, |base| base.name.to);
-        let after = timeline.all(Kind::Changes).filter(|it| it.name.to > base);
-        self.bytes_since_base = after.fold(0, |sum, it| sum.saturating_add(it.bytes));
-        self.revision = timeline.tip().map(|tip| tip.name.to);
-        (self.timeline, self.cut, self.is_forced) = (Some(timeline), None, false);
+        let mut own =
+            lineage::choose(&self.archive, &self.replica, (all, self.cause), &self.scratch())?;
+        let listed = all.iter().find(|it| it.name == own.name).map(|it| it.marks.clone());
+        self.marks = std::mem::replace(&mut own.marks, listed.unwrap_or_default());
+        // A base may be ahead of the changes.
+        let oldest = self.replica.journal().oldest(self.replica.reader());
+        let changes = own.all(Kind::Changes).next_back().filter(|it| it.name.to + 1 >= oldest);
+        self.revision = changes.or(own.tip()).map(|last| last.name.to);
+        self.schedule = Schedule::resume(&own, &*self.archive.host);
+        // The first survey completes the listing, and tries the bases.
+        (self.timeline, self.listed, self.cut, self.cause) = (Some(own), None, None, None);
         self.uploaded_files.clear();
+        self.on_listed(all);
         Ok(())
     }
 
-    /// Deletes from a directory beside the store while their disk is short of space.
-    fn give_way(&mut self) -> Result<()> {
-        let Location::Directory(path) = &self.archive.settings.location else { return Ok(()) };
-        let disk = Scratch::beside_store(&self.data_dir, self.replica.reader().sizes().in_use);
-        let reserve = if disk.shares_disk(path) { disk.reserve } else { 0 };
-        self.archive.reserve.store(reserve, Ordering::Relaxed);
-        let free = || disk.free_bytes().unwrap_or(u64::MAX);
-        if free() >= reserve {
-            self.short_since = None;
+    /// Looks for a copy of this cluster: one that writes to the same timeline, or one that has
+    /// taken this cluster for lost.
+    fn check_others(&mut self) -> Result<()> {
+        let own = self.timeline.as_ref().expect("a turn has a timeline");
+        let children = self.others.iter().filter(|it| it.continues == Some(own.number()));
+        for number in children.map(Summary::number) {
+            let name = self.archive.name(&own.name, Kind::Outlived, 1, number);
+            let is_it = |it: &Name| (it.kind, it.index) == (name.kind, number);
+            if !own.marked(Kind::Outlived).chain(&self.marks).any(is_it) {
+                self.marks.insert(name);
+            }
+        }
+        self.arrived.retain(|it| matches!(it.name.kind, Kind::Changes | Kind::State));
+        let Some((first, last)) = self.arrived.first().zip(self.arrived.last()) else {
+            return Ok(());
+        };
+        let relation = match self.archive.read(last) {
+            Ok(it) => {
+                lineage::relation(&self.replica, &it.lineage.unwrap_or_default(), last.name.to)
+            }
+            // The verification decides about it.
+            Err(_) => Relation::Same,
+        };
+        if matches!(relation, Relation::Same | Relation::Continues(_)) {
+            self.arrived.clear();
             return Ok(());
         }
-        let lasts = self.short_since.get_or_insert_with(Instant::now).elapsed() > SHORT_FOR;
-        while free() < if lasts { reserve } else { reserve / 2 } {
-            let (own, is_severe) = (self.own(), free() < reserve / 4);
-            let names = match own.bases().nth(1) {
-                _ if own.summary().bytes < WORTH_DELETING_BYTES => break,
-                Some(second) => retention::before(own, second),
-                None if is_severe => own.entries.iter().map(|it| it.name.clone()).collect(),
-                None => break,
-            };
-            let (event, objects) = ("archive_gave_way", names.len());
-            tracing::warn!(event, objects, "the disk is short of space: deleting from the archive");
-            self.delete(&names)?;
-        }
-        if self.own().entries.is_empty() {
-            (self.revision, self.cut) = (None, None);
-            self.uploaded_files.clear();
-        }
-        let what =
-            format!("the archive pauses: its disk keeps {} MiB for the store", reserve >> 20);
-        let fix = "free space there, or move the archive to another disk or a bucket";
-        if free() >= reserve { Ok(()) } else { Err(Fault::Full.error(what, fix)) }
+        let mixed = own.bases().filter(|base| base.name.to >= first.name.from).chain([first]);
+        mixed.into_iter().try_for_each(|it| self.archive.mark(it.name.damage()).map(drop))?;
+        let what = format!("another cluster writes to timeline {}", own.name);
+        let fix = "give each cluster its own archive, or set KAT_ARCHIVE=off for a copy";
+        tracing::error!(event = "archive_forked", hint = fix, "{what}");
+        self.cause = Some(Break::Forked);
+        self.forget();
+        Err(Fault::Unsafe.error(what, fix))
     }
 
-    fn upload_changes(&mut self) -> Result<()> {
+    fn upload_changes(&mut self, is_current: bool) -> Result<()> {
         let applied = self.replica.status().applied.0;
         let is_idle = self.cut.as_ref().is_some_and(|cut| cut.index == applied);
         let Some(mut reached) = self.revision.filter(|_| !is_idle) else { return Ok(()) };
-        let (cut, time) = (self.replica.reader().cut(), now_millis());
+        let (cut, time) = (self.replica.reader().cut(), self.archive.host.millis());
         block_on(self.replica.applied(LogIndex(cut.index)));
         let grants = self.replica.journal().grants();
         let state =
@@ -306,12 +336,13 @@ impl Writer {
                     after,
                     "the archive has a gap: the store has lost its history"
                 );
-                (self.revision, self.cut) = (None, None);
+                self.restart();
                 return Ok(());
             };
             let state = state.take_if(|_| to == cut.revision);
+            // The cluster may be further than this object, or than this member.
             let last = revisions.last().map_or(0, |last| last.millis);
-            let time = if state.is_some() || last == 0 { time } else { last };
+            let time = if state.is_some() && is_current || last == 0 { time } else { last };
             let used: BTreeSet<_> =
                 revisions.iter().flat_map(|it| &it.keys).map(|kv| kv.lease).collect();
             let used = used.into_iter().filter_map(|id| Some(Lease { id, ttl: *ttls.get(&id)? }));
@@ -322,8 +353,9 @@ impl Writer {
             let bytes = object.encoded_len() as u64;
             let entry = self.archive.write(Name { from: reached + 1, time, ..name }, object)?;
             self.add(entry);
-            self.bytes_since_base += bytes;
+            self.schedule.bytes += bytes;
             (reached, self.revision) = (to, Some(to));
+            self.replica.journal().want_from(self.replica.reader(), Some(to + 1));
         }
         self.replica.journal().forget_through(reached, cut.index);
         self.cut = Some(cut);
@@ -341,7 +373,7 @@ impl Writer {
             };
             bytes += more.iter().map(Revision::encoded_len).sum::<usize>();
             let keys: usize = more.iter().map(|it| it.keys.len()).sum();
-            if bytes as u64 > OBJECT_BYTES_MAX / 2 || keys > OBJECT_FIELDS_MAX / 2 {
+            if bytes as u64 > OBJECT_BYTES_MAX / 4 * 3 || keys > OBJECT_FIELDS_MAX / 4 * 3 {
                 break;
             }
             revisions.extend(more);
@@ -350,67 +382,50 @@ impl Writer {
         (next > from || from > last).then_some((revisions, next - 1))
     }
 
-    fn is_base_due(&self) -> bool {
-        let own = self.own();
-        let Some(base) = own.bases().next_back().filter(|_| self.revision.is_some()) else {
-            return true;
-        };
-        let is_old = base.name.time < now_millis() - BASE_EVERY_MILLIS;
-        let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
-        !own.is_whole()
-            || is_old && own.tip().is_some_and(|tip| tip.name.index > base.name.index)
-            || self.bytes_since_base > (2 * store_bytes).max(BASE_AFTER_BYTES_MIN)
-            || own
-                .all(Kind::Failed)
-                .any(|it| it.name.index == base.name.index && it.name.time > base.name.time)
-    }
-
     fn maybe_begin_base(&mut self) -> Result<()> {
-        if self.base.is_some() {
+        let (own, host) = (self.timeline.as_ref().expect("a turn has one"), &*self.archive.host);
+        if self.schedule.take_new_base(own, host) {
+            // With the key of that base, which may be the only one that is kept.
+            self.uploaded_files.clear();
+        }
+        let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
+        self.schedule.is_demanded |= self.revision.is_none() && self.base.is_none();
+        if self.base.is_some() || !self.schedule.begins(own, host, store_bytes) {
             return Ok(());
         }
-        if !self.is_base_due() {
-            self.failed_base = None;
-        } else if self.failed_base.as_ref().is_none_or(|(_, retry)| *retry <= Instant::now()) {
-            let (base, cut) = Base::begin(&self.archive, &self.replica, &self.own().name)?;
-            self.base = Some(base);
-            if self.revision.is_none() {
-                // The writes just before the base keep their history.
-                let first = self.replica.journal().first_before(cut.revision).unwrap_or(i64::MAX);
-                // The first changes have a whole state: this base may fail.
-                (self.revision, self.cut) = (Some(cut.revision.min(first - 1)), None);
-            }
+        let (base, cut) = Base::begin(&self.archive, &self.replica, own)?;
+        self.base = Some(base);
+        if self.revision.is_none() {
+            // The writes just before the base keep their history.
+            let first = self.replica.journal().first_before(cut.revision);
+            // The first changes have a whole state: this base may fail.
+            (self.revision, self.cut) = (Some((first - 1).max(1)), None);
         }
         Ok(())
     }
 
     fn collect_base(&mut self) {
-        match self.base.take_if(|base| base.is_finished()).map(Base::finish) {
-            Some((Ok(entries), took)) => {
-                let (revision, bytes) = (entries[0].name.to, entries[0].bytes);
-                tracing::info!(
-                    event = "archive_base",
-                    revision,
-                    bytes,
-                    ?took,
-                    "the archive has a new base"
-                );
-                entries.into_iter().for_each(|entry| self.add(entry));
-                (self.bytes_since_base, self.failed_base) = (0, None);
-            }
-            // Attempts take at most a fifth of the time.
-            Some((Err(why), took)) => self.failed_base = Some((why, Instant::now() + 4 * took)),
-            None => {}
-        }
+        let Some(base) = &self.base else { return };
+        let Some(outcome) = base.job.wait(Duration::ZERO) else { return };
+        let now = self.archive.host.now();
+        let took = now.saturating_sub(base.began);
+        self.base = None;
+        self.schedule.on_end(outcome.as_ref().err(), now, took);
+        let Ok(entries) = outcome else { return };
+        let (event, revision, bytes) = ("archive_base", entries[0].name.to, entries[0].bytes);
+        tracing::info!(event, revision, bytes, ?took, "the archive has a new base");
+        entries.into_iter().for_each(|entry| self.add(entry));
     }
 
     fn upload_files(&mut self) -> Result<()> {
-        let files = self.files.as_ref().and_then(|(directory, read)| read(directory));
-        let Some(files) = files.filter(|files| *files != self.uploaded_files) else {
+        let (own, files) = (self.own(), self.files.as_ref());
+        let is_there = own.all(Kind::Files).next_back().is_some_and(|it| own.is_intact(it));
+        let files = files.and_then(|(directory, read)| read(directory));
+        let Some(files) = files.filter(|files| !is_there || *files != self.uploaded_files) else {
             return Ok(());
         };
         let (revision, index) = (self.replica.reader().revision(), self.replica.status().applied.0);
-        let name = self.archive.name(&self.own().name, Kind::Files, revision, index);
+        let name = own.after(self.archive.name(&own.name, Kind::Files, revision, index));
         let entry =
             self.archive.write(name, Object { files: files.clone(), ..Object::default() })?;
         self.add(entry);

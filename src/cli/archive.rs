@@ -1,6 +1,6 @@
 //! `kat-agent archive`: shows, verifies and restores an archive, and makes its key.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::progress;
 use crate::source::{PointArgs, Source, SourceArgs, open, temporary};
 use kat_archive::verify::{self, Verified};
 use kat_archive::{
-    Error, Key, Point, Restored, Scratch, Settings, Summary, Timeline, Wanted, files, short_time,
-    show_time,
+    ClockStep, Error, Fault, Key, Point, Restored, Scratch, Settings, Summary, Timeline, Wanted,
+    damage, files, short_time, show_time,
 };
 use kat_node::{Fetched, Partial, Progress, cannot_write};
 use kat_proto::paths::with_suffix;
@@ -116,7 +116,7 @@ struct RestoreArgs {
     /// The new snapshot
     #[arg(long, value_name = "FILE", required_unless_present = "dry_run")]
     to: Option<PathBuf>,
-    /// Show which revision would be restored, and change nothing
+    /// Read all that the restore needs, show its result, and save nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
@@ -134,15 +134,17 @@ pub(crate) struct Chosen {
     millis: Option<i64>,
     exact: bool,
     has_ca: bool,
+    pub(crate) lost_until: Option<i64>,
 }
 
 impl Chosen {
     fn of(point: Point<'_>) -> Chosen {
-        let Point { timeline, revision, millis, is_exact } = point;
+        let Point { timeline, revision, is_exact, lost_until, .. } = point;
         Chosen {
             timeline: timeline.name.to_string(),
             revision,
-            millis,
+            millis: point.time(),
+            lost_until,
             exact: is_exact,
             has_ca: timeline.has_files(),
         }
@@ -154,6 +156,16 @@ impl Chosen {
         let time = millis.map(|it| format!(", the state at {}", show_time(it))).unwrap_or_default();
         let doubt = if *exact { "" } else { "; the next revisions have no time, and may be older" };
         format!("revision {revision} of timeline {timeline}{time}{doubt}")
+    }
+}
+
+/// Warns that the newest state of an archive is not the last one of its cluster.
+pub(crate) fn warn_of_loss(lost_until: Option<i64>) {
+    if let Some(revision) = lost_until {
+        print_error(format!(
+            "warning: the cluster has reached revision {revision}, but the archive lacks its last \
+             writes: an object is missing, or was never uploaded"
+        ));
     }
 }
 
@@ -180,23 +192,24 @@ async fn status(args: &ReadArgs, global: &Global) -> Result<(), Failure> {
         Format::Json => print(json!(standing)),
         Format::Text => status_lines(&standing).into_iter().for_each(print),
     }
-    match standing.problem.clone() {
-        Some(problem) => Err(problem.into()),
-        None if standing.has_failed_check() => {
-            let fix = "after the next base, run: kat-agent archive verify";
-            Err(Kind::ARCHIVE_DAMAGED.report("the last verification has failed", fix).into())
-        }
-        None => Ok(()),
-    }
+    standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
 }
 
 /// Describes an archive, with the reason if its newest state cannot be restored.
 fn standing(settings: &Settings, timeline: Option<String>) -> Result<Standing, Failure> {
     let archive = open(settings, &Progress::default())?;
     let (all, wanted) = (archive.timelines()?, Wanted { moment: None, timeline });
-    let own = wanted.timelines(&archive, &all)?[0];
-    let access = if settings.key == Key::Unset { Ok(()) } else { archive.check_access(own) };
-    let problem = wanted.find(&archive, &all).err().or(access.err());
+    let newest = wanted.timelines(&archive, &all)?[0];
+    let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
+    let mut problem = wanted.find(&archive, &all).err();
+    if settings.key != Key::Unset {
+        let damage = damage::probe(&archive, &mut own)?;
+        problem =
+            problem.or(archive.check_access(&own).err()).or(damage.filter(|_| !own.is_whole()));
+    }
+    let fix = "restore one of the offered states, or put the object or its key back";
+    let damaged = Fault::Damaged.error("the newest state needs an object that cannot be read", fix);
+    let problem = problem.or((!own.is_whole()).then_some(damaged));
     let others = all.iter().filter(|it| it.name != own.name).map(Timeline::summary).collect();
     let (url, summary) = (settings.location.to_string(), Some(own.summary()));
     Ok(Standing {
@@ -216,10 +229,12 @@ fn status_lines(standing: &Standing) -> Vec<String> {
         let ends = ends.map(|(first, last)| {
             format!("revisions {} to {}, ", first.from_revision, last.to_revision)
         });
-        format!("{heading:<10}{}, {}{}", it.timeline, ends.unwrap_or_default(), size(it.bytes))
+        let (name, ends, bytes) = (&it.timeline, ends.unwrap_or_default(), size(it.bytes));
+        let origin = it.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
+        format!("{heading:<10}{name}, {ends}{bytes}{origin}")
     };
     let mut lines = vec![
-        describe(summary, standing.writes.then_some(standing.behind_seconds)),
+        standing.line().unwrap_or_default(),
         format!("Archive   {}", printable(&standing.url)),
         timeline("Timeline", summary),
     ];
@@ -230,6 +245,18 @@ fn status_lines(standing: &Standing) -> Vec<String> {
             "Gap       between revisions {} and {}, from {from} to {to}",
             pair[0].to_revision, pair[1].from_revision
         ));
+    }
+    if summary.damaged > 0 {
+        lines.push(format!(
+            "Damaged   objects: {}; if they or their key are back: kat-agent archive verify --all",
+            summary.damaged
+        ));
+    }
+    if let Some(ClockStep { revision, from_millis, to_millis }) = summary.clock_step {
+        let (from, to) = (show_time(from_millis), show_time(to_millis));
+        lines.push(format!("Clock     went back from {from} to {to} at revision {revision}"));
+        lines
+            .push("          times between those two may be ambiguous; revisions never are".into());
     }
     for other in standing.others.iter().rev() {
         lines.extend([timeline("Other", other), format!("          {}", describe(other, None))]);
@@ -258,6 +285,7 @@ async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
             progress::blocking(&Progress::default(), work).await?
         }
     };
+    warn_of_loss(verified.lost_until);
     let it = &verified.restored;
     let outcome = if verified.compared {
         "equal to the cluster"
@@ -286,6 +314,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
         restore_to(&settings, &wanted, path.as_deref(), progress)
     })
     .await?;
+    warn_of_loss(chosen.lost_until);
     if global.format() == Format::Json {
         let mut all = json!(chosen);
         for (name, value) in json!(restored).as_object().into_iter().flatten() {
@@ -295,46 +324,54 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
         print(all);
         return Ok(());
     }
-    let (Some(it), Some(file)) = (restored, to) else {
-        print(format!("Would restore {}", chosen.line()));
+    let contents =
+        format!("{} keys, {} leases, {} users", restored.keys, restored.leases, restored.users);
+    let Some(file) = to else {
+        print(format!("Would restore {}: {contents}", chosen.line()));
         return Ok(());
     };
     let file = printable(&quoted(&file)).into_owned();
     print(format!("Restored  {}", chosen.line()));
-    print(format!("Saved     {file}: {} keys, {} leases, {} users", it.keys, it.leases, it.users));
-    print(format!("Revision  raised to {}; all before it count as compacted", it.revision_after));
+    print(format!("Saved     {file}: {contents}"));
+    print(format!(
+        "Revision  raised to {}; all before it count as compacted",
+        restored.revision_after
+    ));
     print(format!(
         "Next      etcdutl snapshot restore {file}, or kat-agent snapshot restore {file}"
     ));
+    let url = printable(&quoted(Path::new(&url))).into_owned();
     if chosen.has_ca {
         print(format!(
-            "          the file lacks the CA; to keep it: kat-agent snapshot restore {}",
-            printable(&quoted(Path::new(&url)))
+            "          the file lacks the CA; to keep it: kat-agent snapshot restore {url}"
         ));
     }
+    print(format!("Archive   with the same settings, the new cluster writes a timeline to {url}"));
+    print("          for a trial, set KAT_ARCHIVE=off for every start of its members");
     Ok(())
 }
 
-/// Restores to a new file, which gets its name when it is complete. Without a path, only chooses
-/// the state.
+/// Restores to a new file, which gets its name when it is complete. Without a path, reads the
+/// same objects and keeps nothing.
 fn restore_to(
     settings: &Settings,
     wanted: &Wanted,
     path: Option<&Path>,
     progress: &Progress,
-) -> Result<(Chosen, Option<Restored>), Failure> {
+) -> Result<(Chosen, Restored), Failure> {
     let partial = path.map(begin).transpose()?;
     let archive = open(settings, progress)?;
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let Some((partial, path)) = partial.zip(path) else {
-        return Ok(archive.check_access(point.timeline).map(|()| (Chosen::of(point), None))?);
+        let restored = kat_archive::restore(&archive, &all, point, &temporary(), &mut io::sink())?;
+        return Ok((Chosen::of(point), restored));
     };
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;
     publish(partial, path)?;
-    Ok((Chosen::of(point), Some(restored)))
+    Ok((Chosen::of(point), restored))
 }
 
 /// Restores to a temporary file, for `kat-agent snapshot restore`.
@@ -346,11 +383,11 @@ pub(crate) fn fetch(
     let (archive, scratch) = (open(settings, progress)?, temporary());
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
-    let certificates = files(&archive, &all, point.timeline)?;
+    let certificates = files(&archive, point.timeline)?;
     let file = tempfile::tempfile_in(&scratch.directory)
         .map_err(|why| cannot_write(&scratch.directory, &why))?;
     kat_archive::restore(&archive, &all, point, &scratch, &mut &file)?;
-    Ok((Chosen::of(point), Fetched { file, millis: point.millis, certificates }))
+    Ok((Chosen::of(point), Fetched { file, millis: point.time(), certificates }))
 }
 
 /// Writes a new key, which only this user can read.

@@ -72,7 +72,10 @@ pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
             Source::Archive(settings) => block_in_place(|| {
                 let archive = open(&settings, &Progress::default())?;
                 let timeline = args.source.within.timeline.clone();
-                history(&Past::of_archive(archive, timeline, temporary())?, &arguments)
+                history(
+                    &Past::of_archive(archive, (timeline, arguments.reach()), temporary())?,
+                    &arguments,
+                )
             })?,
         })
     })??;

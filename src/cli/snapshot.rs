@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::archive::fetch;
+use crate::archive::{fetch, warn_of_loss};
 use crate::confirm::confirm;
 use crate::global::{Format, Global, block_on, print, print_error};
 use crate::progress;
@@ -254,6 +254,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     if let Some(chosen) = &chosen {
         plan["archive"] = json!(chosen);
     }
+    plan["writesArchive"] = json!(planned.archive());
     match global.format() {
         Format::Json if dry_run => print(&plan),
         Format::Json => {}
@@ -265,6 +266,11 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     match global.format() {
         Format::Json => print_error(planned.warning()),
         Format::Text => print(planned.warning()),
+    }
+    chosen.iter().for_each(|it| warn_of_loss(it.lost_until));
+    if let Some(url) = planned.archive().filter(|_| global.format() == Format::Text) {
+        print(format!("Writes to    the archive {}, as a new timeline", printable(&url)));
+        print("             for a trial, set KAT_ARCHIVE=off for every start of this node");
     }
     if dry_run {
         return Ok(());

@@ -35,7 +35,7 @@ pub(crate) struct WithinArgs {
     /// The key of the archive; or KAT_ARCHIVE_KEY_FILE
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<String>,
-    /// The name or number of a timeline of the archive; by default the newest
+    /// The name or number of a timeline of the archive; by default the current one
     #[arg(long, value_name = "TIMELINE")]
     pub(crate) timeline: Option<String>,
 }

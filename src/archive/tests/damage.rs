@@ -4,6 +4,7 @@ use std::fs;
 
 use super::site::Site;
 use crate::names::Kind;
+use crate::verify::{Expected, against};
 use crate::{Archive, Fault, Key, Moment, Settings, fuzz, new_key};
 
 /// An archive with two bases, and three objects of changes after the second.
@@ -105,6 +106,25 @@ fn a_wrong_key_stops_the_writer_and_a_second_key_rotates() {
     assert_eq!(site.restore(None).unwrap().keys, site.keys());
     fs::write(&path, old).unwrap();
     assert_eq!(site.restore(None).unwrap_err().fault, Fault::Key);
+}
+
+#[test]
+fn a_replaced_key_ends_the_offer_of_older_states_until_it_is_back() {
+    let mut site = site(true);
+    let path = site.folder.path().join("key");
+    let (old, new) = (fs::read_to_string(&path).unwrap(), new_key().unwrap());
+    fs::write(&path, &new).unwrap();
+    let revision = site.put("/a", "5");
+    site.turn();
+    let summary = site.timeline().summary();
+    assert_eq!((summary.spans[0].from_revision, summary.damaged, summary.gaps()), (revision, 2, 1));
+    assert_eq!(site.restore(None).unwrap().keys, site.keys());
+    fs::write(&path, format!("{new}{old}")).unwrap();
+    assert_eq!(site.restore(Some(Moment::Revision(3))).unwrap().keys[&b"/a"[..]].0, b"2");
+    let (reader, timeline) = (site.replica.reader(), site.timeline().name);
+    let expected = Expected { reader, before: &reader.cut(), timeline: &timeline, revision };
+    against(&site.archive, &expected, &site.scratch(), true).unwrap();
+    assert_eq!(site.timeline().summary().spans[0].from_revision, 1);
 }
 
 #[test]

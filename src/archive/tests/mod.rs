@@ -5,4 +5,5 @@
 mod damage;
 mod restoring;
 mod site;
+mod timelines;
 mod undoing;

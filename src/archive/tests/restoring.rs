@@ -1,8 +1,11 @@
-//! Restores to revisions and times, against a model; and the beginning of timelines.
+//! Restores to revisions and times, against a model; gaps; and the verification.
 
 use std::collections::BTreeMap;
 
+use futures::executor::block_on;
+
 use super::site::{Site, instant};
+use crate::past::all_keys;
 use crate::verify::{Expected, against};
 use crate::{Fault, Moment, Writer};
 use kat_core::store::{AccountChange, Request};
@@ -74,7 +77,7 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
         }
         let all = site.archive.timelines().unwrap();
         for (time, revision) in times {
-            match crate::restore::at_time(&site.archive, &all[0], time) {
+            match crate::choice::at_time(&site.archive, &all[0], time) {
                 Ok(point) if point.is_exact => assert_eq!(point.revision, revision, "seed {seed}"),
                 Ok(point) => assert!(point.revision <= revision, "seed {seed}"),
                 Err(why) => assert_eq!(why.fault, Fault::NotCovered),
@@ -107,6 +110,25 @@ fn a_compaction_before_the_upload_makes_a_gap_only_after_a_restart() {
 }
 
 #[test]
+fn a_compaction_of_more_than_the_journal_holds_makes_no_gap() {
+    let mut site = Site::new();
+    let (first, value) = (site.put("/small", "1"), "v".repeat(7 << 20));
+    (0..5).for_each(|_| _ = site.put("/large", &value));
+    let revision = site.delete("/");
+    site.propose(Request::Compact(pb::CompactionRequest { revision, physical: false }));
+    // The purge waits for a limited time, so the history is read at once.
+    let (journal, reader) = (site.replica.journal(), site.replica.reader());
+    assert_eq!(journal.oldest(reader), first);
+    let (last, _) = journal.read(reader, &all_keys(), (revision - 1, revision)).unwrap();
+    assert_eq!(last[0].keys[0].value.len(), value.len());
+    // It does not wait for a writer that hangs.
+    block_on(site.replica.purged(revision));
+    assert!(journal.read(reader, &all_keys(), (revision - 1, revision)).is_none());
+    site.turn();
+    assert_eq!(site.restore(Some(Moment::Revision(first))).unwrap().keys.len(), 1);
+}
+
+#[test]
 fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
     let mut site = Site::new();
     let change =
@@ -128,37 +150,6 @@ fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
     );
     let now = site.restore(None).unwrap();
     assert!(now.leases.is_empty() && now.users.is_empty() && now.keys.is_empty());
-}
-
-#[test]
-fn only_the_same_history_continues_a_timeline() {
-    let mut site = Site::new();
-    (0..3).for_each(|_| _ = site.put("/a", "first"));
-    site.turn();
-    site.compact();
-    site.writer = site.another_writer(false);
-    site.turn();
-    assert_eq!(site.archive.timelines().unwrap().len(), 1);
-    // The same ids and revisions with other values, and then with fewer revisions.
-    for (count, timelines) in [(3, 2), (1, 3)] {
-        let mut twin = Site::with(&site.folder);
-        (0..count).for_each(|_| _ = twin.put("/a", "twin"));
-        twin.turn();
-        assert_eq!(twin.archive.timelines().unwrap().len(), timelines);
-        let newest = twin.restore(None).unwrap();
-        assert!(newest.keys == twin.keys() && newest.raised > site.revision());
-    }
-    assert_eq!(site.restore(Some(Moment::Revision(4))).unwrap_err().fault, Fault::Usage);
-}
-
-#[test]
-fn a_forced_member_begins_one_timeline() {
-    let mut site = Site::new();
-    site.writer = site.another_writer(true);
-    site.turn();
-    site.writer.resign();
-    site.turn();
-    assert_eq!(site.archive.timelines().unwrap().len(), 2);
 }
 
 #[test]

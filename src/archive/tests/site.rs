@@ -13,8 +13,8 @@ use crate::error::Result;
 use crate::names::{Entry, Kind};
 use crate::verify::leases_and_accounts;
 use crate::{
-    Archive, Moment, Past, Scratch, Settings, Timeline, Wanted, Writer, new_key, now_millis,
-    restore,
+    Archive, Listed, Moment, Open, Past, Scratch, Settings, Timeline, Wanted, Writer, new_key,
+    now_millis, restore,
 };
 use kat_core::replica::{NoPeers, Replica, Running, found_in_memory, start_in_memory};
 use kat_core::store::{Caller, Reply, Request, examine_snapshot};
@@ -160,13 +160,16 @@ impl Site {
     }
 
     pub(super) fn past(&self) -> Past {
-        let archive = Some((self.archive.clone(), self.timeline()));
-        Past {
-            archive,
-            replica: Some(self.replica.clone()),
-            scratch: self.scratch(),
-            stop: CancellationToken::new(),
-        }
+        let archive = self.archive.clone();
+        let open = move |reach, _| {
+            let others = archive.list(reach)?;
+            Ok(Listed { archive: archive.clone(), own: others.last().unwrap().clone(), others })
+        };
+        self.past_with(Some(Box::new(open)))
+    }
+
+    pub(super) fn past_with(&self, open: Option<Open>) -> Past {
+        Past::new(Some(self.replica.clone()), open, self.scratch(), CancellationToken::new())
     }
 
     pub(super) fn files(&self, kind: Kind) -> Vec<PathBuf> {

@@ -8,7 +8,7 @@ use super::site::{Site, instant};
 use crate::error::Result;
 use crate::history::{Arguments, history};
 use crate::undo::{Outcome, Plan, Target, plan, txn};
-use crate::{Fault, Moment, Past};
+use crate::{Fault, Moment, Past, Reach};
 use kat_core::store::{Reply, Request};
 
 /// Carries out an undo; `meanwhile` runs between the plan and the txns.
@@ -296,7 +296,7 @@ fn an_object_that_is_known_only_as_terminating_is_named_and_stays_away() {
     web.0.forget();
     let foreign = Target::Revision(web.0.delete("/app/"));
     web.delete();
-    let past = Past { archive: None, ..web.0.past() };
+    let past = web.0.past_with(None);
     let refusal = plan(&past, &Target::Revision(web.0.revision()), None).err().unwrap();
     assert!(refusal.fault == Fault::Unsafe && refusal.what.contains("secrets/web/stuck"));
     let namespace = plan(&past, &Target::Namespace { name: "web".into(), to: None }, None).unwrap();
@@ -393,8 +393,9 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
         "delete /app/, 2 keys alice -1|-3",
     ];
     assert_eq!(shown(&site.past(), &arguments), expected);
-    assert_eq!(shown(&Past { replica: None, ..site.past() }, &arguments), expected[..1]);
-    assert_eq!(shown(&Past { archive: None, ..site.past() }, &arguments), expected[1..]);
+    let alone = Past::of_archive(site.archive.clone(), (None, Reach::All), site.scratch()).unwrap();
+    assert_eq!(shown(&alone, &arguments), expected[..1]);
+    assert_eq!(shown(&site.past_with(None), &arguments), expected[1..]);
     assert_eq!(
         shown(&site.past(), &Arguments { client: Some("bob".into()), ..arguments.clone() }),
         [""; 0]
@@ -403,4 +404,32 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
         history(&site.past(), &Arguments { limit: 2, ..arguments }).unwrap().more_until,
         Some(3)
     );
+}
+
+#[test]
+fn the_store_answers_while_the_archive_does_not() {
+    let site = Site::new();
+    let before = (site.put("/a", "1"), instant()).1;
+    let target = Target::Revision(site.delete("/a"));
+    site.forget();
+    let silent = || {
+        site.past_with(Some(Box::new(|_, waits| {
+            assert!(!waits, "the query waits for the archive");
+            Err(Fault::Unreachable.error("it does not answer", ""))
+        })))
+    };
+    assert_eq!(plan(&silent(), &target, None).unwrap().txns.len(), 1);
+    let since = Some(Moment::Time(before));
+    let arguments = Arguments { key: "/a".into(), since, diff: true, limit: 9, ..<_>::default() };
+    let report = history(&silent(), &arguments).unwrap();
+    assert!(report.rows.len() == 2 && report.notes[0].contains("does not answer"), "{report:?}");
+}
+
+#[test]
+fn a_time_in_the_future_is_an_error() {
+    let site = Site::new();
+    site.put("/a", "1");
+    let to = Moment::Time(instant() + 3_600_000);
+    let target = Target::Keys { key: "/a".into(), prefix: false, to, until: None };
+    assert!(plan(&site.past(), &target, None).err().unwrap().what.contains("in the future"));
 }

@@ -92,6 +92,7 @@ impl Applier {
         // Due at once: the flusher removes the files of the old store, which may fill the disk.
         (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
         // Not that rights were reduced is known, only that they may have been.
+        shared.journal.clear();
         shared.watchers.recheck(&[Reduced::OfAll]);
         shared.progress.on_applied(index, term);
         shared.progress.notify_all();

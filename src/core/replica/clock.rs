@@ -73,12 +73,6 @@ pub(super) fn unix_seconds() -> i64 {
     clock_gettime(ClockId::Realtime).tv_sec
 }
 
-/// The time of day, in milliseconds since 1970: for the stamps of commands only.
-pub(super) fn unix_millis() -> i64 {
-    let now = clock_gettime(ClockId::Realtime);
-    now.tv_sec * 1000 + now.tv_nsec / 1_000_000
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

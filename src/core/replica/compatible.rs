@@ -26,7 +26,7 @@ impl Shared {
         caller: &Caller,
         request: Request,
     ) -> Result<Proposal, Rejection> {
-        self.encode_stamped(count, caller, request, self.journal.stamp().as_ref())
+        self.encode_stamped(count, caller, request, self.journal.stamp(&*self.clock).as_ref())
     }
 
     /// Does the same with a given stamp. An entry of etcd has no place for it.

@@ -1,22 +1,25 @@
 //! [`Journal`]: the revisions that the archive does not have yet, with their times and authors.
 //!
 //! The store has no times, and a compaction may remove rows before the next upload. So the applier
-//! keeps both here, and never waits for the archive. Beyond the limits, the oldest revisions lose
-//! first their keys, which the store may still have, and then their times.
+//! keeps both here, and never waits for the archive. A revision that does not fit is kept without
+//! its keys, which the store has. A compaction of such a revision takes effect at once, but its
+//! purge waits a few seconds for the writer of the archive.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::clock::unix_millis;
+use super::clock::Clock;
 use super::fair::Flow;
 use crate::budget;
 use crate::consensus::Committed;
-use crate::store::{Applied, Changes, KeyRange, LeaseChange, Reader, Reply, Store};
+use crate::store::{Applied, Changes, Hold, KeyRange, LeaseChange, Reader, Reply, Store};
 use kat_proto::ids;
 use kat_proto::kat::archive::Revision;
 use kat_proto::kat::log::Stamp;
@@ -26,8 +29,11 @@ use kat_proto::mvccpb::KeyValue;
 const BYTES_MAX: usize = 32 << 20;
 /// The revisions whose times are kept, and likewise the grants of leases.
 const REVISIONS_MAX: usize = 128 << 10;
-/// Times stay so long after their upload, for a query that has listed the archive before it.
-const TIMES_STAY_MILLIS: i64 = 30_000;
+/// The times of so many uploaded revisions stay, for queries that do not wait for the archive.
+const TIMES_KEPT: usize = 16 << 10;
+/// A purge waits so long for each upload, which is less than etcdctl waits for it; and in all.
+const HOLD_FOR_UPLOAD: Duration = Duration::from_secs(4);
+const HOLD_MAX: Duration = Duration::from_secs(60);
 /// The memory of a change, beside its key and value.
 const KEY_OVERHEAD: usize = 160;
 
@@ -44,11 +50,24 @@ pub struct Journal {
 struct Inner {
     /// Without holes.
     revisions: VecDeque<Revision>,
-    /// So many of the first revisions have lost their keys.
+    /// So many of the first revisions are uploaded, and have no keys.
     stripped: usize,
     bytes: usize,
     /// The index of a grant, the lease and its TTL.
     grants: VecDeque<(u64, i64, i64)>,
+    /// The next revision that this member uploads, if it writes the archive.
+    wanted: Option<i64>,
+    /// The compact revision before the entry that is being applied; 0 if it is unknown.
+    compacted: i64,
+    held: Option<Held>,
+}
+
+/// Compacted revisions that the writer has yet to read.
+struct Held {
+    hold: Arc<Hold>,
+    /// When the purge began to wait, and when it began to wait for the present upload.
+    since: Option<Duration>,
+    upload_since: Option<Duration>,
 }
 
 impl Journal {
@@ -58,19 +77,24 @@ impl Journal {
         self.is_on.store(is_on, Ordering::Relaxed);
         self.is_off.store(!is_on, Ordering::Relaxed);
         if !is_on {
-            *self.inner.lock() = Inner::default();
+            self.clear();
         }
     }
 
+    /// Forgets all revisions, as after a snapshot has replaced the store.
+    pub(super) fn clear(&self) {
+        *self.inner.lock() = Inner::default();
+    }
+
     /// Returns the stamp for a command of the call that is being polled.
-    pub(super) fn stamp(&self) -> Option<Stamp> {
+    pub(super) fn stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
         self.is_on.load(Ordering::Relaxed).then(|| {
             let address = match Flow::current().address().map(|it| it.to_canonical()) {
                 Some(IpAddr::V4(address)) => Bytes::copy_from_slice(&address.octets()),
                 Some(IpAddr::V6(address)) => Bytes::copy_from_slice(&address.octets()),
                 None => Bytes::new(),
             };
-            Stamp { millis: unix_millis().max(1), address }
+            Stamp { millis: i64::try_from(clock.time().as_millis()).unwrap_or(0).max(1), address }
         })
     }
 
@@ -81,6 +105,9 @@ impl Journal {
         if !self.is_off.load(Ordering::Relaxed) {
             self.record(entry.index.0, &applied, authors);
         }
+        if applied.compacted {
+            self.on_compacted(&store.reader());
+        }
         applied
     }
 
@@ -89,24 +116,55 @@ impl Journal {
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
         }
-        let mut authors = authors.into_iter().peekable();
+        let (mut authors, bytes_max) = (authors.into_iter().peekable(), budget::scaled(BYTES_MAX));
+        let mut is_full = false;
         for changes in &applied.changes {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
-            inner.push(revision(changes, author));
+            is_full |= !inner.push(changes, author, bytes_max);
         }
         for change in &applied.leases {
             if let LeaseChange::Granted(id, ttl) = change {
                 inner.grants.push_back((index, id.0, *ttl));
             }
         }
-        let bytes_max = budget::scaled(BYTES_MAX);
-        inner.shrink(bytes_max, budget::scaled(REVISIONS_MAX));
+        inner.shrink(budget::scaled(REVISIONS_MAX));
         // Users have no times, so an object of their own dates their changes.
         let has_accounts =
             applied.answers.iter().any(|it| matches!(it.outcome, Ok(Reply::Accounts(_))));
-        if has_accounts || inner.bytes > bytes_max / 4 {
+        if has_accounts || is_full || inner.bytes > bytes_max / 4 {
             self.due.notify_one();
         }
+    }
+
+    /// Holds the compacted revisions that the writer needs, unless they are all in memory.
+    fn on_compacted(&self, reader: &Reader) {
+        let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
+        let before = std::mem::replace(&mut inner.compacted, compacted);
+        let Some(first) = inner.wanted.map(|wanted| wanted.max(before + 1)) else { return };
+        if inner.held.is_none() && first < inner.first_before(compacted) {
+            let hold = Arc::new(reader.hold(first));
+            inner.held = Some(Held { hold, since: None, upload_since: None });
+            self.due.notify_one();
+        }
+    }
+
+    /// Lets the purge go on if it has waited long enough.
+    pub(super) fn limit_hold(&self, now: Duration) {
+        self.inner.lock().held.take_if(|held| {
+            now - *held.since.get_or_insert(now) > HOLD_MAX
+                || now - *held.upload_since.get_or_insert(now) > HOLD_FOR_UPLOAD
+        });
+    }
+
+    /// Notes the next revision that this member uploads; `None` if it needs none.
+    pub fn want_from(&self, reader: &Reader, next: Option<i64>) {
+        let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
+        let has_advanced = std::mem::replace(&mut inner.wanted, next) < next;
+        if inner.compacted == 0 {
+            inner.compacted = compacted;
+        }
+        inner.held.take_if(|_| next.is_none_or(|next| next > compacted));
+        inner.held.iter_mut().filter(|_| has_advanced).for_each(|it| it.upload_since = None);
     }
 
     /// Returns when an upload should not wait for its interval.
@@ -121,9 +179,7 @@ impl Journal {
         while inner.revisions.get(inner.stripped).is_some_and(|it| it.revision <= revision) {
             freed.push(inner.strip());
         }
-        let old = unix_millis() - TIMES_STAY_MILLIS;
-        let is_over = |it: &&Revision| it.revision <= revision && it.millis < old;
-        let count = inner.revisions.iter().take_while(is_over).count();
+        let count = inner.stripped.saturating_sub(budget::scaled(TIMES_KEPT));
         inner.revisions.drain(..count);
         inner.stripped -= count;
         inner.grants.drain(..inner.grants.partition_point(|(at, ..)| *at <= index));
@@ -137,21 +193,27 @@ impl Journal {
     }
 
     /// Returns the oldest revision from which on all keys up to `last` are in memory.
-    pub fn first_before(&self, last: i64) -> Option<i64> {
+    pub fn first_before(&self, last: i64) -> i64 {
+        self.inner.lock().first_before(last)
+    }
+
+    /// Returns the known times of revisions, ascending by revision.
+    pub fn times(&self) -> Vec<(i64, i64)> {
         let inner = self.inner.lock();
-        // A snapshot may have replaced the store since the last write.
-        inner.get(last)?;
-        inner.revisions.get(inner.stripped).map(|first| first.revision)
+        let stamped = inner.revisions.iter().filter(|it| it.millis != 0);
+        stamped.map(|it| (it.revision, it.millis)).collect()
+    }
+
+    /// Returns the oldest revision whose time and author may be known.
+    pub fn oldest_time(&self) -> Option<i64> {
+        self.inner.lock().revisions.front().map(|first| first.revision)
     }
 
     /// Returns the oldest revision from which on [`Journal::read`] has all changes.
     pub fn oldest(&self, reader: &Reader) -> i64 {
         // A store begins at revision 1, and a compaction removes the deletions of its own.
-        let stored = reader.compact_revision().max(1) + 1;
-        let inner = self.inner.lock();
-        let is_joined = inner.revisions.back().is_some_and(|last| last.revision + 1 >= stored);
-        let first = inner.revisions.get(inner.stripped).filter(|_| is_joined);
-        first.map_or(stored, |first| first.revision.min(stored))
+        let (stored, inner) = (reader.compact_revision().max(1) + 1, self.inner.lock());
+        inner.first_before(inner.held.as_ref().map_or(stored, |it| it.hold.first()) - 1)
     }
 
     /// Returns the changes of a range in some revisions from `from` to at most `to`, and the
@@ -167,7 +229,10 @@ impl Journal {
             return Some(found);
         }
         let history = reader.history(range, ids::Revision(from), SLICE_BYTES).ok();
-        let history = history.filter(|_| from > reader.compact_revision())?;
+        let history = history.filter(|_| from > reader.compact_revision()).or_else(|| {
+            let hold = Arc::clone(&self.inner.lock().held.as_ref()?.hold);
+            (from >= hold.first()).then(|| hold.history(range, from, SLICE_BYTES))
+        })?;
         let inner = self.inner.lock();
         let changes = history.changes.iter().take_while(|it| it.revision.0 <= to);
         let found = changes.map(|it| revision(it, inner.get(it.revision.0).map(author_of)));
@@ -176,16 +241,29 @@ impl Journal {
 }
 
 impl Inner {
-    fn push(&mut self, revision: Revision) {
+    /// Adds a revision, and returns whether its keys fit.
+    fn push(&mut self, changes: &Changes, author: Option<Revision>, bytes_max: usize) -> bool {
+        let bytes: usize = changes.events.iter().map(|event| weight_of(&event.kv)).sum();
+        let fits = self.bytes + bytes <= bytes_max;
+        let revision = match fits {
+            true => revision(changes, author),
+            false => Revision { revision: changes.revision.0, ..author.unwrap_or_default() },
+        };
         if self.revisions.back().is_some_and(|last| last.revision + 1 != revision.revision) {
-            // A snapshot has replaced the store.
             *self = Inner::default();
         }
         self.bytes += weight(&revision);
         self.revisions.push_back(revision);
+        fits
     }
 
-    /// Takes the keys of the oldest revision that has them.
+    fn first_before(&self, last: i64) -> i64 {
+        let before = self.revisions.range(..self.place(last).map_or(0, |place| place + 1));
+        let oldest = before.rev().take_while(|it| !it.keys.is_empty()).last();
+        oldest.map_or(last + 1, |it| it.revision)
+    }
+
+    /// Takes the keys of the oldest revision that is not stripped.
     fn strip(&mut self) -> Vec<KeyValue> {
         let oldest = &mut self.revisions[self.stripped];
         self.bytes -= weight(oldest);
@@ -193,8 +271,8 @@ impl Inner {
         std::mem::take(&mut oldest.keys)
     }
 
-    fn shrink(&mut self, bytes_max: usize, count_max: usize) {
-        while self.bytes > bytes_max || self.revisions.len() - self.stripped > count_max {
+    fn shrink(&mut self, count_max: usize) {
+        while self.revisions.len() - self.stripped > count_max {
             self.strip();
         }
         let surplus = self.revisions.len().saturating_sub(count_max);
@@ -218,9 +296,10 @@ impl Inner {
         (from, to): (i64, i64),
         bytes_max: usize,
     ) -> Option<(Vec<Revision>, i64)> {
-        let first = self.place(from).filter(|place| *place >= self.stripped)?;
+        let first = self.place(from).filter(|place| !self.revisions[*place].keys.is_empty())?;
         let (mut found, mut next, mut bytes) = (Vec::new(), from, 0);
-        for revision in self.revisions.range(first..).take_while(|it| it.revision <= to) {
+        let is_next = |it: &&Revision| it.revision <= to && !it.keys.is_empty();
+        for revision in self.revisions.range(first..).take_while(is_next) {
             let keys = revision.keys.iter().filter(|kv| range.holds(&kv.key));
             let keys: Vec<_> = keys.cloned().collect();
             found.extend((!keys.is_empty()).then(|| Revision { keys, ..author_of(revision) }));
@@ -247,30 +326,41 @@ fn author_of(revision: &Revision) -> Revision {
 }
 
 fn weight(revision: &Revision) -> usize {
-    revision.keys.iter().map(|kv| KEY_OVERHEAD + kv.key.len() + kv.value.len()).sum()
+    revision.keys.iter().map(weight_of).sum()
+}
+
+fn weight_of(kv: &KeyValue) -> usize {
+    KEY_OVERHEAD + kv.key.len() + kv.value.len()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::{Event, Previous};
 
+    /// Has room for the keys of three revisions.
     fn with(revisions: impl IntoIterator<Item = i64>) -> Inner {
         let mut inner = Inner::default();
         for revision in revisions {
-            let keys = vec![KeyValue { key: "k".into(), ..KeyValue::default() }];
-            inner.push(Revision { revision, millis: revision, keys, ..Revision::default() });
+            let kv = KeyValue { key: "k".into(), ..KeyValue::default() };
+            let events = vec![Event { deleted: false, kv, previous: Previous::None }];
+            let author = Revision { millis: revision, ..Revision::default() };
+            let changes = Changes { revision: ids::Revision(revision), events };
+            inner.push(&changes, Some(author), 3 * (KEY_OVERHEAD + 1));
         }
         inner
     }
 
     #[test]
-    fn the_oldest_revisions_lose_their_keys_before_their_times() {
-        let (mut inner, all) = (with(1..=10), KeyRange { from: Bytes::new(), to: None });
-        inner.shrink(3 * (KEY_OVERHEAD + 1), 5);
-        assert!(inner.get(5).is_none() && inner.get(6).is_some_and(|it| it.millis == 6));
-        assert_eq!(inner.read(&all, (7, 10), usize::MAX), None);
-        let (found, next) = inner.read(&all, (8, 9), usize::MAX).unwrap();
-        assert_eq!((found.len(), next), (2, 10));
+    fn a_revision_that_does_not_fit_keeps_its_time_and_displaces_no_other() {
+        let (mut inner, all) = (with(1..=5), KeyRange { from: Bytes::new(), to: None });
+        assert_eq!(inner.get(5).map(|it| (it.millis, it.keys.len())), Some((5, 0)));
+        assert_eq!(inner.read(&all, (4, 5), usize::MAX), None);
+        let (found, next) = inner.read(&all, (2, 5), usize::MAX).unwrap();
+        assert_eq!((found.len(), next), (2, 4));
+        assert_eq!([3, 4].map(|last| inner.first_before(last)), [1, 5]);
+        inner.shrink(3);
+        assert!(inner.get(2).is_none() && inner.bytes == KEY_OVERHEAD + 1);
     }
 
     #[test]

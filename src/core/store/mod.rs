@@ -88,6 +88,7 @@ pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
 pub use self::read::digest::{Digest, Mark};
 pub(crate) use self::read::digest::{has_mark, mark_request};
+pub(crate) use self::read::history::Hold;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::read::weight::Weight;

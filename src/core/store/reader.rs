@@ -440,6 +440,12 @@ impl Reader {
         history::history(&self.shared(), range, from, bytes_max)
     }
 
+    /// Keeps the history from a revision on. Only the applier may call it, because only the applier
+    /// knows how far a purge has come.
+    pub(crate) fn hold(&self, first: i64) -> history::Hold {
+        history::Hold::new(&self.shared(), first)
+    }
+
     /// What a key held before a revision; `None` too if that is compacted.
     pub fn before(&self, key: &[u8], revision: Revision) -> Option<KeyValue> {
         history::before(&self.shared(), key, revision)

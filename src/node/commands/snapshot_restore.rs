@@ -106,7 +106,7 @@ pub struct PlannedRestore {
     destination: Destination,
     next: String,
     /// The certificates of the archive, if the snapshot comes from one.
-    certificates: Vec<Vec<Row>>,
+    certificates: Vec<Row>,
 }
 
 /// A state of an archive.
@@ -115,8 +115,8 @@ pub struct Fetched {
     pub file: File,
     /// The time of the state.
     pub millis: Option<i64>,
-    /// The CA and the revocations of its timeline, and of each later timeline.
-    pub certificates: Vec<Vec<Row>>,
+    /// The CA and the revocations of its timeline.
+    pub certificates: Vec<Row>,
 }
 
 /// What a restore has changed.
@@ -258,11 +258,18 @@ impl PlannedRestore {
     #[doc(hidden)]
     pub fn warning(&self) -> String {
         if !self.certificates.is_empty() {
-            return "Certificates the archive has the CA, and its newest revocations apply"
+            return "Certificates the CA and the newest revocations of that timeline apply"
                 .to_owned();
         }
         let lines = self.access.warning(&self.paths.pki_dir);
         format!("Warning      {}", lines.join("\n             "))
+    }
+
+    /// The archive to which the restored node will write.
+    #[doc(hidden)]
+    pub fn archive(&self) -> Option<String> {
+        let settings = self.config.spec.member_settings().archive?;
+        Some(settings.in_data_dir(&self.plan.data_dir).location.to_string())
     }
 
     /// Raises the revision above one that clients have seen, or by another amount than the default.

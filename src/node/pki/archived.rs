@@ -4,7 +4,6 @@
 
 use std::path::Path;
 
-use super::bundle::Bundle;
 use super::files::{PUBLIC, SECRET, read};
 use super::ledger::Ledger;
 use super::reports::{AUTHORITY, AUTHORITY_KEY, EXPIRED, NEXT_KEY, write};
@@ -37,31 +36,20 @@ fn text(rows: &[Row], name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&row.value).into_owned())
 }
 
-fn keys(rows: &[Row]) -> Vec<String> {
-    let bundle = text(rows, AUTHORITY).and_then(|text| Bundle::parse(&text).ok());
-    bundle.into_iter().flat_map(|bundle| bundle.0).map(|ca| ca.key).collect()
-}
-
-/// Adds the revocations of a timeline to a directory, and its CA unless the directory has one. A
-/// later timeline counts too, if it has the same CA or has replaced that.
-pub(crate) fn from_archive(dir: &Path, timelines: &[Vec<Row>]) -> Result<(), Report> {
-    let (mut saved, mut newest) = (Saved::read(dir).unwrap_or_default(), None);
-    for rows in timelines {
-        let ledger = serde_json::from_str::<Ledger>(&text(rows, LEDGER).unwrap_or_default());
-        let ledger = ledger.map_err(|why| {
-            let fix =
-                "restore with a new CA, from the file of: kat-agent archive restore --to FILE";
-            let what = "the revocations in the archive cannot be read";
-            Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
-        })?;
-        let is_known = |key: &String| keys(rows).contains(key) || ledger.has_retired(key);
-        if newest.is_none_or(|before| keys(before).iter().any(is_known)) {
-            saved.ledger.merge(ledger);
-            newest = Some(&rows[..]);
-        }
-    }
+/// Adds the revocations of a timeline to a directory, and its CA unless the directory has one.
+pub(crate) fn from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
+    let ledger = serde_json::from_str::<Ledger>(&text(rows, LEDGER).unwrap_or_default());
+    let ledger = ledger.map_err(|why| {
+        let fix = "restore with a new CA, from the file of: kat-agent archive restore --to FILE";
+        let what = "the revocations in the archive cannot be read";
+        Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
+    })?;
+    let mut saved = Saved::read(dir).unwrap_or_default();
+    saved.ledger.merge(ledger);
     saved.write(dir)?;
-    let Some(rows) = newest.filter(|_| !dir.join(AUTHORITY).exists()) else { return Ok(()) };
+    if dir.join(AUTHORITY).exists() {
+        return Ok(());
+    }
     FILES.into_iter().try_for_each(|(name, mode)| {
         text(rows, name).map_or(Ok(()), |text| write(&dir.join(name), &text, mode))
     })
@@ -73,14 +61,17 @@ mod tests {
     use crate::pki::signer;
 
     #[test]
-    fn the_ca_of_a_later_unrelated_timeline_is_not_restored() {
+    fn a_directory_gets_the_ca_of_the_archive_only_if_it_has_none() {
         let folder = tempfile::tempdir().unwrap();
         let timelines = ["first", "second"].map(|name| {
             let dir = folder.path().join(name);
             signer::create(&dir, name, jiff::Timestamp::now()).unwrap();
             for_archive(&dir).unwrap()
         });
-        from_archive(&folder.path().join("new"), &timelines).unwrap();
-        assert_eq!(for_archive(&folder.path().join("new")).as_ref(), Some(&timelines[0]));
+        for rows in &timelines {
+            from_archive(&folder.path().join("new"), rows).unwrap();
+            let restored = for_archive(&folder.path().join("new")).unwrap();
+            assert_eq!(text(&restored, AUTHORITY_KEY), text(&timelines[0], AUTHORITY_KEY));
+        }
     }
 }

@@ -106,6 +106,30 @@ fn an_embedded_store_archives_its_last_write_and_is_not_created_again() {
     assert_eq!(keys_of(&path("restored.db"))[&b"a"[..]].0, b"2");
 }
 
+#[test]
+fn a_stop_uploads_the_last_writes_or_warns() {
+    let Some(bucket) = Bucket::start("minio") else { return };
+    let operator = Operator::with_bucket(&bucket);
+    let mut cluster = operator.cluster(&[Program::Kat; 3]);
+    let leader = cluster.leader();
+    operator.settle(&cluster[leader]);
+    etcdctl(&cluster[leader], "put a 1");
+    (leader..leader + 3).for_each(|at| _ = cluster[at % 3].terminate());
+    let has_warned = |it: &Server| it.whole_log().contains("archive_incomplete");
+    // On a busy machine the upload may take too long.
+    let is_uploaded = operator.json("archive restore --dry-run")["keys"] == 1;
+    assert!(is_uploaded || has_warned(&cluster[leader]));
+    let mut alone = operator.member(Program::Kat);
+    alone = alone.variables(&[("KAT_ARCHIVE", &format!("{}-2", super::bucket::URL))]);
+    let mut alone = alone.start();
+    operator.settle(&alone);
+    drop(bucket);
+    etcdctl(&alone, "put a 2");
+    assert!(operator.run(&format!("history a {}", at(&alone))).contains("put a"));
+    alone.terminate();
+    assert!(has_warned(&alone));
+}
+
 /// Lets the first member lead, which has no archive, and writes through it and through the second.
 fn write_beside(other: Program) -> Option<(Operator, Cluster, Bucket, String)> {
     let bucket = Bucket::start("minio")?;

@@ -76,7 +76,11 @@ fn a_restore_has_leases_users_and_a_higher_revision_in_both_programs() {
                     .run(&format!("archive verify --user root:pw {}", at(&server)))
                     .contains("3 keys")
             );
-            assert!(operator.run("archive status").contains("Other     0001-"));
+            let status = operator.run("archive status");
+            assert!(
+                status.contains("Other     0001-") && status.contains("continues 1"),
+                "{status}"
+            );
         }
     }
 }

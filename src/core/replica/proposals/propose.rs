@@ -35,7 +35,7 @@ impl Replica {
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
         let count = shared.pending.register_with(answer, deadline, ticket)?;
-        let stamp = shared.journal.stamp().filter(|_| !shared.reader.is_compatible());
+        let stamp = shared.journal.stamp(&*shared.clock).filter(|_| !shared.reader.is_compatible());
         // The limit of a request is the same with an archive.
         let bytes_max =
             shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));

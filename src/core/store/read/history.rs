@@ -98,6 +98,28 @@ pub(crate) fn history(
     }
 }
 
+/// Keeps the history from a revision on readable after a compaction, whose purge waits for it.
+pub(crate) struct Hold(View);
+
+impl Hold {
+    /// Holds the revisions from `first` on. No purge that has begun may reach them.
+    pub(in crate::store) fn new(shared: &Arc<Shared>, first: i64) -> Hold {
+        // A purge removes the deletions of its own revision too.
+        Hold(shared.pin(shared.state.read().published, first - 1))
+    }
+
+    pub(crate) fn first(&self) -> i64 {
+        self.0.at + 1
+    }
+
+    /// Events of a range from a held revision on.
+    pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
+        let shared = self.0.shared();
+        let view = shared.pin(shared.state.read().published, self.0.at);
+        scan(shared, &view, range, from, bytes_max)
+    }
+}
+
 /// A view that keeps everything from a revision on; `None` if nothing has
 /// happened there yet.
 fn view_from(shared: &Arc<Shared>, from: i64) -> Result<Option<View>, Rejection> {

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 use super::standing::Standing;
-use kat_archive::{Archive, Error, Fault, Files, Location, Settings, Timeline, Writer};
+use kat_archive::{Archive, Check, Error, Fault, Files, Location, Settings, Timeline, Writer};
 use kat_core::replica::Replica;
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
@@ -27,7 +27,7 @@ const BASE_CHECK_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The time for the last upload of a member that stops, and for the end of its threads.
-const LAST_TURN_WITHIN: Duration = Duration::from_millis(300);
+const LAST_TURN_WITHIN: Duration = Duration::from_secs(3);
 const STOP_WITHIN: Duration = Duration::from_millis(400);
 
 type Slot = OwnedMutexGuard<Option<Writer>>;
@@ -55,6 +55,10 @@ struct State {
     turned: Instant,
     /// The member that writes in place of this one, and its last answer.
     other: Option<(MemberId, Standing)>,
+    /// The newest revision that is known to be restorable.
+    archived: i64,
+    /// The failure of this member's last verification, and the archive's last one at that time.
+    unverified: Option<(Error, Option<Check>)>,
 }
 
 impl Archiver {
@@ -86,6 +90,8 @@ impl Archiver {
                 caught_up: Instant::now(),
                 turned: Instant::now(),
                 other: None,
+                archived: 0,
+                unverified: None,
             }),
         })
     }
@@ -122,10 +128,18 @@ impl Archiver {
         }
     }
 
-    /// Uploads the last writes, and ends all threads: they hold the store.
+    /// Uploads the last writes or warns, and ends all threads: they hold the store.
     pub(in crate::member) async fn finish(self: &Arc<Self>) {
-        if !self.stop.is_cancelled() {
-            timeout(LAST_TURN_WITHIN, self.turn(false, false)).await.ok();
+        let is_bucket = self.settings.as_ref().is_some_and(|it| it.location.is_bucket());
+        if !self.stop.is_cancelled() && (is_bucket || self.state.lock().own.writes) {
+            let revision = self.replica.reader().revision();
+            let uploaded = timeout(LAST_TURN_WITHIN, self.upload_until(revision)).await;
+            let (event, archived) = ("archive_incomplete", self.state.lock().archived);
+            if let Err(why) = uploaded.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
+                let hint = "keep the data directory until a member has run again";
+                let text = "the member stops, and the archive may lack its last writes";
+                tracing::warn!(event, revision, archived, why, hint, "{text}");
+            }
         }
         self.stop.cancel();
         let end = async {
@@ -135,6 +149,20 @@ impl Archiver {
             self.threads.wait().await;
         };
         timeout(STOP_WITHIN, end).await.ok();
+    }
+
+    /// Uploads what this member can without a quorum, and then asks the member that writes.
+    async fn upload_until(self: &Arc<Self>, revision: i64) -> Result<(), String> {
+        self.turn(false, false).await;
+        while self.state.lock().archived < revision {
+            let standing = self.flush(false, LAST_TURN_WITHIN).await.map_err(|why| why.what)?;
+            if standing.restorable() >= revision {
+                break;
+            }
+            standing.problem.map_or(Ok(()), |why| Err(why.what))?;
+            sleep(PAUSE_MIN).await;
+        }
+        Ok(())
     }
 
     /// Runs work on a thread that may block. A damaged store crashes the member as usual.
@@ -150,14 +178,23 @@ impl Archiver {
     pub(super) fn standing(&self) -> Standing {
         let (state, revision) = (self.state.lock(), self.replica.reader().revision());
         let own = &state.own;
-        let has_all =
-            own.is_whole && own.summary.as_ref().is_some_and(|it| it.revision >= revision);
+        let has_all = own.restorable() >= revision;
         // A turn that hangs reports no problem.
         let behind = state.caught_up.elapsed();
         let is_level = has_all && own.problem.is_none() && behind < 3 * TURN_EVERY;
         let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
         let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * TURN_EVERY;
-        Standing { behind_seconds, is_writing_base, ..own.clone() }
+        let last = state.other.as_ref().map_or(own, |(_, writer)| writer).last_check();
+        let is_overtaken = |known| last != known && last.is_some_and(|last| last.passed);
+        let unverified = state.unverified.clone().filter(|(_, known)| !is_overtaken(*known));
+        let unverified = unverified.map(|(why, _)| why);
+        Standing { behind_seconds, is_writing_base, unverified, ..own.clone() }
+    }
+
+    /// Records the outcome of a verification: the archive may not have taken that of a failure.
+    pub(super) fn set_unverified(&self, failure: Option<Error>) {
+        let last = self.of_writer().last_check();
+        self.state.lock().unverified = failure.map(|why| (why, last));
     }
 
     /// Returns the last known standing of the member that writes.
@@ -231,6 +268,7 @@ impl Archiver {
             self.replica.journal().forget_through(summary.revision, *index);
         }
         let mut state = self.state.lock();
+        state.archived = other.as_ref().map_or(state.archived, |(_, other)| other.restorable());
         if state.own.writes != writes {
             // The lag of the last writer continues.
             let behind = state.other.as_ref().map_or(0, |(_, other)| other.behind_seconds);
@@ -244,11 +282,16 @@ impl Archiver {
     /// Takes a turn if this member writes. Without `may_wait` it does not wait for a quorum.
     async fn turn(self: &Arc<Self>, relist: bool, may_wait: bool) -> Standing {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
-        if !self.state.lock().own.writes || self.stop.is_cancelled() {
-            slot.iter_mut().for_each(Writer::resign);
+        let (this, has_timeline) =
+            (Arc::clone(self), slot.iter().any(|it| it.timeline().is_some()));
+        let writes = self.state.lock().own.writes && !self.stop.is_cancelled();
+        if !writes || !has_timeline && !may_wait {
+            if has_timeline {
+                let resign = move || this.set_archived(slot.as_mut().and_then(Writer::resign));
+                self.blocking(resign).await.ok();
+            }
             return self.standing();
         }
-        let this = Arc::clone(self);
         let Ok(Some(mut slot)) = self.blocking(move || this.survey(slot, relist)).await else {
             return self.standing();
         };
@@ -257,12 +300,17 @@ impl Archiver {
             may_wait && timeout(ANSWER_WITHIN, self.replica.probe_read()).await == Ok(true);
         let turn = move || {
             let outcome = slot.as_mut().map_or(Ok(()), |writer| writer.turn(is_current));
+            this.set_archived(slot.as_ref().and_then(Writer::restorable));
             if may_wait {
                 this.record(slot.as_ref(), outcome.map(|()| began));
             }
         };
         self.blocking(turn).await.ok();
         self.standing()
+    }
+
+    fn set_archived(&self, revision: Option<i64>) {
+        self.state.lock().archived = revision.unwrap_or(0);
     }
 
     fn survey(&self, mut slot: Slot, relist: bool) -> Option<Slot> {

@@ -2,7 +2,8 @@
 //!
 //! - `archiver.rs`: chooses the member that writes, and runs the turns of `kat_archive::Writer`.
 //! - `standing.rs`: the state of the archive, in the status and the metrics.
-//! - `queries.rs`: `history`, and the verification, on demand and daily.
+//! - `queries.rs`: the status, `history`, and the past that `undo` reads too.
+//! - `verification.rs`: restores and compares, on demand and daily.
 //! - `undo.rs`: proposes the txns of an undo.
 //! - `start.rs`: keeps a new, empty cluster from starting over an archive.
 //!
@@ -14,9 +15,11 @@ mod queries;
 mod standing;
 mod start;
 mod undo;
+mod verification;
 
 pub(super) use archiver::Archiver;
 pub use archiver::STANDING;
-pub use queries::{STATUS, VERIFY};
+pub use queries::STATUS;
 pub use standing::{Standing, describe};
 pub use start::{OldArchive, old_archive};
+pub use verification::VERIFY;

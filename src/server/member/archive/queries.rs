@@ -1,4 +1,4 @@
-//! The queries that read the archive: its status, `history`, `undo` and the verification.
+//! The queries that read the archive: its status and `history`.
 //!
 //! They run in a member, which has the credentials, the key and the newest writes. An error of the
 //! archive is part of the answer, so that it keeps its advice.
@@ -8,29 +8,25 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::archiver::Archiver;
 use super::standing::Standing;
+use super::verification::VERIFY;
 use crate::member::status::{Notes, Observer};
-use kat_archive::verify::{self, Expected, Verified};
-use kat_archive::{Archive, Error, Fault, Past, Scratch, Settings, history, now_millis, undo};
+use kat_archive::{Archive, Error, Fault, Listed, Open, Past, Scratch, Settings, history, undo};
 use kat_wire::api::Api;
 
 pub const STATUS: &str = "archive.status";
-pub const VERIFY: &str = "archive.verify";
 
-/// The time for an upload before a query, and before a verification.
-const FLUSH_WITHIN: Duration = Duration::from_secs(8);
-const VERIFY_FLUSH_WITHIN: Duration = Duration::from_secs(300);
+/// The time for an upload before a query.
+pub(super) const FLUSH_WITHIN: Duration = Duration::from_secs(8);
+/// The time for the first answer of an archive that a query can do without.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
-const POLL_EVERY: Duration = Duration::from_millis(200);
-const CHECK_EVERY: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(3600);
-/// The members verify in turn, so far apart; the first that does spares the others.
-const VERIFY_STEP_MILLIS: i64 = 600_000;
 
 /// Queries that read the archive at a time in this process. Further ones wait.
 static READS: Semaphore = Semaphore::const_new(2);
@@ -77,18 +73,18 @@ impl Archiver {
         });
     }
 
-    fn require(&self) -> Result<Settings, Error> {
+    pub(super) fn require(&self) -> Result<Settings, Error> {
         let fix =
             "set KAT_ARCHIVE for the members, or archive.url in cluster.kat, and restart them";
         self.settings.clone().ok_or_else(|| Fault::Usage.error("this member has no archive", fix))
     }
 
-    fn scratch(&self) -> Scratch {
+    pub(super) fn scratch(&self) -> Scratch {
         Scratch::beside_store(&self.data_dir, self.replica.reader().sizes().in_use)
     }
 
     /// Runs work that reads the archive. It ends when the caller has gone.
-    async fn read<T: Send + 'static>(
+    pub(super) async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(CancellationToken) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -99,43 +95,70 @@ impl Archiver {
 
     async fn status(self: Arc<Self>) -> Result<Standing, Error> {
         self.require()?;
-        Ok(self.flush(true, FLUSH_WITHIN).await.unwrap_or_else(|why| {
+        let writer = self.flush(true, FLUSH_WITHIN).await.unwrap_or_else(|why| {
             let known = self.of_writer();
             Standing { problem: known.problem.clone().or(Some(why)), ..known }
-        }))
+        });
+        Ok(Standing { unverified: self.standing().unverified.or(writer.unverified), ..writer })
     }
 
-    /// Runs work on the past of the cluster. If the archive cannot be listed, the work gets the
-    /// store alone, and that error.
+    /// Runs work on the past of the cluster.
     pub(super) async fn with_past<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Past, Option<Error>) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&Past) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (mut writer, compacted) = (self.of_writer(), self.replica.reader().compact_revision());
-        let lacks_some =
-            !writer.is_whole || writer.summary.as_ref().is_none_or(|it| it.revision < compacted);
-        if self.settings.is_some() && lacks_some {
-            writer = self.flush(false, FLUSH_WITHIN).await.unwrap_or(writer);
-        }
-        let (settings, scratch, replica) =
-            (self.settings.clone(), self.scratch(), self.replica.clone());
+        let (this, runtime) = (Arc::clone(self), Handle::current());
         self.read(move |stop| {
-            let open = |settings: Settings| {
-                let archive = Archive::open(&settings, stop.clone())?;
-                let mut all = archive.timelines()?.into_iter();
-                let own = writer.summary.and_then(|own| all.find(|it| *it.name == *own.timeline));
-                let none = || {
-                    Fault::NotCovered.error("it has no objects of this cluster yet", "try again")
-                };
-                Ok((archive, own.ok_or_else(|| writer.problem.unwrap_or_else(none))?))
-            };
-            let (archive, problem) = match settings.map(open).transpose() {
-                Ok(archive) => (archive, None),
-                Err(why) => (None, Some(why)),
-            };
-            work(&Past { archive, replica: Some(replica), scratch, stop }, problem)
+            let open = this
+                .settings
+                .clone()
+                .map(|settings| this.clone().opener(settings, runtime, stop.clone()));
+            work(&Past::new(Some(this.replica.clone()), open, this.scratch(), stop))
         })
         .await
+    }
+
+    /// Returns the function that lists the archive for a query, on the thread of that query.
+    fn opener(
+        self: Arc<Self>,
+        settings: Settings,
+        runtime: Handle,
+        stop: CancellationToken,
+    ) -> Open {
+        Box::new(move |reach, waits| {
+            let (this, limit) =
+                (Arc::clone(&self), if waits { FLUSH_WITHIN } else { ANSWER_WITHIN });
+            let writer = runtime.spawn(async move { this.close_hole(limit).await });
+            let writer = futures::executor::block_on(writer).unwrap_or_default();
+            let stop = stop.child_token();
+            let archive = Archive::open(&settings, stop.clone())?;
+            if !waits {
+                let timer = runtime.spawn(async move {
+                    sleep(limit).await;
+                    stop.cancel()
+                });
+                let answer = archive.has_objects();
+                timer.abort();
+                let late = Fault::Unreachable.error("it does not answer", "try again");
+                answer.map_err(|why| if why.fault == Fault::Interrupted { late } else { why })?;
+            }
+            let others = archive.list(reach)?;
+            let own =
+                writer.summary.and_then(|own| others.iter().find(|it| *it.name == *own.timeline));
+            let none = Fault::NotCovered
+                .error("the archive has no objects of this cluster yet", "try again");
+            let own = own.cloned().ok_or(writer.problem.unwrap_or(none))?;
+            Ok(Listed { archive, own, others })
+        })
+    }
+
+    /// Has the writer upload the revisions that this member lacks too, and returns its standing.
+    async fn close_hole(self: &Arc<Self>, limit: Duration) -> Standing {
+        let (writer, replica) = (self.of_writer(), &self.replica);
+        if writer.restorable() + 1 >= replica.journal().oldest(replica.reader()) {
+            return writer;
+        }
+        timeout(limit, self.flush(false, limit)).await.ok().and_then(Result::ok).unwrap_or(writer)
     }
 
     async fn history(
@@ -143,126 +166,6 @@ impl Archiver {
         arguments: history::Arguments,
     ) -> Result<history::Report, Error> {
         timeout(CATCH_UP_WITHIN, self.replica.linearize()).await.ok();
-        self.with_past(move |past, problem| {
-            let mut report = history::history(past, &arguments)?;
-            let why = problem.map_or("There is no archive".to_owned(), |it| {
-                format!("The archive cannot be read ({it})")
-            });
-            let note = format!("{why}: this is what the store still has.");
-            report.notes.splice(..0, past.archive.is_none().then_some(note));
-            Ok(report)
-        })
-        .await
-    }
-
-    /// Verifies the newest state. A compaction may overtake an attempt.
-    async fn verify(self: Arc<Self>, all: bool) -> Result<Verified, Error> {
-        let mut outcome = self.verify_once(all).await;
-        for _ in 0..2 {
-            if outcome.as_ref().is_err_and(|why| why.fault == Fault::Interrupted) {
-                outcome = self.verify_once(all).await;
-            }
-        }
-        if let Err(Error { fault: Fault::Damaged, what, fix }) = &outcome {
-            tracing::error!(
-                event = "archive_verify_failed",
-                why = what,
-                hint = fix,
-                "the verification of the archive has failed"
-            );
-        }
-        // The writer learns the result from a listing.
-        self.flush(true, FLUSH_WITHIN).await.ok();
-        outcome
-    }
-
-    async fn verify_once(self: &Arc<Self>, all: bool) -> Result<Verified, Error> {
-        let (settings, reader) = (self.require()?, self.replica.reader().clone());
-        let (before, reader) = self.blocking(move || (reader.cut(), reader)).await?;
-        let writer = loop {
-            let writer = self.flush(false, VERIFY_FLUSH_WITHIN).await?;
-            match writer.problem {
-                Some(problem) => return Err(problem),
-                None if writer.is_whole => break writer,
-                None => sleep(POLL_EVERY).await,
-            }
-        };
-        let caught_up = self.replica.linearize().await;
-        caught_up.map_err(|why| {
-            Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
-        })?;
-        let (scratch, summary) = (self.scratch(), writer.summary.unwrap_or_default());
-        self.read(move |stop| {
-            let (timeline, revision) = (&*summary.timeline, summary.revision);
-            let expected = Expected { reader: &reader, before: &before, timeline, revision };
-            verify::against(&Archive::open(&settings, stop)?, &expected, &scratch, all)
-        })
-        .await
-    }
-
-    /// Verifies daily, and checks hourly that this member could take over the writing.
-    async fn check(self: &Arc<Self>) {
-        let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
-        sleep(CATCH_UP_WITHIN).await;
-        while let Ok(settings) = self.require() {
-            if !self.standing().writes
-                && settings.location.is_bucket()
-                && next_access <= Instant::now()
-            {
-                let check = move |stop| {
-                    let archive = Archive::open(&settings, stop)?;
-                    archive
-                        .timelines()?
-                        .last()
-                        .map_or(Ok(()), |newest| archive.check_access(newest))
-                };
-                let problem = self.read(check).await.err();
-                next_access =
-                    Instant::now() + if problem.is_some() { Duration::ZERO } else { HOUR };
-                // The writer reports an outage.
-                self.set_standby_problem(
-                    problem.filter(|it| !matches!(it.fault, Fault::Unreachable | Fault::Damaged)),
-                );
-            }
-            if next_verify <= Instant::now() && self.is_verification_due() {
-                next_verify = Instant::now() + HOUR;
-                let outcome = match self
-                    .scratch()
-                    .has_room(3 * self.replica.reader().sizes().in_use.unsigned_abs())
-                {
-                    true => Arc::clone(self).verify(false).await.map_err(|why| why.what),
-                    false => Err("the disk lacks room for three times the store".to_owned()),
-                };
-                match outcome.map(|it| it.restored.revision) {
-                    Ok(revision) => tracing::info!(
-                        event = "archive_verified",
-                        revision,
-                        "the archive is verified"
-                    ),
-                    Err(why) => tracing::warn!(
-                        event = "archive_not_verified",
-                        why,
-                        "the archive is not verified"
-                    ),
-                }
-            }
-            sleep(CHECK_EVERY).await;
-        }
-    }
-
-    /// Followers come first, so the leader verifies only if none of them can.
-    fn is_verification_due(&self) -> bool {
-        let Some(summary) = self.of_writer().summary else { return false };
-        let (me, leader) = (self.replica.identity().member.0, self.replica.status().leader);
-        let members = self.replica.reader().members();
-        let is_before = |id: u64| id != me && (leader.is_some_and(|it| it.0 == me) || id < me);
-        let rank: i64 = members.iter().map(|it| i64::from(is_before(it.id))).sum();
-        let due = match summary.last_check {
-            Some(check) => check.millis + if check.passed { 24 * 3_600_000 } else { 3_600_000 },
-            None => {
-                summary.spans.first().map_or(i64::MAX, |span| span.from_millis + VERIFY_STEP_MILLIS)
-            }
-        };
-        now_millis() - rank * VERIFY_STEP_MILLIS > due
+        self.with_past(move |past| history::history(past, &arguments)).await
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::member::status::{Health, Notes};
-use kat_archive::{Error, Summary, now_millis, short_time};
+use kat_archive::{Check, Error, Fault, Summary, now_millis, short_time};
 use kat_proto::units::duration;
 use kat_wire::api::Gauge;
 
@@ -27,6 +27,8 @@ pub struct Standing {
     /// The raft index of that upload.
     pub index: u64,
     pub problem: Option<Error>,
+    /// The failure of this member's last verification, unless a later one has passed.
+    pub unverified: Option<Error>,
     pub summary: Option<Summary>,
     /// The other timelines.
     pub others: Vec<Summary>,
@@ -35,7 +37,8 @@ pub struct Standing {
 /// Describes a timeline in a line. Both times can be given to a restore.
 pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
     let Some((first, last)) = summary.spans.first().zip(summary.spans.last()) else {
-        return "nothing is restorable before the first base is complete".to_owned();
+        let base = if summary.damaged == 0 { "the first" } else { "a new" };
+        return format!("nothing is restorable before {base} base is complete");
     };
     let from = short_time((first.from_millis + 999).min(last.to_millis), true);
     let behind = behind_seconds.map(|it| format!(", {} behind", duration(it))).unwrap_or_default();
@@ -56,20 +59,40 @@ pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
 
 impl Standing {
     pub fn has_failed_check(&self) -> bool {
-        self.summary.as_ref().and_then(|it| it.last_check).is_some_and(|check| !check.passed)
+        self.unverified.is_some() || self.last_check().is_some_and(|check| !check.passed)
+    }
+
+    pub(super) fn last_check(&self) -> Option<Check> {
+        self.summary.as_ref()?.last_check
+    }
+
+    /// Returns the newest revision if it can be restored, or else 0.
+    pub(super) fn restorable(&self) -> i64 {
+        self.summary.as_ref().filter(|_| self.is_whole).map_or(0, |it| it.revision)
+    }
+
+    /// Describes the timeline of the member.
+    pub fn line(&self) -> Option<String> {
+        let mut summary = self.summary.clone()?;
+        summary.last_check.iter_mut().for_each(|it| it.passed &= self.unverified.is_none());
+        Some(describe(&summary, self.writes.then_some(self.behind_seconds)))
     }
 
     pub(super) fn note(&self, notes: &mut Notes) {
         let name = notes.name();
         notes.fact("archive", self);
-        if let Some(summary) = &self.summary {
-            notes.line("Archive", describe(summary, Some(self.behind_seconds)));
+        if let Some(line) = self.line() {
+            notes.line("Archive", line);
         }
         let (is_behind, behind) =
             (self.behind_seconds > BEHIND_SECONDS_MAX, duration(self.behind_seconds));
         let problem = match &self.problem {
             Some(why) if !self.writes => {
                 Some((format!("{name} could not write the archive: {why}"), &*why.fix))
+            }
+            // These do not pass by themselves.
+            Some(why) if matches!(why.fault, Fault::Key | Fault::Usage | Fault::Unsafe) => {
+                Some((format!("{name} cannot write the archive: {why}"), &*why.fix))
             }
             Some(why) if is_behind => {
                 Some((format!("the archive of {name} is {behind} behind: {why}"), &*why.fix))
@@ -87,14 +110,18 @@ impl Standing {
         if let Some((text, fix)) = problem {
             notes.problem(Health::Degraded, text, fix);
         }
-        if self.has_failed_check() {
-            let text = format!("the last verification of the archive {} has failed", self.url);
-            notes.problem(
-                Health::Degraded,
-                text,
-                "after the next base, run: kat-agent archive verify",
-            );
+        if let Some(Error { what, fix, .. }) = self.failed_check() {
+            notes.problem(Health::Degraded, what, &fix);
         }
+    }
+
+    /// Describes the failure of the last verification.
+    pub fn failed_check(&self) -> Option<Error> {
+        let why = self.unverified.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let what = format!("the last verification of the archive {} has failed{why}", self.url);
+        let fix = "a member repeats it soon, after a new base if objects are damaged; or run: \
+                   kat-agent archive verify";
+        self.has_failed_check().then(|| Fault::Damaged.error(what, fix))
     }
 
     pub(super) fn gauges(&self) -> Vec<Gauge> {

@@ -18,8 +18,8 @@ pub struct OldArchive(String);
 /// Looks at the archive of a cluster that is about to be created.
 ///
 /// # Errors
-/// The key or the credentials are wrong. An archive that does not answer gets a warning: the
-/// archive never delays the store.
+/// The archive refuses the listing. One that does not answer gets a warning: it never delays the
+/// store, and the writer checks it later.
 pub async fn old_archive(
     settings: Option<&Settings>,
     data_dir: &Path,
@@ -32,7 +32,7 @@ pub async fn old_archive(
     let list = spawn_blocking(move || Archive::open(&settings, stop)?.has_objects());
     let why = match timeout(ANSWER_WITHIN, list).await {
         Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive(url))),
-        Ok(Ok(Err(why))) if matches!(why.fault, Fault::Key | Fault::Denied | Fault::Usage) => {
+        Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {
             return Err(why.into());
         }
         Ok(Ok(Err(why))) => why.what,

@@ -32,10 +32,7 @@ impl Archiver {
     ) -> Result<undo::Report, Error> {
         self.replica.linearize().await.map_err(stopped)?;
         let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEYS));
-        let plan = move |past: &Past, problem: Option<Error>| {
-            let plan = undo::plan(past, &target, internal);
-            plan.map_err(|why| problem.filter(|_| why.fault == Fault::NotCovered).unwrap_or(why))
-        };
+        let plan = move |past: &Past| undo::plan(past, &target, internal);
         let undo::Plan { mut report, txns, expected } = self.with_past(plan).await?;
         let (caller, reader) =
             (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());

@@ -1,0 +1,104 @@
+//! Which timeline a member writes, and which one a restore takes.
+
+use std::fs;
+
+use super::site::Site;
+use crate::names::Kind;
+use crate::undo::{Target, plan};
+use crate::{Fault, Moment, Wanted, new_key};
+
+/// A member with the ids and the run of another one, as on a copy of its disk.
+fn copy_of(site: &Site) -> Site {
+    let copy = Site::with(&site.folder);
+    copy.replica.adopt_history(site.replica.history().unwrap());
+    copy
+}
+
+fn with_three_writes() -> Site {
+    let mut site = Site::new();
+    (0..3).for_each(|_| _ = site.put("/a", "first"));
+    site.turn();
+    site
+}
+
+#[test]
+fn a_cluster_that_began_empty_writes_nothing_beside_another_one() {
+    let mut site = with_three_writes();
+    site.compact();
+    site.writer = site.another_writer(false);
+    site.turn();
+    let objects = site.timeline().entries.len();
+    for (count, fault) in [(0, Fault::Unsafe), (3, Fault::Unsafe), (9, Fault::Key)] {
+        let mut other = Site::with(&site.folder);
+        (0..count).for_each(|_| _ = other.put("/a", "other"));
+        if fault == Fault::Key {
+            fs::write(site.folder.path().join("key"), new_key().unwrap()).unwrap();
+        }
+        let turn = other.writer.survey(true).and_then(|()| other.writer.turn(true));
+        assert_eq!(turn.unwrap_err().fault, fault);
+    }
+    let all = site.archive.timelines().unwrap();
+    assert_eq!((all.len(), all[0].entries.len()), (1, objects));
+}
+
+#[test]
+fn after_a_disk_was_rolled_back_a_restore_lists_both_timelines() {
+    let site = with_three_writes();
+    let mut older = copy_of(&site);
+    older.turn();
+    let why = site.restore(None).unwrap_err();
+    assert_eq!(why.fault, Fault::Usage);
+    assert!(why.fix.contains("1 keys at revision 4") && why.fix.contains("0 keys at revision 1"));
+    assert_eq!(site.restore(Some(Moment::Revision(4))).unwrap().keys, site.keys());
+}
+
+#[test]
+fn a_forced_member_replaces_its_timeline_unless_the_old_cluster_runs_on() {
+    let mut site = with_three_writes();
+    let mut forced = copy_of(&site);
+    forced.writer = forced.another_writer(true);
+    forced.turn();
+    forced.writer.resign();
+    forced.turn();
+    assert_eq!(forced.timeline().summary().continues, Some(1));
+    let newest = site.restore(None).unwrap();
+    assert!(newest.keys == forced.keys() && newest.raised > site.revision());
+    let why = plan(&forced.past(), &Target::Revision(4), None).err().unwrap();
+    assert!(why.what.contains("timeline 0001-") && why.fix.contains("--timeline 1"), "{why:?}");
+    // It has no write that would show it.
+    site.turn();
+    assert!(site.restore(None).unwrap_err().what.contains("several timelines"));
+}
+
+#[test]
+fn a_copy_that_writes_to_the_same_timeline_is_noticed_and_never_mixed_in() {
+    let mut site = with_three_writes();
+    let mut copy = copy_of(&site);
+    (0..3).for_each(|_| _ = copy.put("/a", "first"));
+    copy.turn();
+    for (site, value) in [(&mut site, "real"), (&mut copy, "copy")] {
+        (0..2).for_each(|_| _ = site.put(&format!("/{value}"), value));
+        site.writer.turn(true).unwrap();
+    }
+    assert!(site.restore(None).unwrap_err().what.contains("two clusters have written revision 5"));
+    for site in [&mut site, &mut copy] {
+        let turn = site.writer.survey(true).and_then(|()| site.writer.turn(true));
+        assert!(turn.unwrap_err().what.contains("another cluster writes"));
+        site.turn();
+    }
+    let all = site.archive.timelines().unwrap();
+    assert!(all[0].summary().spans.iter().all(|span| span.to_revision < 5));
+    assert!(all.len() == 3 && Wanted::default().find(&site.archive, &all).is_err());
+}
+
+#[test]
+fn a_restore_says_that_the_cluster_was_further() {
+    let mut site = with_three_writes();
+    site.put("/a", "last");
+    site.turn();
+    fs::remove_file(site.files(Kind::Changes).pop().unwrap()).unwrap();
+    site.writer.survey(true).unwrap();
+    let all = site.archive.timelines().unwrap();
+    let point = Wanted::default().find(&site.archive, &all).unwrap();
+    assert_eq!((point.revision, point.lost_until), (4, Some(5)));
+}

@@ -1,0 +1,175 @@
+//! Finds the revision of a time. Revisions give the order, and any clock may have been wrong.
+//!
+//! The stamps of the writes and the times of the uploads form one sequence, in the order of their
+//! revisions. A time has one revision if the sequence passes it once, and if no other stamp
+//! contradicts the two beside it:
+//!
+//! ```text
+//!   revision   7      8      9      10
+//!   time       14:00  14:01  (+30d) 14:05      14:00:30 is revision 7; 14:03 is 8 or 9
+//! ```
+
+use std::ops::ControlFlow;
+
+use crate::error::{Error, Fault, Result};
+use crate::moment::{TOLERANCE_MILLIS, show_time};
+use crate::names::{Kind, Name};
+use crate::objects::Archive;
+use crate::timeline::Timeline;
+
+/// The places at which the sequence passes a time that are read and named, at either end.
+const CROSSINGS_MAX: usize = 3;
+
+/// The time of a write, or one at which a revision was the newest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stamp {
+    revision: i64,
+    is_upload: bool,
+    /// The order of the uploads of one revision.
+    index: u64,
+    millis: i64,
+}
+
+/// The revisions that the store may have had at a time.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) low: i64,
+    pub(crate) high: i64,
+    pub(crate) fit: Fit,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fit {
+    /// The revisions after `low` up to `high`, if any, have no stamps.
+    Inside,
+    Before,
+    /// The time is later than the last write and the last upload.
+    After,
+    /// The stamps contradict each other. It has the pairs between which they pass the time.
+    Ambiguous(Vec<[Stamp; 2]>),
+}
+
+impl Stamp {
+    pub(crate) fn of_write(revision: i64, millis: i64) -> Stamp {
+        Stamp { revision, is_upload: false, index: 0, millis }
+    }
+
+    pub(crate) fn millis(self) -> i64 {
+        self.millis
+    }
+
+    fn of_upload(name: &Name) -> Stamp {
+        Stamp { revision: name.to, is_upload: true, index: name.index, millis: name.time }
+    }
+}
+
+/// Returns the places at which a sequence passes a time: the first and the last ones.
+fn crossings(stamps: &[Stamp], time: i64) -> Vec<[Stamp; 2]> {
+    let passes = |pair: &&[Stamp]| pair[0].millis <= time && time < pair[1].millis;
+    let mut all: Vec<_> = stamps.windows(2).filter(passes).map(|it| [it[0], it[1]]).collect();
+    if all.len() > 2 * CROSSINGS_MAX {
+        all.drain(CROSSINGS_MAX..all.len() - CROSSINGS_MAX);
+    }
+    all
+}
+
+/// Returns the times of all uploads, and the stamps of the writes near a time.
+pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Result<Vec<Stamp>> {
+    let mut stamps: Vec<_> = timeline.uploads().map(Stamp::of_upload).collect();
+    let first = stamps.first().filter(|first| first.millis > time).map(|first| first.revision);
+    let near = crossings(&stamps, time).into_iter().map(|[before, _]| before.revision);
+    let near: Vec<_> = near.chain(first).collect();
+    let is_near = |name: &Name| {
+        name.from <= name.to && (name.time - time).abs() <= 2 * TOLERANCE_MILLIS
+            || near.iter().any(|revision| name.holds(*revision) || name.holds(revision + 1))
+    };
+    for entry in timeline.all(Kind::Changes).filter(|it| is_near(&it.name)) {
+        let read = archive.read_each(&[entry], &mut |_, object| {
+            let stamped = object.revisions.iter().filter(|it| it.millis != 0);
+            stamps.extend(stamped.map(|it| Stamp::of_write(it.revision, it.millis)));
+            Ok(ControlFlow::Continue(()))
+        });
+        // The revisions of an object with known damage count as those of a gap.
+        read.or_else(|why| if timeline.is_intact(entry) { Err(why) } else { Ok(()) })?;
+    }
+    Ok(stamps)
+}
+
+/// Places a time among stamps. `now` is the reader's time, which no right stamp exceeds.
+pub(crate) fn place(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Place {
+    stamps.sort_unstable();
+    let newest = stamps.last().map_or(0, |last| last.revision);
+    let Some(any) = stamps.iter().rposition(|it| it.millis <= time) else {
+        let high = stamps.first().map_or(i64::MAX, |it| it.revision - i64::from(!it.is_upload));
+        return Place { low: 0, high, fit: Fit::Before };
+    };
+    // A clock that was in the future from the beginning offers no revision for the time.
+    let start = stamps.iter().take_while(|it| it.millis > time.max(now + TOLERANCE_MILLIS)).count();
+    let (high, stamps) = (stamps[any].revision, &stamps[start..]);
+    let first = stamps.iter().take_while(|it| it.millis > time).count();
+    if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + TOLERANCE_MILLIS) {
+        return Place { low: 1, high, fit: Fit::Ambiguous(crossings(stamps, time)) };
+    }
+    let stamps = &stamps[first..];
+    let (before, after) = stamps.split_at(stamps.iter().take_while(|it| it.millis <= time).count());
+    let (last, latest) = (before[before.len() - 1], before.iter().max_by_key(|it| it.millis));
+    let behind = latest.filter(|latest| latest.millis > last.millis + TOLERANCE_MILLIS);
+    let present = Stamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
+    // If the time is in the reader's future too, the reader's clock is the odd one.
+    let mut later = after.iter().chain((time <= now + TOLERANCE_MILLIS).then_some(&present));
+    let next = after.first();
+    let ahead = next.and_then(|next| later.rfind(|it| it.millis < next.millis - TOLERANCE_MILLIS));
+    let high = next.map_or(newest, |next| next.revision - i64::from(!next.is_upload));
+    let fit = match (behind, ahead, next) {
+        (None, None, Some(_)) => Fit::Inside,
+        (None, None, None) if last.millis == time => Fit::Inside,
+        (None, None, None) => Fit::After,
+        _ => {
+            let end = Stamp { millis: now.max(time + 1), ..present };
+            Fit::Ambiguous(crossings(&[stamps, &[end]].concat(), time))
+        }
+    };
+    let is_open = start > 0 && matches!(fit, Fit::Ambiguous(_));
+    let low = if is_open { 1 } else { behind.unwrap_or(&last).revision };
+    Place { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
+}
+
+/// Says that a time is ambiguous, and names the candidates.
+pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> Error {
+    let (Place { low, high, .. }, time) = (place, show_time(time));
+    let what = format!("a clock was wrong, so {time} may be any revision from {low} to {high}");
+    let line = |[before, after]: &[Stamp; 2]| {
+        let (from, to) = (show_time(before.millis), show_time(after.millis));
+        format!("\n  revision {}, by the clocks from {from} to {to}", before.revision)
+    };
+    let lines: String = crossings.iter().map(line).collect();
+    let fix =
+        format!("give a revision in place of the time; kat-agent history   shows them:{lines}");
+    Fault::NotCovered.error(what, fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Places a time among writes from revision 1 on. All times are minutes, and now is 100.
+    fn placed(minutes: &[i64], time: i64) -> (i64, i64, bool) {
+        let stamps = (1..).zip(minutes).map(|(at, it)| Stamp::of_write(at, it * 60_000));
+        let Place { low, high, fit } = place(stamps.collect(), time * 60_000, 100 * 60_000);
+        (low, high, matches!(fit, Fit::Ambiguous(_)))
+    }
+
+    #[test]
+    fn a_time_beside_a_contradicted_stamp_is_ambiguous() {
+        assert_eq!(placed(&[10, 20, 30], 25), (2, 2, false));
+        assert_eq!(placed(&[10, 20, 900, 40, 50], 15), (1, 1, false), "before the wrong clock");
+        assert_eq!(placed(&[10, 900, 20, 30, 40], 35), (1, 5, true), "one write ahead");
+        assert_eq!(placed(&[10, 900, 910, 40], 25), (1, 4, true), "while it was ahead");
+        assert_eq!(placed(&[10, 900, 910], 25), (1, 3, true), "it is still ahead");
+        assert_eq!(placed(&[10, 1, 2, 40], 25), (1, 3, true), "while it was behind");
+        assert_eq!(placed(&[10, 1, 2], 25), (1, 3, true), "it is still behind");
+        assert_eq!(placed(&[10, 1, 20, 30], 25), (3, 3, false), "after it was behind");
+        assert_eq!(placed(&[900, 10, 20, 30], 25), (3, 3, false), "ahead at the beginning");
+        assert_eq!(placed(&[30, 40, 1, 50], 25), (1, 3, true), "before the beginning");
+    }
+}

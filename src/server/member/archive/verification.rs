@@ -1,0 +1,150 @@
+//! The verification of the archive: on demand, daily, and soon after a failure.
+//!
+//! The archive records the result, so that one member spares the others. A member that does not
+//! write also checks that it could.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::archiver::Archiver;
+use super::queries::FLUSH_WITHIN;
+use kat_archive::verify::{self, Expected, Verified};
+use kat_archive::{Archive, Error, Fault, Reach, Settings, now_millis};
+
+pub const VERIFY: &str = "archive.verify";
+
+/// The time for an upload before a verification.
+const UPLOAD_WITHIN: Duration = Duration::from_secs(300);
+const POLL_EVERY: Duration = Duration::from_millis(200);
+const FIRST_CHECK_AFTER: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY_MILLIS: u64 = 24 * 3_600_000;
+/// The members verify in turn, so far apart; the first that does spares the others.
+const STEP_MILLIS: u64 = 600_000;
+
+impl Archiver {
+    /// Verifies the newest state. A compaction may overtake an attempt.
+    pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<Verified, Error> {
+        let settings = self.require()?;
+        let is_overtaken = |why: &Error| why.fault == Fault::Interrupted;
+        let mut outcome = self.verify_once(settings.clone(), all).await;
+        for _ in 0..2 {
+            if outcome.as_ref().is_err_and(is_overtaken) {
+                outcome = self.verify_once(settings.clone(), all).await;
+            }
+        }
+        if outcome.as_ref().is_err_and(is_overtaken) {
+            return outcome;
+        }
+        if let Err(Error { what: why, fix: hint, .. }) = &outcome {
+            let event = "archive_verify_failed";
+            tracing::error!(event, why, hint, "the verification of the archive has failed");
+        }
+        self.set_unverified(outcome.as_ref().err().cloned());
+        // The writer learns the result from a listing.
+        self.flush(true, FLUSH_WITHIN).await.ok();
+        outcome
+    }
+
+    async fn verify_once(
+        self: &Arc<Self>,
+        settings: Settings,
+        all: bool,
+    ) -> Result<Verified, Error> {
+        let reader = self.replica.reader().clone();
+        let (before, reader) = self.blocking(move || (reader.cut(), reader)).await?;
+        let writer = loop {
+            let writer = self.flush(false, UPLOAD_WITHIN).await?;
+            match writer.problem {
+                Some(problem) => return Err(problem),
+                None if writer.is_whole || !writer.is_writing_base => break writer,
+                None => sleep(POLL_EVERY).await,
+            }
+        };
+        let caught_up = self.replica.linearize().await;
+        caught_up.map_err(|why| {
+            Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
+        })?;
+        let (scratch, summary) = (self.scratch(), writer.summary.unwrap_or_default());
+        self.read(move |stop| {
+            let (timeline, revision) = (&*summary.timeline, summary.revision);
+            let expected = Expected { reader: &reader, before: &before, timeline, revision };
+            verify::against(&Archive::open(&settings, stop)?, &expected, &scratch, all)
+        })
+        .await
+    }
+
+    /// Verifies when that is due, and checks hourly that this member could take over the writing.
+    pub(super) async fn check(self: &Arc<Self>) {
+        let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
+        let mut pause = CHECK_EVERY;
+        sleep(FIRST_CHECK_AFTER).await;
+        while let Ok(settings) = self.require() {
+            let is_standby = !self.standing().writes && settings.location.is_bucket();
+            if is_standby && next_access <= Instant::now() {
+                let problem = self.check_access(settings).await.err();
+                next_access =
+                    Instant::now() + if problem.is_some() { Duration::ZERO } else { HOUR };
+                // The writer reports an outage.
+                let is_own = |it: &Error| !matches!(it.fault, Fault::Unreachable | Fault::Damaged);
+                self.set_standby_problem(problem.filter(is_own));
+            }
+            if next_verify <= Instant::now() && self.is_verification_due() {
+                let has_passed = self.verify_in_turn().await;
+                pause = if has_passed { CHECK_EVERY } else { HOUR.min(2 * pause) };
+                next_verify = Instant::now() + if has_passed { HOUR } else { pause };
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    async fn check_access(&self, settings: Settings) -> Result<(), Error> {
+        let own = self.of_writer().summary.map(|it| it.timeline);
+        self.read(move |stop| {
+            let archive = Archive::open(&settings, stop)?;
+            let all = archive.list(Reach::Revision(i64::MAX))?;
+            let own = all.iter().rfind(|it| own.as_ref().is_none_or(|own| *it.name == **own));
+            own.map_or(Ok(()), |own| archive.check_access(own))
+        })
+        .await
+    }
+
+    async fn verify_in_turn(self: &Arc<Self>) -> bool {
+        let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
+        let outcome = match self.scratch().has_room(3 * store_bytes) {
+            true => Arc::clone(self).verify(false).await.map_err(|why| why.what),
+            false => Err("the disk lacks room for three times the store".to_owned()),
+        };
+        match outcome.as_ref().map(|it| it.restored.revision) {
+            Ok(revision) => {
+                tracing::info!(event = "archive_verified", revision, "the archive is verified")
+            }
+            Err(why) => {
+                tracing::warn!(event = "archive_not_verified", why, "the archive is not verified")
+            }
+        }
+        outcome.is_ok()
+    }
+
+    /// Followers come first, so the leader verifies only if none of them can.
+    fn is_verification_due(&self) -> bool {
+        let writer = self.of_writer();
+        let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
+        let Some(summary) = writer.summary.filter(|_| is_steady) else { return false };
+        let (me, leader) = (self.replica.identity().member.0, self.replica.status().leader);
+        let members = self.replica.reader().members();
+        let is_before = |id: u64| id != me && (leader.is_some_and(|it| it.0 == me) || id < me);
+        let rank: u64 = members.iter().map(|it| u64::from(is_before(it.id))).sum();
+        let (since, pause) = match summary.last_check {
+            Some(check) if check.passed => (check.millis, DAY_MILLIS),
+            Some(check) => (check.millis, STEP_MILLIS / 10),
+            None => (summary.spans.first().map_or(0, |span| span.from_millis), STEP_MILLIS),
+        };
+        // A time of the future is wrong, and delays nothing.
+        let is_late = now_millis().abs_diff(since) > pause + rank * STEP_MILLIS;
+        is_late || self.standing().unverified.is_some()
+    }
+}
