@@ -17,6 +17,8 @@ const BEGIN: Duration = Duration::from_secs(1_800_000_000);
 /// A clock with timers.
 pub struct SetClock {
     micros: AtomicU64,
+    /// The time of day in milliseconds, if the world sets that too.
+    pub millis: AtomicU64,
     /// Dropping a sender ends its timer. Without the map, no timer ends.
     timers: Option<Mutex<BTreeMap<Duration, Vec<oneshot::Sender<()>>>>>,
 }
@@ -24,7 +26,11 @@ pub struct SetClock {
 impl SetClock {
     /// A clock at zero.
     pub fn new(has_timers: bool) -> SetClock {
-        SetClock { micros: AtomicU64::new(0), timers: has_timers.then(Mutex::default) }
+        SetClock {
+            micros: AtomicU64::new(0),
+            millis: AtomicU64::new(0),
+            timers: has_timers.then(Mutex::default),
+        }
     }
 
     /// Sets the time, and ends the timers that are due.
@@ -43,7 +49,10 @@ impl Clock for SetClock {
     }
 
     fn time(&self) -> Duration {
-        BEGIN + self.now() * 3600
+        match self.millis.load(Ordering::Relaxed) {
+            0 => BEGIN + self.now() * 3600,
+            millis => Duration::from_millis(millis),
+        }
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {

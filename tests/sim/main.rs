@@ -6,6 +6,7 @@
 //! | a fault of disk, network or process | `world.rs` (`maybe_fault`); how often: `plan.rs` |
 //! | a member that stands still | `world/stalls.rs` |
 //! | an accident that members repair | `world/accidents.rs`; their machines: `upkeep/` |
+//! | the archive: its writer, retention and restore | `archive/`, a world of its own |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | a change of members | `operator.rs` |
 //! | a seed that once failed | add it to `REGRESSIONS` below |
@@ -32,6 +33,7 @@
 
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
+mod archive;
 mod audience;
 mod checkers;
 mod clock;
@@ -73,6 +75,9 @@ const STALL_SHARE: u64 = 16;
 /// The same for repairs, and their limit.
 const REPAIR_SHARE: u64 = 2;
 const REPAIR_SEEDS_MAX: u64 = 10_000;
+/// The same for the archive.
+const ARCHIVE_SHARE: u64 = 8;
+const ARCHIVE_SEEDS_MAX: u64 = 2000;
 
 /// Seeds that once found something, and what.
 const REGRESSIONS: &[(u64, &str)] = &[
@@ -93,9 +98,12 @@ const LINES: usize = 400;
 
 /// Runs a seed; a failure names it.
 fn try_seed(seed: u64, scenario: Scenario) -> Result<Sum, String> {
-    let run_it = || run(seed, scenario, Trace::default());
+    catch(seed, || run(seed, scenario, Trace::default()).1)
+}
+
+fn catch(seed: u64, run_it: impl FnOnce() -> Result<Sum, String>) -> Result<Sum, String> {
     match catch_unwind(AssertUnwindSafe(run_it)) {
-        Ok((_, outcome)) => outcome.map_err(|why| format!("SEED={seed}: {why}")),
+        Ok(outcome) => outcome.map_err(|why| format!("SEED={seed}: {why}")),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map_or("a panic, see above", String::as_str);
             Err(format!("SEED={seed}: {text}"))
@@ -105,6 +113,10 @@ fn try_seed(seed: u64, scenario: Scenario) -> Result<Sum, String> {
 
 /// Runs seeds on all cores until one fails, and adds up what happened.
 fn try_seeds(seeds: Range<u64>, scenario: Scenario) -> Sum {
+    on_all_cores(seeds, |seed| try_seed(seed, scenario))
+}
+
+fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> Result<Sum, String> + Sync) -> Sum {
     let next = AtomicU64::new(seeds.start);
     let work = || {
         let mut all = Sum::default();
@@ -113,7 +125,7 @@ fn try_seeds(seeds: Range<u64>, scenario: Scenario) -> Sum {
             if seed >= seeds.end {
                 return Ok(all);
             }
-            match try_seed(seed, scenario) {
+            match run(seed) {
                 Ok(sum) => all.add(&sum),
                 Err(why) => {
                     next.store(seeds.end, Ordering::Relaxed);
@@ -195,6 +207,22 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
     assert!(count("closed") > seeds / 2 && count("replaced") > seeds / 3, "{all:?}");
     let rare = ["ChangedRow", "backup put back", "Copied(Log)", "EarlierCluster", "Greedy"];
     assert!(rare.iter().all(|it| count(it) >= seeds / 25) && all.answers > 100 * seeds, "{all:?}");
+}
+
+#[test]
+fn the_archive_restores_all_that_its_status_offers() {
+    if let Ok(seed) = std::env::var("SEED") {
+        let (trace, outcome) = archive::run(seed.parse().expect("SEED is a number"));
+        return outcome.map(drop).unwrap_or_else(|why| panic!("{}\n{why}", trace.join("\n")));
+    }
+    let Range { start, end } = chosen_seeds();
+    let seeds = (end - start).div_ceil(ARCHIVE_SHARE).min(ARCHIVE_SEEDS_MAX);
+    let all = on_all_cores(start..start + seeds, |seed| catch(seed, || archive::run(seed).1));
+    println!("{seeds} seeds: {:?}", all.repairs);
+    let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
+    assert!(count("revisions restored") > 30 * seeds && count("times restored") > seeds, "{all:?}");
+    let rare = ["expired", "marked", "times refused", "timelines offered", "strangers refused"];
+    assert!(rare.iter().all(|it| count(it) >= seeds / 10), "{all:?}");
 }
 
 #[test]
