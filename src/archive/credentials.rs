@@ -35,7 +35,10 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
         if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), variable(&name)) {
             check(key, &value)
                 .map_err(|why| Fault::Usage.error(format!("{name} {why}"), "correct it"))?;
-            builder = builder.with_config(key, value);
+            // With a virtual host, the slash would become a part of each key.
+            let is_endpoint = matches!(key, Variable::Endpoint | Variable::S3Endpoint);
+            builder = builder
+                .with_config(key, if is_endpoint { value.trim_end_matches('/') } else { &value });
         }
     }
     let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());

@@ -1,7 +1,7 @@
 //! An archive in S3, through `object_store` and our own HTTP client.
 //!
 //! `store.rs` implements the storage, and `listing.rs` follows the pages of a listing.
-//! `object_store` builds and signs the requests, `requests.rs` sends and repeats them, and
+//! `object_store` builds the requests, `requests.rs` signs, sends and repeats them, and
 //! `refusals.rs` names the cause of a failure.
 //!
 //! - A transfer is given up only for lack of progress.

@@ -5,6 +5,7 @@ use http::Response;
 
 use crate::error::{Error, Fault};
 use crate::names::Name;
+use kat_proto::report::causes;
 use kat_wire::net::outside::Failure;
 
 const CHECK_SERVER: &str = "check AWS_ENDPOINT_URL, AWS_REGION and the server";
@@ -76,6 +77,16 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
 }
 
 /// Makes a server's text fit for a terminal and a log.
-pub(super) fn one_line(text: &str) -> String {
+fn one_line(text: &str) -> String {
     text.trim().chars().take_while(|c| !c.is_control()).take(300).collect()
+}
+
+/// Finds our own error in one of `object_store`, or describes that.
+pub(super) fn of_store(why: &object_store::Error) -> Error {
+    let own = causes(why).find_map(|cause| cause.downcast_ref::<Error>()).cloned();
+    own.unwrap_or_else(|| {
+        let reason = causes(why).last().map(ToString::to_string).unwrap_or_default();
+        let fix = "check the variables AWS_*, and that the server implements S3";
+        Fault::Usage.error(one_line(&reason), fix)
+    })
 }

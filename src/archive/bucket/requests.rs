@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use md5::{Digest as _, Md5};
 use object_store::ClientOptions;
-use object_store::aws::{AwsAuthorizer, AwsCredential};
+use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
@@ -38,31 +38,31 @@ const RETRY_TIMEOUTS: u32 = 6;
 /// The attempts that may time out, and that may lose their connection.
 const TIMED_OUT_MAX: u32 = 3;
 const BROKEN_MAX: u32 = 5;
-/// S3 takes a signature for 15 minutes, and then blames the clock.
-const SIGNATURE_AGE_MAX: Duration = Duration::from_secs(14 * 60);
 
 #[derive(Clone)]
 pub(super) struct Http {
     pub(super) outside: Arc<Outside>,
     /// [`TIMEOUT`], except in tests. All other times derive from it.
     pub(super) timeout: Duration,
+    /// `None` if `object_store` signs the requests, or they need no signature.
+    pub(super) signer: Option<Signer>,
 }
 
-/// An extension of a request for a listing: the parameter `marker`, which `object_store` cannot
-/// send, and what is needed to sign the request again.
+/// Signs here in place of `object_store`: S3 refuses a header that is added after the signature.
 #[derive(Clone)]
-pub(super) struct Marker {
-    pub(super) key: String,
-    pub(super) credential: Arc<AwsCredential>,
+pub(super) struct Signer {
+    pub(super) credentials: AwsCredentialProvider,
     pub(super) region: String,
+    pub(super) pays: bool,
 }
+
+/// An extension of a request for a listing: the parameter `marker`, which `object_store` lacks.
+#[derive(Clone)]
+pub(super) struct Marker(pub(super) String);
 
 impl Http {
     async fn exchange(&self, request: HttpRequest) -> Result<Response<Bytes>> {
-        let request = complete(request).await.map_err(|why| {
-            Fault::Usage
-                .error(format!("the request is invalid: {why}"), "check the variables AWS_*")
-        })?;
+        let request = complete(request, self.signer.is_some()).await.map_err(invalid)?;
         let mut response = self.repeat(&request).await?;
         if is_listing(&request) {
             let page = Page::parse(response.body())?;
@@ -82,10 +82,11 @@ impl Http {
             true => COMPLETION_TIMEOUTS,
             false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUTS),
         };
-        let (began, mut first_failure) = (Instant::now(), None);
+        let mut first_failure = None;
         let (mut pause, mut timed_out, mut broken) = (self.timeout / 100, 0, 0);
         loop {
-            let sent = self.outside.send(request.clone(), (self.timeout, self.timeout * timeouts));
+            let signed = self.sign(request.clone()).await?;
+            let sent = self.outside.send(signed, (self.timeout, self.timeout * timeouts));
             let (error, asked) = match sent.await {
                 Ok(response) => match refusal(request, &response) {
                     Some(error) => (error, retry_after(&response)),
@@ -101,9 +102,8 @@ impl Http {
             };
             let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
             let left = (self.timeout * RETRY_TIMEOUTS).saturating_sub(spent);
-            let is_over = left.is_zero() || SIGNATURE_AGE_MAX < began.elapsed() + left;
             let has_attempts = timed_out < TIMED_OUT_MAX && broken < BROKEN_MAX;
-            if error.fault != Fault::Unreachable || is_over || !has_attempts {
+            if error.fault != Fault::Unreachable || left.is_zero() || !has_attempts {
                 return Err(error);
             }
             // Parallel requests must not return all at once.
@@ -112,26 +112,40 @@ impl Http {
             pause = self.timeout.min(pause * 2);
         }
     }
+
+    /// Signs one attempt: a signature expires.
+    async fn sign(&self, mut request: Request<Bytes>) -> Result<Request<Bytes>> {
+        let Some(Signer { credentials, region, pays }) = &self.signer else { return Ok(request) };
+        let credential =
+            credentials.get_credential().await.map_err(|why| refusals::of_store(&why))?;
+        let mut signed = request.clone().map(Into::into);
+        let authorizer = AwsAuthorizer::new(&credential, "s3", region).with_request_payer(*pays);
+        authorizer.try_authorize(&mut signed, None).map_err(invalid)?;
+        request.headers_mut().extend(signed.into_parts().0.headers);
+        Ok(request)
+    }
+}
+
+fn invalid(why: impl fmt::Display) -> Error {
+    Fault::Usage.error(format!("the request is invalid: {why}"), "check the variables AWS_*")
 }
 
 /// Adds what `object_store` leaves out.
 async fn complete(
     mut request: HttpRequest,
+    is_signed_here: bool,
 ) -> std::result::Result<Request<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
     let mut url = Url::parse(&request.uri().to_string())?;
-    if let Some(Marker { key, credential, region }) = request.extensions_mut().remove() {
+    if let Some(Marker(key)) = request.extensions_mut().remove() {
         url.query_pairs_mut().append_pair("marker", &key);
         *request.uri_mut() = url.as_str().parse()?;
-        if request.headers_mut().remove("authorization").is_some() {
-            AwsAuthorizer::new(&credential, "s3", &region).try_authorize(&mut request, None)?;
-        }
     }
     let (mut head, body) = request.into_parts();
     let body = HttpResponseBody::new(body).bytes().await?;
     // The signature covers the host in lower case, and without a default port.
     head.headers.insert("host", url[Position::BeforeHost..Position::AfterPort].parse()?);
     // Object Lock needs a checksum. Unlike `x-amz-checksum-*`, this one is known to all servers.
-    if head.method == Method::PUT {
+    if head.method == Method::PUT && is_signed_here {
         let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(&body)))?;
         head.headers.insert("content-md5", checksum);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use futures::future::try_join_all;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Variable};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt as _, RetryConfig};
@@ -19,14 +19,13 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::listing::{self, Page, Start};
-use super::refusals::one_line;
-use super::requests::{Http, Marker, TIMEOUT};
+use super::refusals;
+use super::requests::{Http, Marker, Signer, TIMEOUT};
 use crate::credentials::{builder, local_services, variable};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
 use crate::storage::{Skip, Storage, Upload};
-use kat_proto::report::causes;
 use kat_wire::net::outside::Outside;
 use kat_wire::net::proxy::Proxies;
 
@@ -41,7 +40,6 @@ pub(crate) struct Bucket {
     url: String,
     /// Empty, or with a slash at its end.
     prefix: String,
-    region: String,
     stop: CancellationToken,
     /// Present until the drop.
     runtime: Option<Runtime>,
@@ -56,7 +54,7 @@ impl Bucket {
         let builder = builder(credentials)?;
         let proxies = Proxies::new(variable, &local_services(&builder));
         let outside = Outside::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
-        let http = Http { outside: Arc::new(outside), timeout: TIMEOUT };
+        let http = Http { outside: Arc::new(outside), timeout: TIMEOUT, signer: None };
         Bucket::over(http, builder, (name, prefix), stop)
     }
 
@@ -66,20 +64,32 @@ impl Bucket {
         (name, prefix): (&str, &str),
         stop: CancellationToken,
     ) -> Result<Bucket> {
-        let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
-        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let is_set = |key| builder.get_config_value(&key).is_some_and(|it| is_true(&it));
+        // The sessions of S3 Express have their own signatures, and no Object Lock.
+        let signs = !is_set(Variable::SkipSignature) && !is_set(Variable::S3Express);
+        let (pays, region) =
+            (is_set(Variable::RequestPayer), builder.get_config_value(&Variable::Region));
         // `Http` repeats the requests.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-        let builder = builder.with_bucket_name(name).with_retry(retry);
         // Not all servers have the deletion of many objects.
-        let store = builder.with_disable_bulk_delete(true).with_http_connector(http).build();
-        let fix = "correct the variables AWS_*";
-        let store = store.map_err(|why| Fault::Usage.error(why.to_string(), fix))?;
+        let builder =
+            builder.with_bucket_name(name).with_retry(retry).with_disable_bulk_delete(true);
+        let build = |builder: AmazonS3Builder, http| {
+            let store = builder.with_http_connector(http).build();
+            store.map_err(|why| Fault::Usage.error(why.to_string(), "correct the variables AWS_*"))
+        };
+        let mut store = build(builder.clone(), http.clone())?;
+        if signs {
+            let credentials = Arc::clone(store.credentials());
+            let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+            let signer = Some(Signer { credentials, region, pays });
+            store = build(builder.with_skip_signature(true), Http { signer, ..http })?;
+        }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = Some(runtime.map_err(|why| Error::io("start a runtime", &why))?);
         let url = format!("s3://{name}/{prefix}");
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(Bucket { store, url, prefix, region, stop, runtime })
+        Ok(Bucket { store, url, prefix, stop, runtime })
     }
 
     fn path(&self, name: &Name) -> Path {
@@ -97,12 +107,7 @@ impl Bucket {
     }
 
     fn explain(&self, action: &str, why: &object_store::Error) -> Error {
-        let own = causes(why).find_map(|cause| cause.downcast_ref::<Error>()).cloned();
-        let mut error = own.unwrap_or_else(|| {
-            let reason = causes(why).last().map(ToString::to_string).unwrap_or_default();
-            let fix = "check the variables AWS_*, and that the server implements S3";
-            Fault::Usage.error(one_line(&reason), fix)
-        });
+        let mut error = refusals::of_store(why);
         if error.fault != Fault::Damaged {
             error.what = format!("cannot {action} {}: {}", self.url, error.what);
         }
@@ -121,9 +126,8 @@ impl Bucket {
             Start::Token(token) => options.page_token = Some(token),
             Start::After(key) => options.offset = Some(key),
             Start::Marker(key) => {
-                let credential = self.store.credentials().get_credential().await?;
                 options.offset = Some(key.clone());
-                options.extensions.insert(Marker { key, credential, region: self.region.clone() });
+                options.extensions.insert(Marker(key));
             }
         }
         let prefix = Some(&*self.prefix).filter(|prefix| !prefix.is_empty());
@@ -138,6 +142,11 @@ impl Bucket {
         };
         self.wait("read", try_join_all(ranges.into_iter().map(read)))
     }
+}
+
+/// Reads a switch as `object_store` does.
+fn is_true(value: &str) -> bool {
+    ["1", "true", "on", "yes", "y", "requester"].contains(&&*value.to_ascii_lowercase())
 }
 
 impl Drop for Bucket {

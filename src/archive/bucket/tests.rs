@@ -26,7 +26,13 @@ fn bucket_at(address: &str, timeout: Duration) -> Bucket {
     let builder = AmazonS3Builder::new().with_endpoint(format!("http://{address}"));
     let builder = builder.with_access_key_id("id").with_secret_access_key("secret");
     let outside = Arc::new(Outside::new(None, Proxies::new(|_| None, &[])));
-    Bucket::over(Http { outside, timeout }, builder, ("b", "p"), CancellationToken::new()).unwrap()
+    Bucket::over(
+        Http { outside, timeout, signer: None },
+        builder,
+        ("b", "p"),
+        CancellationToken::new(),
+    )
+    .unwrap()
 }
 
 fn serve(mut answer: impl FnMut(&Fields) -> String + Send + 'static) -> String {
@@ -194,8 +200,11 @@ fn a_busy_server_is_asked_again_for_a_limited_time() {
 }
 
 #[test]
-fn a_put_has_a_checksum_and_a_read_may_take_a_prefix() {
+fn a_put_has_a_signed_checksum_and_a_read_may_take_a_prefix() {
     let bucket = bucket(|fields| match (fields.get("content-md5"), fields.get("range")) {
+        (Some(_), _) if !fields["authorization"].contains("content-md5") => {
+            refusal("403 Forbidden", "AccessDenied")
+        }
         (Some(sum), _) if sum == "kAFQmDzST7DWlj99KOF/cg==" => response("200 OK", ""),
         (_, Some(range)) if range == "bytes=0-1" => {
             response("206 Part\r\ncontent-range: bytes 0-1/3", "ab")
