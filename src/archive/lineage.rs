@@ -178,7 +178,7 @@ pub(crate) fn choose(
             Ok(Relation::Foreign) => {}
             Ok(Relation::Diverged(how)) if cause.is_none() => why = why.or(Some(how)),
             Ok(Relation::Continues(how)) if why.is_none() => {
-                (parent, why) = (Some(timeline), Some(how))
+                (parent, why) = (Some(timeline), Some(how));
             }
             Ok(_) => parent = cause.map(|_| timeline),
             Err(error) if error.fault == Fault::Key => locked = locked.or(Some(error)),

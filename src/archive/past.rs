@@ -75,6 +75,12 @@ pub(crate) fn range_of(key: &str, is_prefix: bool) -> KeyRange {
     KeyRange { from: from.max(all_keys().from), to }
 }
 
+/// Returns the smallest range that has some keys.
+pub(crate) fn span<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
+    let (first, last) = keys.keys().next().zip(keys.keys().next_back())?;
+    Some(KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) })
+}
+
 /// Visits the keys of a range at a revision of the store; false if that is compacted.
 pub(crate) fn scan_store(
     reader: &Reader,
@@ -373,7 +379,11 @@ impl Past {
                 return Ok(state.keys);
             }
         }
-        let listed = self.list(Reach::Revision(revision), true)?;
+        let mut listed = self.list(Reach::Revision(revision), true)?;
+        if listed.as_ref().is_some_and(|it| !has(&it.own, revision)) {
+            // The listing may begin at a base that was never completed.
+            listed = self.list(Reach::All, true)?;
+        }
         let Some(Listed { archive, own: timeline, .. }) = listed.as_deref() else {
             let lack = self.lack().unwrap_or_default().to_lowercase();
             let what = format!("revision {revision} is compacted, and {lack}");
@@ -399,9 +409,7 @@ impl Past {
 
     /// Returns the keys of these names as they were at a revision.
     pub(crate) fn values<T>(&self, names: &BTreeMap<Bytes, T>, revision: i64) -> Result<Keys> {
-        let Some((first, last)) = names.keys().next().zip(names.keys().next_back()) else {
-            return Ok(Keys::new());
-        };
+        let Some(range) = span(names) else { return Ok(Keys::new()) };
         if let Some(replica) = &self.replica {
             let mut state = Collected::default();
             let get = |key: &Bytes| {
@@ -418,7 +426,6 @@ impl Past {
                 return Ok(state.keys);
             }
         }
-        let range = KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) };
         self.state(&range, revision, &|key| names.contains_key(key))
     }
 }

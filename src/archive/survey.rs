@@ -18,11 +18,13 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<Survey> {
-        let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
+        let (host, archive, mut known) = (&*archive.host, archive.clone(), own.clone());
         let work = move || {
             let mut all = archive.timelines()?;
             if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {
                 expire(&archive, own);
+                // Another member that shares the directory may have deleted those too.
+                known.remove(&expired(&archive, &known));
                 let marks = own.marks.clone();
                 own.marks.extend(vanished(&known, own));
                 damage::probe(&archive, own)?;
@@ -68,9 +70,13 @@ fn vanished(known: &Timeline, listed: &Timeline) -> Vec<Name> {
     gone.into_iter().map(|it| it.name.damage()).collect()
 }
 
-fn expire(archive: &Archive, own: &mut Timeline) {
+fn expired(archive: &Archive, own: &Timeline) -> Vec<Name> {
     let retention = i64::from(archive.settings.retention_days) * 86_400_000;
-    let expired = retention::expired(own, retention, archive.host.millis());
+    retention::expired(own, retention, archive.host.millis())
+}
+
+fn expire(archive: &Archive, own: &mut Timeline) {
+    let expired = expired(archive, own);
     match archive.storage.delete(&expired) {
         Ok(()) => own.remove(&expired),
         // A bucket may forbid deletions, and remove old objects by itself.

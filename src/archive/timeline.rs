@@ -153,16 +153,20 @@ impl Timeline {
 
     /// The spans that a reader may try: an object may have been put back, or the key.
     pub(crate) fn spans(&self) -> Vec<Span> {
-        self.spans_without(std::iter::empty())
+        self.spans_without(std::iter::empty()).0
     }
 
     /// The spans that the status offers.
     pub(crate) fn intact_spans(&self) -> Vec<Span> {
-        let damaged = self.marks.iter().filter(|mark| mark.is_damage);
-        self.spans_without(damaged.filter(|mark| mark.kind <= Kind::Changes))
+        self.spans_without(self.damaged_states()).0
     }
 
-    fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> Vec<Span> {
+    fn damaged_states(&self) -> impl Iterator<Item = &Name> {
+        self.marks.iter().filter(|mark| mark.is_damage && mark.kind <= Kind::Changes)
+    }
+
+    /// Returns the spans, and whether later changes could join the last one.
+    fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> (Vec<Span>, bool) {
         let is_complete = |name: &Name| self.find(&name.with(Kind::State)).is_some();
         let names = self.entries.iter().map(|entry| &entry.name);
         let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
@@ -207,22 +211,15 @@ impl Timeline {
             let mut earlier = inside.filter(|time| *time <= span.to_millis);
             span.from_millis = earlier.next().unwrap_or(span.to_millis);
         }
-        spans
+        let is_open = closed < spans.len();
+        (spans, is_open)
     }
 
     /// Tells whether the newest revision can be restored.
     pub fn is_whole(&self) -> bool {
         let tip = self.tip().map(|tip| tip.name.to);
-        let is_cut = |span: &Span| {
-            let base =
-                self.bases().rfind(|it| self.is_intact(it) && it.name.to <= span.to_revision);
-            let mut damaged =
-                self.marks.iter().filter(|it| it.is_damage && it.kind <= Kind::Changes);
-            damaged.any(|mark| base.is_none_or(|base| *mark > base.name))
-        };
-        self.intact_spans()
-            .last()
-            .is_some_and(|span| Some(span.to_revision) == tip && !is_cut(span))
+        let (spans, is_open) = self.spans_without(self.damaged_states());
+        is_open && spans.last().map(|span| span.to_revision) == tip
     }
 
     /// The changes and the complete bases, whose times date their revisions.

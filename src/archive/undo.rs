@@ -13,7 +13,7 @@ use crate::error::{Error, Fault, Result};
 use crate::history::{Row, row};
 use crate::kubernetes::{Metadata, is_terminating};
 use crate::moment::Moment;
-use crate::past::{Keys, Past, all_keys, range_of};
+use crate::past::{Keys, Past, all_keys, range_of, span};
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request;
@@ -454,10 +454,4 @@ impl Planner<'_> {
         }
         Ok(began)
     }
-}
-
-/// Returns the smallest range that holds some keys.
-fn span<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
-    let (first, last) = keys.keys().next().zip(keys.keys().next_back())?;
-    Some(KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) })
 }

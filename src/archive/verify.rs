@@ -94,6 +94,10 @@ pub fn against(
     let gone =
         || Fault::Damaged.error("the objects of this cluster are gone", "check who deletes them");
     let timeline = timeline.ok_or_else(gone)?;
+    // The wrong key of one member is no damage of the archive.
+    archive
+        .check_access(timeline)
+        .or_else(|why| if why.fault == Fault::Key { Err(why) } else { Ok(()) })?;
     let mut checked = timeline.clone();
     let mut outcome = compare(archive, (&timelines, timeline), expected, live, scratch);
     let blamed = outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage));

@@ -240,7 +240,10 @@ impl Writer {
         }
         self.marks.retain(|mark| !mark.is_damage);
         self.upload_changes(is_current)?;
-        self.maybe_begin_base()?;
+        // The base of a member that lags would date an old revision with the present time.
+        if is_current || !self.own().is_whole() {
+            self.maybe_begin_base()?;
+        }
         self.upload_files()
     }
 

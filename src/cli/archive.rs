@@ -248,7 +248,7 @@ fn status_lines(standing: &Standing) -> Vec<String> {
     }
     if summary.damaged > 0 {
         lines.push(format!(
-            "Damaged   objects: {}; if they or their key are back: kat-agent archive verify --all",
+            "Damaged   objects: {}; a member checks them again in: kat-agent archive verify --all",
             summary.damaged
         ));
     }

@@ -128,6 +128,33 @@ fn a_replaced_key_ends_the_offer_of_older_states_until_it_is_back() {
 }
 
 #[test]
+fn the_wrong_key_of_one_member_marks_nothing() {
+    let site = site(true);
+    let path = site.folder.path().join("other");
+    fs::write(&path, new_key().unwrap()).unwrap();
+    let mut archive = site.archive.clone();
+    archive.settings.key = Key::File(path);
+    let (reader, timeline, revision) = (site.replica.reader(), site.timeline(), site.revision());
+    let expected = Expected { reader, before: &reader.cut(), timeline: &timeline.name, revision };
+    assert_eq!(against(&archive, &expected, &site.scratch(), true).unwrap_err().fault, Fault::Key);
+    assert_eq!(site.timeline().summary(), timeline.summary());
+}
+
+#[test]
+fn a_member_without_a_quorum_begins_only_a_base_that_a_restore_needs() {
+    let mut site = site(true);
+    let path = site.folder.path().join("key");
+    fs::write(&path, new_key().unwrap() + &fs::read_to_string(&path).unwrap()).unwrap();
+    for is_lost in [false, true] {
+        if is_lost {
+            fs::remove_dir_all(site.folder.path().join("archive")).unwrap();
+        }
+        assert!(site.writer.survey(true).and_then(|()| site.writer.turn(false)).is_err());
+        assert_eq!(site.writer.is_writing_base(), is_lost);
+    }
+}
+
+#[test]
 fn temporary_files_leave_the_reserve_to_the_store() {
     let site = site(true);
     let scratch = crate::Scratch { reserve: u64::MAX, ..site.scratch() };

@@ -135,7 +135,7 @@ impl Archiver {
             if !waits {
                 let timer = runtime.spawn(async move {
                     sleep(limit).await;
-                    stop.cancel()
+                    stop.cancel();
                 });
                 let answer = archive.has_objects();
                 timer.abort();

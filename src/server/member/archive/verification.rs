@@ -120,10 +120,10 @@ impl Archiver {
         };
         match outcome.as_ref().map(|it| it.restored.revision) {
             Ok(revision) => {
-                tracing::info!(event = "archive_verified", revision, "the archive is verified")
+                tracing::info!(event = "archive_verified", revision, "the archive is verified");
             }
             Err(why) => {
-                tracing::warn!(event = "archive_not_verified", why, "the archive is not verified")
+                tracing::warn!(event = "archive_not_verified", why, "the archive is not verified");
             }
         }
         outcome.is_ok()
