@@ -15,7 +15,7 @@
 //!   [`Host`], and objects from a [`Storage`]: a directory, a bucket, or that of the simulator.
 //! - Revisions give the order. A time selects a revision only if no other stamp contradicts it.
 //! - No reader returns a state for which an object is missing or damaged.
-//! - Nothing here delays a write: the writer reads what `Journal` and the history still have.
+//! - Nothing here delays the store: the writer reads what `Journal` and the history still have.
 //!
 //! This crate is a part of `kat`, and promises nothing by itself. The format is promised.
 

@@ -15,6 +15,7 @@ use crate::names::{Entry, Kind, Name, number_of, timeline_name};
 use crate::objects::Archive;
 use crate::past::{all_keys, scan_store};
 use crate::replay::Replay;
+use crate::restore::REVISIONS_SKIPPED;
 use crate::room::Scratch;
 use crate::settings::Key;
 use crate::timeline::Timeline;
@@ -84,8 +85,14 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
     let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
     let (is_older, has_others) =
         (replica.reader().revision() < revision, archived.checksums.iter().any(differs));
-    // Without its run, a cluster may be any other one with the same flags.
-    let is_unproven = histories.is_some() && !is_same_run && (is_older || has_others);
+    let is_raised = replica.reader().compact_revision() >= revision + REVISIONS_SKIPPED;
+    // Without its run, a cluster may be any other one with the same flags, or a restore of it.
+    let is_unproven = match (history(&own.history), history(&archived.history)) {
+        (None, None) => is_raised,
+        (Some(own), None) if own.revision > 0 => true,
+        _ => !is_same_run && (is_older || has_others || is_raised),
+    };
+    let has_removed = |id: &u64| archived.removed.contains(id) && !own.removed.contains(id);
     let is_kin =
         is_same_run || own.cluster == archived.cluster || archived.voters.contains(&member);
     if !is_kin
@@ -93,8 +100,8 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
         || histories.is_some_and(|(own, archived)| own.conflicts_with(archived))
     {
         Relation::Foreign
-    } else if archived.removed.contains(&member) && !own.removed.contains(&member) {
-        Relation::Diverged("that cluster has removed this member")
+    } else if own.voters.iter().chain([&member]).any(has_removed) {
+        Relation::Diverged("that cluster has removed members of this one")
     } else if own.cluster != archived.cluster {
         Relation::Continues("the cluster was recovered")
     } else if own.voters.len() == 1 && archived.voters.len() > 1 {
@@ -119,7 +126,10 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
             Err(why) if why.fault == Fault::Damaged => None,
             read => read?.and_then(|it| it.lineage),
         };
-        let is_own = is_own && origin.is_none_or(|it| relation(replica, &it, 1) == Relation::Same);
+        let is_own = is_own
+            && origin.is_none_or(|it| {
+                relation(replica, &it, replica.reader().revision()) == Relation::Same
+            });
         return Ok(if is_own { Relation::Same } else { Relation::Foreign });
     };
     let mut reader = archive.clone();
@@ -164,40 +174,41 @@ pub(crate) fn choose(
     (all, cause): (&[Timeline], Option<Break>),
     scratch: &Scratch,
 ) -> Result<Timeline> {
-    let (mut parent, mut locked) = (None, None::<Error>);
-    let mut why = cause.map(|cause| match cause {
-        Break::Forced => "the member has forced a new cluster",
-        Break::Forked => "another cluster has written to the last one",
-    });
-    for timeline in all.iter().rev().filter(|_| cause != Some(Break::Forked)) {
-        let mut found = timeline.clone();
+    let (mut kin, mut locked) = (Vec::new(), None);
+    for timeline in all.iter().filter(|_| cause != Some(Break::Forked)) {
+        let mut timeline = timeline.clone();
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
-        match relation_to(archive, replica, &mut found) {
-            Ok(Relation::Same) if found.tip().is_none() && (cause.is_some() || !is_last) => {}
-            Ok(Relation::Same) if cause.is_none() => return Ok(found),
+        match relation_to(archive, replica, &mut timeline) {
             Ok(Relation::Foreign) => {}
-            Ok(Relation::Diverged(how)) if cause.is_none() => why = why.or(Some(how)),
-            Ok(Relation::Continues(how)) if why.is_none() => {
-                (parent, why) = (Some(timeline), Some(how));
-            }
-            Ok(_) => parent = cause.map(|_| timeline),
-            Err(error) if error.fault == Fault::Key => locked = locked.or(Some(error)),
+            Ok(_) if timeline.tip().is_none() && (cause.is_some() || !is_last) => {}
+            Ok(relation) => kin.push((relation, timeline)),
+            Err(error) if error.fault == Fault::Key => locked = Some(error),
             Err(error) => return Err(error),
         }
-        if parent.is_some() {
-            break;
-        }
     }
-    if why.is_none()
-        && let Some(last) = all.last()
-    {
-        if replica.history().is_some_and(|it| it.revision == 0) {
+    // After a compaction, the timeline of a copy may fit too. The member's own is the furthest.
+    let best = kin.iter().max_by_key(|(relation, timeline)| {
+        let fit = (*relation == Relation::Same, matches!(relation, Relation::Continues(_)));
+        (fit, timeline.tip().map(|tip| tip.name.to))
+    });
+    let (parent, why) = match (cause, best, all.last()) {
+        (None, Some((Relation::Same, own)), _) => return Ok(own.clone()),
+        (Some(Break::Forked), ..) => (None, "another cluster has written to the last one"),
+        (Some(Break::Forced), Some((_, old)), _) => {
+            (Some(old), "the member has forced a new cluster")
+        }
+        (_, Some((Relation::Continues(how), old)), _) => (Some(old), *how),
+        (_, Some((Relation::Diverged(how), _)), _) => (None, *how),
+        (.., None) => (None, "the archive is empty"),
+        (.., Some(last)) if replica.history().is_some_and(|it| it.revision == 0) => {
             return Err(locked.unwrap_or_else(|| foreign(archive, last)));
         }
-        parent = restored_from(archive, replica, all, scratch)?;
-        locked.filter(|_| parent.is_none()).map_or(Ok(()), Err)?;
-        why = Some(parent.map_or("the archive has none of this history", |_| "it was restored"));
-    }
+        _ => match (restored_from(archive, replica, all, scratch)?, locked) {
+            (None, Some(locked)) => return Err(locked),
+            (None, None) => (None, "the archive has none of this history"),
+            (parent, _) => (parent, "it was restored"),
+        },
+    };
     let last = all.iter().filter_map(|it| number_of(&it.name)).map(|(number, _)| number).max();
     let mut own = Timeline::new(next_name(replica, last.unwrap_or(0) + 1));
     let end = parent.and_then(Timeline::tip).map_or(1, |tip| tip.name.to);

@@ -3,7 +3,7 @@
 //! The member comes first, and the archive is listed only for what the member lacks.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
@@ -209,7 +209,7 @@ impl Past {
         wants_times: bool,
         visit: &mut Visit<'_>,
     ) -> Result<Vec<(i64, i64)>> {
-        let (first, mut gaps, mut lost) = (first.max(2), Vec::new(), 0);
+        let (first, mut gaps, mut lost, mut bad) = (first.max(2), Vec::new(), 0, BTreeSet::new());
         while next >= first {
             self.check_stop()?;
             let journal = self.replica.as_ref().map(|it| (it.journal(), it.reader()));
@@ -222,9 +222,9 @@ impl Past {
                 false => None,
             };
             let own = listed.as_ref().map(|it| &it.own);
-            let changes = own.into_iter().flat_map(|own| {
-                own.all(Kind::Changes).filter(|it| own.is_intact(it) && it.name.from <= it.name.to)
-            });
+            let changes = own.into_iter().flat_map(|own| own.all(Kind::Changes));
+            let changes =
+                changes.filter(|it| it.name.from <= it.name.to && !bad.contains(&it.name));
             let mut objects: Vec<_> = changes.filter(|it| it.name.from <= next).collect();
             objects.sort_by_key(|it| it.name.from);
             let archived =
@@ -235,7 +235,14 @@ impl Past {
                 Some(listed) => {
                     let read =
                         visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
-                    self.tolerate(read, next < stored)?.unwrap_or(ControlFlow::Continue(()))
+                    // Damage that the status shows is a gap here too.
+                    let blamed = read.as_ref().err().and_then(|why| why.object.clone());
+                    match blamed.filter(|name| listed.own.marks.contains(&name.damage())) {
+                        Some(name) => ControlFlow::Continue(_ = bad.insert(*name)),
+                        None => {
+                            self.tolerate(read, next < stored)?.unwrap_or(ControlFlow::Continue(()))
+                        }
+                    }
                 }
                 None if next >= stored => {
                     let until =

@@ -25,7 +25,7 @@ use crate::survey::Survey;
 use crate::timeline::{Summary, Timeline};
 use kat_core::replica::Replica;
 use kat_core::store::Cut;
-use kat_proto::ids::LogIndex;
+use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
 /// An object of changes ends with the revision that exceeds this size.
@@ -63,6 +63,10 @@ pub struct Writer {
     revision: Option<i64>,
     /// The leases and users of the last upload.
     cut: Option<Cut>,
+    /// The voters of that upload. A restart with fewer would look like a forced new cluster.
+    voters: Vec<MemberId>,
+    /// Whether changes have been read since, and not uploaded.
+    is_behind: bool,
     uploaded_files: Vec<Row>,
     key_id: Option<String>,
     base: Option<Base>,
@@ -93,6 +97,8 @@ impl Writer {
             arrived: Vec::new(),
             revision: None,
             cut: None,
+            voters: Vec::new(),
+            is_behind: false,
             uploaded_files: Vec::new(),
             key_id: None,
             base: None,
@@ -107,13 +113,15 @@ impl Writer {
 
     /// Tells whether all that was uploaded can be restored, and no base has to close a gap.
     pub fn is_whole(&self) -> bool {
-        self.restorable().is_some()
+        let reaches = |(own, revision): (&Timeline, i64)| {
+            own.tip().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
+        };
+        self.timeline.as_ref().zip(self.revision).is_some_and(reaches)
     }
 
-    /// Returns the newest revision, if that holds.
+    /// Returns the newest revision if that holds, and no change of leases or users has failed.
     pub fn restorable(&self) -> Option<i64> {
-        let (own, revision) = self.timeline.as_ref().zip(self.revision)?;
-        own.tip().map(|tip| tip.name.to).filter(|tip| *tip >= revision && own.is_whole())
+        self.revision.filter(|_| !self.is_behind && self.is_whole())
     }
 
     /// The raft index of the last upload.
@@ -138,13 +146,17 @@ impl Writer {
 
     fn forget(&mut self) {
         (self.timeline, self.listing, self.survey, self.arrived) = Default::default();
-        self.restart();
+        (self.revision, self.cut) = (None, None);
     }
 
     /// Lets a new base be the beginning of the next changes.
     fn restart(&mut self) {
         (self.revision, self.cut) = (None, None);
-        self.replica.journal().want_from(self.replica.reader(), None);
+        self.want_from(None);
+    }
+
+    fn want_from(&self, next: Option<i64>) {
+        self.replica.journal().want_from(self.replica.reader(), next, self.archive.host.now());
     }
 
     /// Lists the archive if that is due or demanded. The member then applies all that is
@@ -215,9 +227,9 @@ impl Writer {
             self.check_others()?;
         }
         let uploaded = self.upload(is_current);
-        // No compaction waits for an archive that fails.
+        // An archive that fails keeps no space of the store.
         let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
-        self.replica.journal().want_from(self.replica.reader(), next);
+        self.want_from(next);
         match (uploaded.as_ref().err().or(self.schedule.failure()), &self.listed) {
             (Some(why), _) | (_, Some(Err(why))) => Err(why.clone()),
             _ if is_current => Ok(()),
@@ -325,7 +337,10 @@ impl Writer {
         let grants = self.replica.journal().grants();
         let state =
             self.cut.as_ref().map_or_else(|| whole(&cut), |last| difference(last, &cut, &grants));
-        if reached == cut.revision && state == (State { since: state.since, ..State::default() }) {
+        let voters = self.replica.reader().voters();
+        self.is_behind = (reached, &voters) != (cut.revision, &self.voters)
+            || state != (State { since: state.since, ..State::default() });
+        if !self.is_behind {
             return Ok(());
         }
         let mut ttls: std::collections::BTreeMap<_, _> = grants.into_iter().collect();
@@ -358,10 +373,10 @@ impl Writer {
             self.add(entry);
             self.schedule.bytes += bytes;
             (reached, self.revision) = (to, Some(to));
-            self.replica.journal().want_from(self.replica.reader(), Some(to + 1));
+            self.want_from(Some(to + 1));
         }
         self.replica.journal().forget_through(reached, cut.index);
-        self.cut = Some(cut);
+        (self.cut, self.voters, self.is_behind) = (Some(cut), voters, false);
         Ok(())
     }
 

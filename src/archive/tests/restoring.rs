@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use futures::executor::block_on;
-
 use super::site::{Site, instant};
-use crate::past::all_keys;
 use crate::verify::{Expected, against};
 use crate::{Fault, Moment, Writer};
 use kat_core::store::{AccountChange, Request};
@@ -115,17 +112,18 @@ fn a_compaction_of_more_than_the_journal_holds_makes_no_gap() {
     let (first, value) = (site.put("/small", "1"), "v".repeat(7 << 20));
     (0..5).for_each(|_| _ = site.put("/large", &value));
     let revision = site.delete("/");
-    site.propose(Request::Compact(pb::CompactionRequest { revision, physical: false }));
-    // The purge waits for a limited time, so the history is read at once.
-    let (journal, reader) = (site.replica.journal(), site.replica.reader());
-    assert_eq!(journal.oldest(reader), first);
-    let (last, _) = journal.read(reader, &all_keys(), (revision - 1, revision)).unwrap();
-    assert_eq!(last[0].keys[0].value.len(), value.len());
-    // It does not wait for a writer that hangs.
-    block_on(site.replica.purged(revision));
-    assert!(journal.read(reader, &all_keys(), (revision - 1, revision)).is_none());
+    // It returns when the rows are purged.
+    site.compact();
+    site.put("/large", &value);
+    site.delete("/");
+    site.compact();
     site.turn();
-    assert_eq!(site.restore(Some(Moment::Revision(first))).unwrap().keys.len(), 1);
+    assert_eq!(site.timeline().summary().gaps(), 0);
+    for (revision, keys) in [(first, 1), (revision - 1, 2), (revision, 0)] {
+        assert_eq!(site.restore(Some(Moment::Revision(revision))).unwrap().keys.len(), keys);
+    }
+    let (journal, reader) = (site.replica.journal(), site.replica.reader());
+    assert_eq!(journal.oldest(reader), site.revision() + 1, "nothing is held after the upload");
 }
 
 #[test]

@@ -3,9 +3,11 @@
 use std::fs;
 
 use super::site::Site;
+use crate::lineage::{self, Relation};
 use crate::names::Kind;
 use crate::undo::{Target, plan};
-use crate::{Fault, Moment, Wanted, new_key};
+use crate::{Fault, Moment, Timeline, Wanted, new_key};
+use kat_proto::kat::archive::Lineage;
 
 /// A member with the ids and the run of another one, as on a copy of its disk.
 fn copy_of(site: &Site) -> Site {
@@ -101,4 +103,29 @@ fn a_restore_says_that_the_cluster_was_further() {
     let all = site.archive.timelines().unwrap();
     let point = Wanted::default().find(&site.archive, &all).unwrap();
     assert_eq!((point.revision, point.lost_until), (4, Some(5)));
+}
+
+#[test]
+fn a_member_continues_its_own_timeline_and_not_that_of_a_forced_copy() {
+    let mut site = with_three_writes();
+    let mut copy = copy_of(&site);
+    copy.put("/a", "copy");
+    copy.writer = copy.another_writer(true);
+    copy.turn();
+    site.compact();
+    site.writer = site.another_writer(false);
+    site.turn();
+    assert_eq!(site.writer.timeline().map(Timeline::number), Some(1));
+}
+
+#[test]
+fn neither_a_migrated_cluster_nor_a_recovered_clone_is_taken_for_the_own() {
+    let site = with_three_writes();
+    let own = lineage::of(&site.replica, 4);
+    let migrated = Lineage { history: Vec::new(), ..own.clone() };
+    assert!(lineage::relation(&site.replica, &own, 4) == Relation::Same);
+    assert!(lineage::relation(&site.replica, &migrated, 9) == Relation::Foreign);
+    // A clone on which the others were removed.
+    let clone = Lineage { cluster: 9, removed: own.voters.clone(), ..own };
+    assert!(matches!(lineage::relation(&site.replica, &clone, 4), Relation::Diverged(_)));
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
@@ -133,6 +133,10 @@ impl Engine for Memory {
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
         Box::new(Copied(self.lock().rows.clone()))
+    }
+
+    fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
+        Some(Box::new(Copied(self.lock().rows.clone())))
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -43,6 +43,7 @@ mod tests;
 mod wal;
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -143,6 +144,12 @@ pub trait Engine: Send + Sync {
 
     /// All families as they are now, between two batches; writes go on.
     fn freeze(&self) -> Box<dyn Frozen + '_>;
+
+    /// Does the same for a holder that outlives the call, if the engine can.
+    #[doc(hidden)]
+    fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
+        None
+    }
 
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;

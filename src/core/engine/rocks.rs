@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -413,6 +414,10 @@ impl Engine for Rocks {
         Box::new(Still { rocks: self, snapshot: self.db.snapshot() })
     }
 
+    fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
+        Some(Box::new(Owned::new(self, |rocks| Still { rocks, snapshot: rocks.db.snapshot() })))
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.sum("rocksdb.total-sst-files-size") + self.sum("rocksdb.cur-size-all-mem-tables")
     }
@@ -460,6 +465,25 @@ impl Frozen for Still<'_> {
         let family = self.rocks.family(family);
         let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
         self.rocks.walk(rows, from, visit);
+    }
+}
+
+self_cell::self_cell!(
+    /// A frozen engine that keeps the engine open.
+    struct Owned {
+        owner: Arc<Rocks>,
+        #[covariant]
+        dependent: Still,
+    }
+);
+
+impl Frozen for Owned {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        self.borrow_dependent().get(family, key)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.borrow_dependent().scan(family, from, to, visit);
     }
 }
 

@@ -57,7 +57,6 @@ impl Compactor {
         if !self.is_due(began) {
             return false;
         }
-        shared.journal.limit_hold(began);
         self.is_behind = store.purge();
         let now = shared.now();
         self.due = now + self.pause.unwrap_or_default();

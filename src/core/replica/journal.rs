@@ -2,8 +2,8 @@
 //!
 //! The store has no times, and a compaction may remove rows before the next upload. So the applier
 //! keeps both here, and never waits for the archive. A revision that does not fit is kept without
-//! its keys, which the store has. A compaction of such a revision takes effect at once, but its
-//! purge waits a few seconds for the writer of the archive.
+//! its keys, which the store has. Before a compaction purges such a revision, the journal freezes
+//! the engine, and reads it from there.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -31,9 +31,9 @@ const BYTES_MAX: usize = 32 << 20;
 const REVISIONS_MAX: usize = 128 << 10;
 /// The times of so many uploaded revisions stay, for queries that do not wait for the archive.
 const TIMES_KEPT: usize = 16 << 10;
-/// A purge waits so long for each upload, which is less than etcdctl waits for it; and in all.
-const HOLD_FOR_UPLOAD: Duration = Duration::from_secs(4);
-const HOLD_MAX: Duration = Duration::from_secs(60);
+/// The frozen engines at a time, and how long each may keep its space. Beyond, there is a gap.
+const HOLDS_MAX: usize = 64;
+const HOLD_FOR: Duration = Duration::from_secs(300);
 /// The memory of a change, beside its key and value.
 const KEY_OVERHEAD: usize = 160;
 
@@ -55,19 +55,12 @@ struct Inner {
     bytes: usize,
     /// The index of a grant, the lease and its TTL.
     grants: VecDeque<(u64, i64, i64)>,
-    /// The next revision that this member uploads, if it writes the archive.
+    /// The next revision that the archive needs, unless it fails.
     wanted: Option<i64>,
     /// The compact revision before the entry that is being applied; 0 if it is unknown.
     compacted: i64,
-    held: Option<Held>,
-}
-
-/// Compacted revisions that the writer has yet to read.
-struct Held {
-    hold: Arc<Hold>,
-    /// When the purge began to wait, and when it began to wait for the present upload.
-    since: Option<Duration>,
-    upload_since: Option<Duration>,
+    /// Compacted revisions that it needs, ascending; each with the time at which it was noticed.
+    holds: Vec<(Arc<Hold>, Option<Duration>)>,
 }
 
 impl Journal {
@@ -136,35 +129,28 @@ impl Journal {
         }
     }
 
-    /// Holds the compacted revisions that the writer needs, unless they are all in memory.
+    /// Holds the compacted revisions that the archive needs, unless they are all in memory.
     fn on_compacted(&self, reader: &Reader) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         let before = std::mem::replace(&mut inner.compacted, compacted);
         let Some(first) = inner.wanted.map(|wanted| wanted.max(before + 1)) else { return };
-        if inner.held.is_none() && first < inner.first_before(compacted) {
-            let hold = Arc::new(reader.hold(first));
-            inner.held = Some(Held { hold, since: None, upload_since: None });
+        if first < inner.oldest(compacted + 1) && inner.holds.len() < HOLDS_MAX {
+            inner.holds.extend(reader.hold(first).map(|hold| (Arc::new(hold), None)));
             self.due.notify_one();
         }
     }
 
-    /// Lets the purge go on if it has waited long enough.
-    pub(super) fn limit_hold(&self, now: Duration) {
-        self.inner.lock().held.take_if(|held| {
-            now - *held.since.get_or_insert(now) > HOLD_MAX
-                || now - *held.upload_since.get_or_insert(now) > HOLD_FOR_UPLOAD
-        });
-    }
-
-    /// Notes the next revision that this member uploads; `None` if it needs none.
-    pub fn want_from(&self, reader: &Reader, next: Option<i64>) {
+    /// Notes the next revision that the archive needs; `None` while it fails.
+    pub fn want_from(&self, reader: &Reader, next: Option<i64>, now: Duration) {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
-        let has_advanced = std::mem::replace(&mut inner.wanted, next) < next;
         if inner.compacted == 0 {
             inner.compacted = compacted;
         }
-        inner.held.take_if(|_| next.is_none_or(|next| next > compacted));
-        inner.held.iter_mut().filter(|_| has_advanced).for_each(|it| it.upload_since = None);
+        inner.wanted = next;
+        inner.holds.retain_mut(|(hold, since)| {
+            next.is_some_and(|next| next <= *hold.revisions.end())
+                && now < *since.get_or_insert(now) + HOLD_FOR
+        });
     }
 
     /// Returns when an upload should not wait for its interval.
@@ -212,8 +198,8 @@ impl Journal {
     /// Returns the oldest revision from which on [`Journal::read`] has all changes.
     pub fn oldest(&self, reader: &Reader) -> i64 {
         // A store begins at revision 1, and a compaction removes the deletions of its own.
-        let (stored, inner) = (reader.compact_revision().max(1) + 1, self.inner.lock());
-        inner.first_before(inner.held.as_ref().map_or(stored, |it| it.hold.first()) - 1)
+        let stored = reader.compact_revision().max(1) + 1;
+        self.inner.lock().oldest(stored)
     }
 
     /// Returns the changes of a range in some revisions from `from` to at most `to`, and the
@@ -230,8 +216,8 @@ impl Journal {
         }
         let history = reader.history(range, ids::Revision(from), SLICE_BYTES).ok();
         let history = history.filter(|_| from > reader.compact_revision()).or_else(|| {
-            let hold = Arc::clone(&self.inner.lock().held.as_ref()?.hold);
-            (from >= hold.first()).then(|| hold.history(range, from, SLICE_BYTES))
+            let hold = Arc::clone(self.inner.lock().hold_of(from)?);
+            Some(hold.history(range, from, SLICE_BYTES))
         })?;
         let inner = self.inner.lock();
         let changes = history.changes.iter().take_while(|it| it.revision.0 <= to);
@@ -255,6 +241,19 @@ impl Inner {
         self.bytes += weight(&revision);
         self.revisions.push_back(revision);
         fits
+    }
+
+    fn hold_of(&self, revision: i64) -> Option<&Arc<Hold>> {
+        self.holds.iter().map(|(hold, _)| hold).find(|hold| hold.revisions.contains(&revision))
+    }
+
+    /// Returns the oldest revision from which on all before `next` are in memory or held.
+    fn oldest(&self, mut next: i64) -> i64 {
+        loop {
+            next = self.first_before(next - 1);
+            let Some(hold) = self.hold_of(next - 1) else { return next };
+            next = *hold.revisions.start();
+        }
     }
 
     fn first_before(&self, last: i64) -> i64 {

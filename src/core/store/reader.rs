@@ -442,7 +442,7 @@ impl Reader {
 
     /// Keeps the history from a revision on. Only the applier may call it, because only the applier
     /// knows how far a purge has come.
-    pub(crate) fn hold(&self, first: i64) -> history::Hold {
+    pub(crate) fn hold(&self, first: i64) -> Option<history::Hold> {
         history::Hold::new(&self.shared(), first)
     }
 

@@ -6,9 +6,10 @@ use kat::state::StateStore as _;
 use super::bucket::Bucket;
 use super::{Operator, at, etcdctl, keys_of};
 use crate::cluster::Cluster;
+use crate::process::peer;
 use crate::server::{Program, Server, connect};
 use crate::skip::skip;
-use crate::wait::{block_on, in_time};
+use crate::wait::{block_on, in_time, until};
 
 #[test]
 fn a_deletion_is_traced_to_its_user_and_undone_after_a_compaction() {
@@ -122,12 +123,34 @@ fn a_stop_uploads_the_last_writes_or_warns() {
     let mut alone = operator.member(Program::Kat);
     alone = alone.variables(&[("KAT_ARCHIVE", &format!("{}-2", super::bucket::URL))]);
     let mut alone = alone.start();
+    etcdctl(&alone, "put a 2");
     operator.settle(&alone);
     drop(bucket);
-    etcdctl(&alone, "put a 2");
+    // It has no revision.
+    etcdctl(&alone, "role add reader");
     assert!(operator.run(&format!("history a {}", at(&alone))).contains("put a"));
     alone.terminate();
     assert!(has_warned(&alone));
+}
+
+#[test]
+fn a_cluster_that_has_shrunk_to_one_member_keeps_its_timeline() {
+    let operator = Operator::new();
+    let mut cluster = operator.cluster(&[Program::Kat; 2]);
+    let (own, ids) = (cluster.leader(), cluster.ids());
+    let before = operator.settle(&cluster[own]);
+    let remove = format!("member remove {:x} {}", ids[1 - own], at(&cluster[own]));
+    until("the member is removed", || {
+        let mut command = operator.folder.command(peer("etcdctl"));
+        command.args(remove.split(' ')).output().unwrap().status.success().then_some(())
+    });
+    operator.settle(&cluster[own]);
+    cluster[own].kill();
+    cluster[own].start_again();
+    assert_eq!(
+        operator.settle(&cluster[own])["summary"]["timeline"],
+        before["summary"]["timeline"]
+    );
 }
 
 /// Lets the first member lead, which has no archive, and writes through it and through the second.

@@ -5,12 +5,13 @@
 //! however much else was written, so 1,000 watchers of quiet ranges do not read the
 //! whole history 1,000 times. If they are many, all rows are read in their order.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::hash::parse;
+use crate::engine::{Frozen, Visit};
 use crate::store::body;
 use crate::store::events::{Changes, Event, History, Previous};
 use crate::store::key_range::KeyRange;
@@ -98,25 +99,25 @@ pub(crate) fn history(
     }
 }
 
-/// Keeps the history from a revision on readable after a compaction, whose purge waits for it.
-pub(crate) struct Hold(View);
+/// Revisions that stay readable after their purge. Their rows keep their space on the disk.
+pub(crate) struct Hold {
+    rows: Box<dyn Frozen + Send + Sync>,
+    pub(crate) revisions: RangeInclusive<i64>,
+}
 
 impl Hold {
-    /// Holds the revisions from `first` on. No purge that has begun may reach them.
-    pub(in crate::store) fn new(shared: &Arc<Shared>, first: i64) -> Hold {
-        // A purge removes the deletions of its own revision too.
-        Hold(shared.pin(shared.state.read().published, first - 1))
-    }
-
-    pub(crate) fn first(&self) -> i64 {
-        self.0.at + 1
+    /// Holds the revisions from `first` up to the newest. No purge may have reached them.
+    pub(in crate::store) fn new(shared: &Shared, first: i64) -> Option<Hold> {
+        let revisions = first..=shared.state.read().published.revision;
+        Some(Hold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
     }
 
     /// Events of a range from a held revision on.
     pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
-        let shared = self.0.shared();
-        let view = shared.pin(shared.state.read().published, self.0.at);
-        scan(shared, &view, range, from, bytes_max)
+        let scan_rows = |from: &[u8], to: &[u8], visit: &mut Visit<'_>| {
+            self.rows.scan(REVISIONS, from, Some(to), visit);
+        };
+        scan(scan_rows, range, from..=*self.revisions.end(), bytes_max)
     }
 }
 
@@ -140,7 +141,12 @@ fn of_range(
 ) -> History {
     match gather(shared, view, range, from) {
         Some(versions) => read(shared, view, &versions, bytes_max),
-        None => scan(shared, view, range, from, bytes_max),
+        None => {
+            let scan_rows = |from: &[u8], to: &[u8], visit: &mut Visit<'_>| {
+                shared.engine.scan(REVISIONS, from, Some(to), visit);
+            };
+            scan(scan_rows, range, from..=view.published.revision, bytes_max)
+        }
     }
 }
 
@@ -184,12 +190,17 @@ fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: usize) ->
 }
 
 /// Reads all rows, and keeps those of a range.
-fn scan(shared: &Shared, view: &View, range: &KeyRange, from: i64, bytes_max: usize) -> History {
+fn scan(
+    scan_rows: impl FnOnce(&[u8], &[u8], &mut Visit<'_>),
+    range: &KeyRange,
+    revisions: RangeInclusive<i64>,
+    bytes_max: usize,
+) -> History {
     let mut piece = Piece::new(bytes_max, ROWS_MAX);
-    let newest = view.published.revision;
+    let (from, newest) = revisions.into_inner();
     let (start, end) = (revision_start(from), revision_start(newest + 1));
     let mut next = newest + 1;
-    shared.engine.scan(REVISIONS, &start, Some(&end), &mut |key, row| {
+    scan_rows(&start, &end, &mut |key, row| {
         let (version, body) = parse(key, row);
         if !piece.takes(version) {
             next = version.main;

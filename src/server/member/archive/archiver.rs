@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::standing::Standing;
 use kat_archive::{Archive, Check, Error, Fault, Files, Location, Settings, Timeline, Writer};
-use kat_core::replica::Replica;
+use kat_core::replica::{Clock as _, Replica, SystemClock};
 use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
 
@@ -154,12 +154,14 @@ impl Archiver {
     /// Uploads what this member can without a quorum, and then asks the member that writes.
     async fn upload_until(self: &Arc<Self>, revision: i64) -> Result<(), String> {
         self.turn(false, false).await;
-        while self.state.lock().archived < revision {
+        let has_all = || self.state.lock().archived >= revision;
+        while !has_all() {
             let standing = self.flush(false, LAST_TURN_WITHIN).await.map_err(|why| why.what)?;
-            if standing.restorable() >= revision {
-                break;
+            match standing.problem.clone() {
+                Some(why) if !has_all() => return Err(why.what),
+                None if standing.restorable() < revision => {}
+                _ => break,
             }
-            standing.problem.map_or(Ok(()), |why| Err(why.what))?;
             sleep(PAUSE_MIN).await;
         }
         Ok(())
@@ -264,8 +266,13 @@ impl Archiver {
     }
 
     fn set_role(&self, writes: bool, other: Option<(MemberId, Standing)>) {
-        if let Some((_, Standing { summary: Some(summary), index, .. })) = &other {
-            self.replica.journal().forget_through(summary.revision, *index);
+        if let Some((_, Standing { summary, index, problem, .. })) = &other {
+            let (journal, archived) =
+                (self.replica.journal(), summary.as_ref().map(|it| it.revision));
+            archived.into_iter().for_each(|revision| journal.forget_through(revision, *index));
+            // This member may have to take over.
+            let next = archived.filter(|_| problem.is_none()).map(|revision| revision + 1);
+            journal.want_from(self.replica.reader(), next, SystemClock.now());
         }
         let mut state = self.state.lock();
         state.archived = other.as_ref().map_or(state.archived, |(_, other)| other.restorable());
@@ -329,6 +336,7 @@ impl Archiver {
         match writer.and_then(|writer| slot.insert(writer).survey(relist)) {
             Ok(()) => Some(slot),
             Err(why) => {
+                self.replica.journal().want_from(self.replica.reader(), None, SystemClock.now());
                 self.record(slot.as_ref(), Err(why));
                 None
             }
