@@ -70,6 +70,7 @@ impl Archiver {
         is_forced: bool,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
+        want_from(replica, settings.map(|_| 1));
         let is_local = settings.is_some_and(|it| it.location == Location::Local);
         let settings = settings.map(|it| it.clone().in_data_dir(&data_dir));
         let url = settings.as_ref().map(|it| it.location.to_string()).unwrap_or_default();
@@ -266,13 +267,14 @@ impl Archiver {
     }
 
     fn set_role(&self, writes: bool, other: Option<(MemberId, Standing)>) {
-        if let Some((_, Standing { summary, index, problem, .. })) = &other {
-            let (journal, archived) =
-                (self.replica.journal(), summary.as_ref().map(|it| it.revision));
-            archived.into_iter().for_each(|revision| journal.forget_through(revision, *index));
-            // This member may have to take over.
-            let next = archived.filter(|_| problem.is_none()).map(|revision| revision + 1);
-            journal.want_from(self.replica.reader(), next, SystemClock.now());
+        if let Some((_, Standing { summary: Some(summary), index, .. })) = &other {
+            self.replica.journal().forget_through(summary.revision, *index);
+        }
+        if !writes {
+            // This member may have to take over. A new writer has no summary yet.
+            let writer = other.as_ref().map(|(_, it)| it).filter(|it| it.problem.is_none());
+            let archived = writer.map(|it| it.summary.as_ref().map_or(0, |it| it.revision));
+            want_from(&self.replica, archived.map(|revision| revision + 1));
         }
         let mut state = self.state.lock();
         state.archived = other.as_ref().map_or(state.archived, |(_, other)| other.restorable());
@@ -336,7 +338,6 @@ impl Archiver {
         match writer.and_then(|writer| slot.insert(writer).survey(relist)) {
             Ok(()) => Some(slot),
             Err(why) => {
-                self.replica.journal().want_from(self.replica.reader(), None, SystemClock.now());
                 self.record(slot.as_ref(), Err(why));
                 None
             }
@@ -345,6 +346,9 @@ impl Archiver {
 
     fn record(&self, writer: Option<&Writer>, outcome: Result<Instant, Error>) {
         let summary = writer.and_then(Writer::timeline).map(Timeline::summary);
+        if outcome.as_ref().is_err_and(|why| summary.is_none() || why.fault == Fault::Key) {
+            want_from(&self.replica, None);
+        }
         let (is_whole, index) = writer.map_or((false, 0), |it| (it.is_whole(), it.index()));
         let mut state = self.state.lock();
         if !state.own.writes || self.stop.is_cancelled() {
@@ -380,4 +384,8 @@ impl Archiver {
             ..state.own.clone()
         };
     }
+}
+
+fn want_from(replica: &Replica, next: Option<i64>) {
+    replica.journal().want_from(replica.reader(), next, SystemClock.now());
 }
