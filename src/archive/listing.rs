@@ -74,3 +74,76 @@ fn needed_bases(bases: &[Name], reach: Reach) -> usize {
         }
     }
 }
+
+#[cfg(test)]
+#[cfg(feature = "full")]
+mod tests {
+    use std::io::Read;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::storage::{Skip, Storage, Upload};
+    use crate::timeline::tests::timeline;
+    use crate::{Error, Settings};
+
+    /// Names in pages of ten, and the count of the pages that were sent.
+    struct Pages(BTreeMap<String, Entry>, AtomicUsize);
+
+    impl Storage for Pages {
+        fn list(&self, skip: &mut Skip<'_>) -> Result<Vec<Entry>> {
+            let (mut all, mut after) = (Vec::new(), String::new());
+            loop {
+                self.1.fetch_add(1, Ordering::Relaxed);
+                let later = self.0.iter().filter(|(name, _)| **name > after);
+                let page: Vec<_> = later.take(10).map(|(_, entry)| entry.clone()).collect();
+                all.extend_from_slice(&page);
+                let Some(last) = page.get(9) else { return Ok(all) };
+                after = last.name.to_string().max(skip(&page).unwrap_or_default());
+            }
+        }
+
+        fn has_objects(&self) -> Result<bool> {
+            Ok(true)
+        }
+
+        fn open(&self, _: &Entry) -> Result<Box<dyn Read + '_>> {
+            Err(Error::interrupted())
+        }
+
+        fn read_all(&self, _: &[&Entry]) -> Result<Vec<Bytes>> {
+            Err(Error::interrupted())
+        }
+
+        fn create(&self, _: &Name) -> Result<Box<dyn Upload + '_>> {
+            Err(Error::interrupted())
+        }
+
+        fn delete(&self, _: &[Name]) -> Result<()> {
+            Err(Error::interrupted())
+        }
+    }
+
+    #[test]
+    fn a_reader_of_recent_changes_skips_the_pages_of_older_ones() {
+        let word =
+            |at| if at % 50 == 0 { format!("{at}-{at} b{at}") } else { format!("{at}-{at}") };
+        let whole = timeline(&(2..1000).map(word).collect::<Vec<_>>().join(" "));
+        let names = whole.entries.into_iter().map(|it| (it.name.to_string(), it));
+        let pages = Arc::new(Pages(names.collect(), AtomicUsize::new(0)));
+        let settings = Settings::parse(["./unused", "", "", ""]).unwrap().unwrap();
+        let mut archive = Archive::open(&settings, <_>::default()).unwrap();
+        archive.storage = pages.clone();
+        for (reach, first, pages_max) in [
+            (Reach::All, 50, 110),
+            (Reach::Revision(i64::MAX), 950, 16),
+            (Reach::Time(940), 900, 21),
+        ] {
+            let spans = archive.list(reach).unwrap()[0].spans();
+            let spans: Vec<_> = spans.iter().map(|it| (it.from_revision, it.to_revision)).collect();
+            assert_eq!(spans, [(first, 999)], "{reach:?}");
+            assert!(pages.1.swap(0, Ordering::Relaxed) <= pages_max, "{reach:?}");
+        }
+    }
+}
