@@ -181,7 +181,10 @@ pub(crate) fn choose(
         match relation_to(archive, replica, &mut timeline) {
             Ok(Relation::Foreign) => {}
             Ok(_) if timeline.tip().is_none() && (cause.is_some() || !is_last) => {}
-            Ok(relation) => kin.push((relation, timeline)),
+            Ok(relation) => {
+                kin.push((relation, timeline));
+                locked = None;
+            }
             Err(error) if error.fault == Fault::Key => locked = Some(error),
             Err(error) => return Err(error),
         }
@@ -193,6 +196,8 @@ pub(crate) fn choose(
     });
     let (parent, why) = match (cause, best, all.last()) {
         (None, Some((Relation::Same, own)), _) => return Ok(own.clone()),
+        // A later timeline with another key may be the member's own.
+        (_, Some(_), _) if locked.is_some() => return Err(locked.expect("it is set")),
         (Some(Break::Forked), ..) => (None, "another cluster has written to the last one"),
         (Some(Break::Forced), Some((_, old)), _) => {
             (Some(old), "the member has forced a new cluster")

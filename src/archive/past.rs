@@ -237,12 +237,11 @@ impl Past {
                         visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
                     // Damage that the status shows is a gap here too.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
-                    match blamed.filter(|name| listed.own.marks.contains(&name.damage())) {
-                        Some(name) => ControlFlow::Continue(_ = bad.insert(*name)),
-                        None => {
-                            self.tolerate(read, next < stored)?.unwrap_or(ControlFlow::Continue(()))
-                        }
-                    }
+                    let known = blamed.filter(|name| listed.own.marks.contains(&name.damage()));
+                    let read =
+                        if known.is_some() { None } else { self.tolerate(read, next < stored)? };
+                    bad.extend(known.map(|name| *name));
+                    read.unwrap_or(ControlFlow::Continue(()))
                 }
                 None if next >= stored => {
                     let until =
@@ -280,7 +279,10 @@ impl Past {
             while next <= *last {
                 self.check_stop()?;
                 match journal.read(reader, range, (next, *last)) {
-                    Some((more, after)) => (_, next) = (found.extend(more), after),
+                    Some((more, after)) => {
+                        found.extend(more);
+                        next = after;
+                    }
                     None if window == 1 => break 'windows,
                     None => {
                         window = 1;

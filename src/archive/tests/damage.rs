@@ -181,6 +181,10 @@ fn with_a_key_an_object_without_encryption_is_refused() {
     site.writer = site.another_writer(false);
     site.turn();
     assert_eq!(site.restore(None).unwrap().keys, site.keys());
+    // A wrong key does not continue the timeline without encryption a second time.
+    fs::write(site.folder.path().join("key"), new_key().unwrap()).unwrap();
+    let mut next = site.another_writer(false);
+    assert_eq!(next.survey(true).and_then(|()| next.turn(true)).unwrap_err().fault, Fault::Key);
 }
 
 #[test]
