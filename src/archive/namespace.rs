@@ -52,7 +52,7 @@ const NOTES: [(&str, &str); 3] = [
     (
         "persistentvolumeclaims",
         "A claim is Lost if its PersistentVolume was deleted. If the data still exists, undo that \
-         deletion too: see kat-agent history /registry/persistentvolumes/ --prefix.",
+         deletion too: kat-agent history /registry/persistentvolumes/ --prefix   shows it.",
     ),
     ("jobs", "Jobs that had not finished start their pods again."),
 ];

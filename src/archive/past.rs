@@ -367,7 +367,7 @@ impl Past {
             format!("{}; timeline {name} has it, from before a restore or a recovery", why.what);
         let fix = format!(
             "undo works only in the cluster's own timeline. To read the other one, add --timeline \
-             {number} to kat-agent history, or to kat-agent archive restore"
+             {number} to the command history, or to a restore"
         );
         Fault::NotCovered.error(what, fix)
     }

@@ -144,7 +144,7 @@ pub(crate) fn ambiguous(time: i64, place: &Place, crossings: &[[Stamp; 2]]) -> E
     };
     let lines: String = crossings.iter().map(line).collect();
     let fix =
-        format!("give a revision in place of the time; kat-agent history   shows them:{lines}");
+        format!("give a revision in place of the time; kat-agent history KEY   shows them:{lines}");
     Fault::NotCovered.error(what, fix)
 }
 

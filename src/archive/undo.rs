@@ -163,7 +163,7 @@ impl Report {
         let names = list(lost.iter().map(|(key, why)| format!("{key} ({why})")));
         let fix = format!(
             "restart the kube-controller-manager; then put back each object that you need, owners \
-             first: kat-agent undo KEY --to {} --confirm",
+             first, by adding --to {} --confirm to an undo of its key",
             self.to_revision
         );
         Some(Fault::Unsafe.error(format!("the undo has run, but not all is back: {names}"), fix))
@@ -402,8 +402,8 @@ impl Planner<'_> {
         let names = list(self.refused.keys().map(|key| key_text(key)));
         let what = format!("every known value is terminating, and would be deleted again: {names}");
         let fix = format!(
-            "kat-agent undo KEY --to {to}   or an earlier revision, if kat-agent history KEY shows \
-             one; or else create the object again"
+            "undo that key with --to {to}, or with an earlier revision if \
+             kat-agent history KEY   shows one; or else create the object again"
         );
         Some(Fault::Unsafe.error(what, fix))
     }
