@@ -137,14 +137,15 @@ impl Site {
                 machine.run("systemctl default; ! systemctl is-active");
             }
             let mut line = line.replace(ADDRESS, &address);
-            if line.contains(TOKEN) {
-                let command = self.machines[NAMES[0]].run("kat-agent token create");
-                line = line.replace(TOKEN, command.split_whitespace().last().unwrap());
-            }
             if line.contains(REVISION) {
                 let found =
                     machine.run("kat-agent history /app/color | awk '/delete/ { print $1 }'");
                 line = line.replace(REVISION, found.trim());
+            }
+            // Last: a random token may contain the digits of another placeholder.
+            if line.contains(TOKEN) {
+                let command = self.machines[NAMES[0]].run("kat-agent token create");
+                line = line.replace(TOKEN, command.split_whitespace().last().unwrap());
             }
             machine.run(&format!("{exports}{line}"));
             if line.starts_with("kat-agent archive keygen") {
