@@ -94,7 +94,7 @@ libraries | gzip -9n >"$archive/libraries.gz"
 
 # report FILE: prints the path and the size of a package.
 report() {
-	echo "    $1  $(($(stat -c %s "$1") / 1000)) kB"
+	echo "    $1  $(($(stat -c %s "$1") / 1024))KiB"
 }
 report "$to/$name.tar.gz"
 

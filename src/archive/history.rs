@@ -17,6 +17,7 @@ use crate::times::Fit;
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::mvccpb::KeyValue;
+use kat_proto::units::size;
 
 pub const QUERY: &str = "history";
 /// The search ends after this time, and says how far it has come.
@@ -242,7 +243,9 @@ impl Value {
         match self {
             Value::Absent => String::new(),
             Value::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
-            Value::Other(bytes) => format!("({bytes} bytes, binary or too large to show)\n"),
+            Value::Other(bytes) => {
+                format!("({}, binary or too large to show)\n", size(*bytes as u64))
+            }
         }
     }
 }

@@ -28,6 +28,8 @@ use kat_proto::kat::archive::Revision;
 use kat_proto::mvccpb::KeyValue;
 use tokio_util::sync::CancellationToken;
 
+use kat_proto::units::size;
+
 /// The keys and values of one state that are held in memory. An undo holds two.
 const STATE_BYTES_MAX: usize = 512 << 20;
 /// The store is read backwards in windows of so many revisions.
@@ -490,7 +492,7 @@ impl Collected {
             budget::limit().map_or(usize::MAX, |it| usize::try_from(it / 16).unwrap_or(usize::MAX));
         let limit = limit.min(STATE_BYTES_MAX);
         if self.bytes > limit {
-            let what = format!("the keys and their values exceed {} MiB", limit >> 20);
+            let what = format!("the keys and their values exceed {}", size(limit as u64));
             return Err(Fault::Usage.error(what, "go through smaller prefixes, one at a time"));
         }
         Ok(())

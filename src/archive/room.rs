@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Fault, Result};
 use kat_core::engine::Space;
+use kat_proto::units::size;
 
 /// A file looks at the free space once for so many bytes.
 const CHECK_BYTES: u64 = 4 << 20;
@@ -77,8 +78,8 @@ impl Write for Guarded {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unchecked >= CHECK_BYTES {
             if Space::of(&self.file).is_ok_and(|space| space.free < self.reserve) {
-                let reserve = self.reserve >> 20;
-                let what = format!("the last {reserve} MiB of the disk are kept for the store");
+                let reserve = size(self.reserve);
+                let what = format!("the last {reserve} of the disk are kept for the store");
                 return Err(Fault::Full.error(what, "free space on the disk of the member").into());
             }
             self.unchecked = 0;

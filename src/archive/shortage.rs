@@ -11,6 +11,7 @@ use crate::retention;
 use crate::room::Scratch;
 use crate::settings::Location;
 use crate::timeline::Timeline;
+use kat_proto::units::size;
 
 /// A shortage that is not severe deletes nothing before this time.
 const SHORT_FOR: Duration = Duration::from_secs(30);
@@ -52,8 +53,7 @@ impl Shortage {
             archive.storage.delete(&names)?;
             own.remove(&names);
         }
-        let what =
-            format!("the archive pauses: its disk keeps {} MiB for the store", reserve >> 20);
+        let what = format!("the archive pauses: its disk keeps {} for the store", size(reserve));
         let fix = "free space there, or move the archive to another disk or a bucket";
         if free() >= reserve { Ok(()) } else { Err(Fault::Full.error(what, fix)) }
     }

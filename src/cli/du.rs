@@ -78,8 +78,7 @@ fn text(report: &Report) -> String {
     }
     let mut parts = vec![table(["PREFIX", "KEYS", "LIVE", "HISTORY", "LAST HOUR"], &rows)];
     let histories = report.long_histories.iter();
-    let histories =
-        histories.map(|it| [name(&it.key), count(it.versions), bytes(it.history_bytes)]);
+    let histories = histories.map(|it| [name(&it.key), count(it.versions), size(it.history_bytes)]);
     if !report.long_histories.is_empty() {
         parts.push(table(
             ["KEY WITH A LONG HISTORY", "VERSIONS", "HISTORY"],
@@ -87,9 +86,9 @@ fn text(report: &Report) -> String {
         ));
     }
     let quotas = report.quotas.iter().map(|it| {
-        let quota = if it.auto { "auto".to_owned() } else { bytes(it.quota_bytes) };
+        let quota = if it.auto { "auto".to_owned() } else { size(it.quota_bytes) };
         let state = if it.closed { "closed" } else { "open" };
-        [name(&it.prefix), bytes(it.live_bytes), quota, state.to_owned()]
+        [name(&it.prefix), size(it.live_bytes), quota, state.to_owned()]
     });
     if !report.quotas.is_empty() {
         parts.push(table(
@@ -130,20 +129,19 @@ fn cells(name: &str, row: &Row) -> [String; 5] {
     let about = if row.growth_is_estimate { "~" } else { "" };
     let growth = match row.growth_bytes {
         0 => format!("{about}0"),
-        ..0 => format!("{about}-{}", bytes(row.growth_bytes.unsigned_abs())),
-        1.. => format!("{about}+{}", bytes(row.growth_bytes.unsigned_abs())),
+        ..0 => format!("{about}-{}", size(row.growth_bytes.unsigned_abs())),
+        1.. => format!("{about}+{}", size(row.growth_bytes.unsigned_abs())),
     };
-    [name.to_owned(), count(row.keys), bytes(row.live_bytes), bytes(row.history_bytes), growth]
-}
-
-/// Formats a size. Below 1 KB it is exact, so that a few small keys do not show as 0KB.
-pub(crate) fn bytes(bytes: u64) -> String {
-    if bytes < 1000 { format!("{bytes}B") } else { size(bytes) }
+    [name.to_owned(), count(row.keys), size(row.live_bytes), size(row.history_bytes), growth]
 }
 
 /// Writes a count: `812`, `54K` or `1.6M`.
 fn count(count: u64) -> String {
-    if count < 10_000 { count.to_string() } else { size(count).trim_end_matches('B').to_owned() }
+    match count {
+        ..10_000 => count.to_string(),
+        10_000..1_000_000 => format!("{}K", count / 1000),
+        _ => format!("{}.{}M", count / 1_000_000, count / 100_000 % 10),
+    }
 }
 
 #[cfg(test)]
@@ -160,8 +158,11 @@ mod tests {
             growth_is_estimate,
             ..Row::default()
         };
-        assert_eq!(cells("a/", &row(310_000_000, false)), ["a/", "1.6M", "1.4GB", "90B", "+310MB"]);
-        assert_eq!(cells("a/", &row(-2500, true))[4], "~-2.5KB");
+        assert_eq!(
+            cells("a/", &row(310_000_000, false)),
+            ["a/", "1.6M", "1.3GiB", "90B", "+295MiB"]
+        );
+        assert_eq!(cells("a/", &row(-2500, true))[4], "~-2.4KiB");
     }
 
     #[test]

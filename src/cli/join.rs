@@ -38,7 +38,7 @@ pub(crate) struct JoinArgs {
     /// The token; other users of this machine can see it while the command runs
     #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
     token: Option<String>,
-    /// The file with the token or with the output of `token create`, up to 64 KiB; `-` for
+    /// The file with the token or with the output of `token create`, up to 64KiB; `-` for
     /// standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,

@@ -47,7 +47,7 @@ pub(crate) struct NodeArgs {
     /// The user, if that store has authentication enabled
     #[arg(long, value_name = "NAME", requires = "password_file", requires = "endpoints")]
     user: Option<String>,
-    /// The file with the password, of at most 64 KiB
+    /// The file with the password, of at most 64KiB
     #[arg(long, value_name = "FILE", requires = "user")]
     password_file: Option<PathBuf>,
     /// Accept plaintext over a network

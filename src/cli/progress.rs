@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use kat_node::Progress;
+use kat_proto::units::size;
 use kat_server::errors::{Failure, Report};
 use kat_server::process::take_over_signals;
 
@@ -138,16 +139,16 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}{}]", part("#", full), part(" ", BAR_LENGTH - full))
 }
 
-/// Describes a step, such as `Saving 312/980 MiB  41 MiB/s  16 s left`. The `recent` bytes took
+/// Describes a step, such as `Saving 312MiB/980MiB  41MiB/s  16 s left`. The `recent` bytes took
 /// `time`.
 fn describe(step: &str, done: u64, total: u64, recent: u64, time: Duration) -> String {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
     let speed = recent.saturating_mul(1000) / millis;
-    let text = format!("{step} {}/{} MiB", done >> 20, total >> 20);
+    let text = format!("{step} {}/{}", size(done), size(total));
     if speed == 0 {
         return text;
     }
-    format!("{text}  {} MiB/s  {} s left", speed >> 20, (total - done).div_ceil(speed))
+    format!("{text}  {}/s  {} s left", size(speed), (total - done).div_ceil(speed))
 }
 
 #[cfg(test)]
@@ -158,9 +159,9 @@ mod tests {
     fn a_line_tells_speed_and_remaining_time() {
         let mib = |count: u64| count << 20;
         let text = describe("Saving", mib(312), mib(980), mib(82), Duration::from_secs(2));
-        assert_eq!(text, "Saving 312/980 MiB  41 MiB/s  17 s left");
+        assert_eq!(text, "Saving 312MiB/980MiB  41MiB/s  17 s left");
         // What was done before the first look says nothing about the speed.
-        assert_eq!(describe("Saving", mib(1), mib(2), 0, Duration::ZERO), "Saving 1/2 MiB");
+        assert_eq!(describe("Saving", mib(1), mib(2), 0, Duration::ZERO), "Saving 1MiB/2MiB");
         assert_eq!(bar(5, 10), "[##########          ]");
         assert_eq!(bar(0, 0), "[                    ]");
     }

@@ -388,15 +388,15 @@ mod tests {
             revision,
         };
         let shown = row(&snapshot(Ok(88102)), now);
-        assert_eq!(shown, "12m    88102       20MB       node-a      b.db");
+        assert_eq!(shown, "12m    88102       20MiB      node-a      b.db");
         let report = Report::usage("it is cut off", "use another");
         let damaged = snapshot(Err(Report { code: "KAT-E0401".into(), ..report.clone() }));
         let shown = row(&damaged, now);
-        assert_eq!(shown, "12m    DAMAGED     20MB       node-a      b.db  it is cut off");
+        assert_eq!(shown, "12m    DAMAGED     20MiB      node-a      b.db  it is cut off");
         assert_eq!(to_json(&damaged)["damage"], "it is cut off");
         assert_eq!(to_json(&damaged)["newer"], Value::Null);
         let copy = ListedSnapshot { node: None, ..snapshot(Err(report)) };
-        assert!(row(&copy, now).starts_with("-      UNCHECKED   20MB"));
+        assert!(row(&copy, now).starts_with("-      UNCHECKED   20MiB"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use crate::endpoints::EndpointArgs;
 use crate::global::{Format, Global, block_on, escaped, print};
 use crate::table::table;
 use kat_node::admin::Target;
+use kat_proto::units::size;
 use kat_server::errors::Failure;
 use kat_server::log::printable;
 use kat_server::member::top::{Arguments, By, MEMBER_TIMEOUT, Row, Top};
@@ -209,7 +210,7 @@ fn rate(rate: f64) -> String {
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn bytes(rate: f64) -> String {
-    crate::du::bytes(rate.ceil() as u64)
+    size(rate.ceil() as u64)
 }
 
 fn key(row: &Row) -> String {
@@ -238,7 +239,7 @@ mod tests {
             client: "kube-apiserver 10.0.0.5".to_owned(),
             clients: 3,
             calls_per_second: 41.2,
-            in_bytes_per_second: 2000.0,
+            in_bytes_per_second: 2048.0,
             out_bytes_per_second: 180e6,
             p99_ms: Some(900.0),
             work_percent: 93.4,
@@ -249,8 +250,8 @@ mod tests {
         let top = Top { estimate: true, missing, rows: vec![pods], ..Top::default() };
         let text = text(&top);
         let lines: Vec<_> = text.lines().collect();
-        assert_eq!(lines[0], "PREFIX           OP    CALLS/s  IN/s  OUT/s   p99    WORK  CLIENT");
-        let figures = "list  ~41      ~2KB  ~180MB  900ms  93%";
+        assert_eq!(lines[0], "PREFIX           OP    CALLS/s  IN/s   OUT/s    p99    WORK  CLIENT");
+        let figures = "list  ~41      ~2KiB  ~171MiB  900ms  93%";
         assert_eq!(lines[1], format!("/registry/pods/  {figures}   kube-apiserver 10.0.0.5 (+2)"));
         assert!(lines[2].starts_with("~  an estimate"), "{text}");
         assert_eq!(lines[3], "!  without the load of c\\u001b: it is down");

@@ -17,6 +17,7 @@ use crate::data_dir::place;
 use crate::keys;
 use crate::options::quota;
 use kat_proto::ids::Revision;
+use kat_proto::units;
 use kat_server::config::{Changes, ConfigSource, Inputs, Invalid, Kind, Problem, Wanted, load};
 use kat_server::errors::{Failure, Kind as Reason, store};
 
@@ -94,8 +95,8 @@ fn refuse(local: &NodeContext, field: &str, to: &Value) -> Option<String> {
     match field {
         "storeQuotaMiB" => {
             let (quota, size) = (quota(to.as_u64()?, &local.paths.data_dir), reader.sizes().in_use);
-            let size_mib = size.unsigned_abs().div_ceil(1 << 20);
-            (quota <= size).then(|| format!("the store is larger than that: it has {size_mib} MiB"))
+            let used = units::size(size.unsigned_abs());
+            (quota <= size).then(|| format!("the store is larger than that: it has {used}"))
         }
         "etcdPeerPort" | "apiPort" if reader.members().len() > 1 => {
             Some("the other members reach this node at its present port".to_owned())

@@ -9,6 +9,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use crate::units::size;
+
 /// The limit for a file with one secret: a token or a password.
 pub const SECRET_BYTES_MAX: u64 = 64 << 10;
 
@@ -71,14 +73,6 @@ fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn size(bytes: u64) -> String {
-    match bytes.trailing_zeros() {
-        20.. => format!("{} MiB", bytes >> 20),
-        10.. => format!("{} KiB", bytes >> 10),
-        _ => format!("{bytes} bytes"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,8 +81,8 @@ mod tests {
     fn a_file_over_the_limit_is_refused_even_if_it_never_ends() {
         assert_eq!(read_from(&b"abc"[..], 3).unwrap(), b"abc");
         let refused = read_from(&b"abcd"[..], 3).unwrap_err();
-        assert_eq!(refused.to_string(), "the file is larger than the limit of 3 bytes");
-        for (limit, name) in [(SECRET_BYTES_MAX, "64 KiB"), (CONFIG_BYTES_MAX, "1 MiB")] {
+        assert_eq!(refused.to_string(), "the file is larger than the limit of 3B");
+        for (limit, name) in [(SECRET_BYTES_MAX, "64KiB"), (CONFIG_BYTES_MAX, "1MiB")] {
             let refused = read_text("/dev/zero", limit).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::FileTooLarge);
             assert!(refused.to_string().ends_with(name), "{refused}");

@@ -15,16 +15,15 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
-/// A number of bytes: `20KB`, `41MB` or `1.2GB`.
+/// A number of bytes in binary units, rounded down: `90B`, `20KiB` or `1.2GiB`. It is one word, in
+/// the form that settings take. `bytes` in the page's `elements.js` writes the same.
 pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 4] = ["KB", "MB", "GB", "TB"];
-    let (mut tenths, mut unit) = (bytes / 100, 0);
-    while tenths >= 10_000 && unit + 1 < UNITS.len() {
-        (tenths, unit) = (tenths / 1000, unit + 1);
-    }
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let power = bytes.max(1).ilog(1024);
+    let (tenths, unit) = ((u128::from(bytes) * 10) >> (10 * power), UNITS[power as usize]);
     match tenths {
-        0..100 if tenths % 10 > 0 => format!("{}.{}{}", tenths / 10, tenths % 10, UNITS[unit]),
-        _ => format!("{}{}", tenths / 10, UNITS[unit]),
+        0..100 if tenths % 10 > 0 => format!("{}.{}{unit}", tenths / 10, tenths % 10),
+        _ => format!("{}{unit}", tenths / 10),
     }
 }
 
@@ -41,8 +40,8 @@ mod tests {
 
     #[test]
     fn sizes_are_as_precise_as_they_are_small() {
-        let written = [0, 500, 20_480, 999_999, 1_000_000, 1_250_000, 41_300_000, 2_147_483_648];
-        let expected = ["0KB", "0.5KB", "20KB", "999KB", "1MB", "1.2MB", "41MB", "2.1GB"];
+        let written = [0, 1023, 1024, (1 << 20) - 1, 3 << 19, 256 << 20, 2 << 30, u64::MAX];
+        let expected = ["0B", "1023B", "1KiB", "1023KiB", "1.5MiB", "256MiB", "2GiB", "15EiB"];
         assert_eq!(written.map(size), expected);
     }
 }

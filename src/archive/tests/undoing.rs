@@ -389,7 +389,7 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
     };
     let expected = [
         "put /app/a alice  1|-2|+3",
-        "put /app/b alice +(1 bytes, binary or too large to show)",
+        "put /app/b alice +(1B, binary or too large to show)",
         "delete /app/, 2 keys alice -1|-3",
     ];
     assert_eq!(shown(&site.past(), &arguments), expected);

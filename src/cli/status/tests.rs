@@ -88,10 +88,10 @@ fn the_table_shows_a_voter_that_is_down() {
     let expected = "\
 Cluster  home (uid 7f3c..)   DEGRADED: 2 of 3 voters up, tolerates 0 more failures
 KAT Leader   node-a  (for 3d 4h)      Raft leader  node-b  (term 14)
-NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB    CERT  VERSION  ADDRESS
-node-a*  voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0    10.0.0.a:2380
-node-b   voter  up       88231 (0)  2.1ms     41MB  61d   1.0.0    10.0.0.b:2380
-node-c   voter  DOWN 4m  88010 (?)  -         -     61d   1.0.0    10.0.0.c:2380
+NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB     CERT  VERSION  ADDRESS
+node-a*  voter  up       88231 (0)  2.1ms     39MiB  61d   1.0.0    10.0.0.a:2380
+node-b   voter  up       88231 (0)  2.1ms     39MiB  61d   1.0.0    10.0.0.b:2380
+node-c   voter  DOWN 4m  88010 (?)  -         -      61d   1.0.0    10.0.0.c:2380
 Backups  node-a 12m ago, node-b 12m ago, node-c 12m ago
 !  node-c does not answer at https://10.0.0.c:2380: connection refused. Start it there: \
                     systemctl start kat-agent, or kat-agent run
@@ -144,10 +144,14 @@ fn each_problem_has_a_line_with_a_remedy() {
         facts.applied_index += 1;
     };
     let words =
-        ["node-c has reached its quota", "Delete keys (big/ has 15MB), then: etcdctl compact"];
+        ["node-c has reached its quota", "Delete keys (big/ has 14MiB), then: etcdctl compact"];
     check(two(with("c", alarm)), Health::Critical, &words);
     let large = |facts: &mut NodeFacts| facts.store_bytes = 1_700_000_000;
-    check(two(with("c", large)), Health::Degraded, &["1.7GB, 85% of its quota of 2GB", "compact"]);
+    check(
+        two(with("c", large)),
+        Health::Degraded,
+        &["1.5GiB, 85% of its quota of 1.8GiB", "compact"],
+    );
     let expires =
         |seconds: i64| with("c", move |facts| facts.certificate_ends = Some(ago(-seconds)));
     check(two(expires(86_400)), Health::Degraded, &["node-c expires in 1d"]);
@@ -167,7 +171,7 @@ fn a_disk_that_is_nearly_full_is_not_taken_for_a_quota() {
     };
     let others = || vec![voter("a"), voter("b")];
     let nodes = [others(), vec![with("c", full)]].concat();
-    check(nodes, Health::Degraded, &["the disk of node-c is nearly full: 20MB are free"]);
+    check(nodes, Health::Degraded, &["the disk of node-c is nearly full: 19MiB are free"]);
     let refuses = |facts: &mut NodeFacts| {
         full(facts);
         facts.alarms = vec![Alarm { kind: "NOSPACE".to_owned(), member: "c".to_owned() }];
@@ -248,7 +252,7 @@ fn a_voter_that_does_not_replicate_does_not_count() {
     check(
         nodes,
         Health::Degraded,
-        &["for 1m: its disk has room for a snapshot of 30MB, not of 41MB"],
+        &["for 1m: its disk has room for a snapshot of 28MiB, not of 39MiB"],
     );
     // It confirms the reads of the leader, but acknowledges no write.
     for leader in [checked("b", &["a"]), stalled("b", 9)] {

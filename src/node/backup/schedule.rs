@@ -32,6 +32,7 @@ use crate::data_dir::paths::Paths;
 use crate::space::{are_on_one_disk, measure};
 use kat_core::engine::pinned::{self, Bookmark, Pin};
 use kat_core::replica::{Doubt, Replica};
+use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
 
@@ -376,7 +377,7 @@ impl Attempt {
         let what = format!("{} has too little space", self.directory.display());
         let fix = "free space there, or set backupPath to another disk";
         // Rounded, so that a small change is not logged as another failure.
-        let why = format!("a backup takes {} MiB", self.bytes() >> 20);
+        let why = format!("a backup takes {}", size(self.bytes()));
         let shared = self.is_beside_the_store();
         let more = if shared { ", and the store is on the same disk" } else { "" };
         let held = match is_space_held {

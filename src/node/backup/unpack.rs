@@ -18,6 +18,7 @@ use super::form::{Foreign, Form, HEAD_BYTES};
 use super::progress::Progress;
 use super::tar_entry::{cut_off, next_entry};
 use crate::space::measure;
+use kat_proto::units;
 
 /// Layers around a snapshot; a `.tar.gz` in a `.zip` has three.
 const DEPTH_MAX: usize = 4;
@@ -181,7 +182,7 @@ impl<'a> Unpacker<'a> {
                 bytes => self.skipped_bytes += bytes,
             }
         }
-        Err(too_many(&format!("{} GiB of other data", SKIPPED_BYTES_MAX >> 30)))
+        Err(too_many(&format!("{} of other data", units::size(SKIPPED_BYTES_MAX))))
     }
 
     /// Copies about `expected` bytes, and at most `limit`, into a temporary file.

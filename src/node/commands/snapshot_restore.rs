@@ -39,6 +39,7 @@ use crate::space::{measure, remove_reserve};
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::kat::archive::Row;
+use kat_proto::units;
 use kat_server::config::{Config, Inputs, Purpose, Spec, Stored, load};
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::log::printable;
@@ -408,7 +409,8 @@ impl PlannedRestore {
         }
         let what = format!("the disk of {} has too little space", self.plan.data_dir.display());
         let fix = "free space there, and run the same command again: nothing was changed";
-        let why = format!("the restored store takes {} MiB in addition to the old", needed >> 20);
+        let why =
+            format!("the restored store takes {} in addition to the old", units::size(needed));
         Err(Kind::NO_SPACE.report(what, fix).because(why))
     }
 }

@@ -63,12 +63,12 @@ const numbers = new Intl.NumberFormat('en', { maximumFractionDigits: 2 });
 
 export const number = (value) => numbers.format(value);
 
-/** A number of bytes with its unit. */
+/** A number of bytes, as `units::size` writes it. */
 export function bytes(value) {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
   let unit = 0;
   for (; value >= 1024 && unit < units.length - 1; unit += 1) value /= 1024;
-  return `${value < 10 && unit ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
+  return `${value < 10 && unit ? Math.floor(value * 10) / 10 : Math.floor(value)}${units[unit]}`;
 }
 
 /** The time of day of a number of seconds since 1970. */

@@ -14,6 +14,7 @@ use super::admission::removed_meanwhile;
 use super::client::JoinClient;
 use super::wire::{Credentials, Standing};
 use kat_proto::endpoint::Endpoint;
+use kat_proto::units;
 use kat_server::config::Config;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::{Member, cannot_catch_up};
@@ -219,12 +220,11 @@ impl Joining {
 
 /// The progress of a transfer, of which `recent` bytes took `time`.
 fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
-    let mib = |bytes: u64| bytes >> 20;
-    let text = format!("Receiving a snapshot {}/{} MiB", mib(arrived), mib(size));
+    let text = format!("Receiving a snapshot {}/{}", units::size(arrived), units::size(size));
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let rate = recent.saturating_mul(1000).checked_div(millis).unwrap_or(0);
     match (size - arrived).checked_div(rate) {
-        Some(left) => format!("{text}  {} MiB/s  {left} s left", mib(rate)),
+        Some(left) => format!("{text}  {}/s  {left} s left", units::size(rate)),
         None => text,
     }
 }
@@ -243,8 +243,8 @@ mod tests {
     #[test]
     fn a_transfer_is_shown_with_its_rate_and_the_time_left() {
         let text = receiving(312 << 20, 980 << 20, 82 << 20, Duration::from_secs(2));
-        assert_eq!(text, "Receiving a snapshot 312/980 MiB  41 MiB/s  16 s left");
+        assert_eq!(text, "Receiving a snapshot 312MiB/980MiB  41MiB/s  16 s left");
         let first = receiving(1 << 20, 2 << 20, 0, Duration::ZERO);
-        assert_eq!(first, "Receiving a snapshot 1/2 MiB");
+        assert_eq!(first, "Receiving a snapshot 1MiB/2MiB");
     }
 }

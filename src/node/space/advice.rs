@@ -55,8 +55,10 @@ mod tests {
             )
         };
         let full = advice(Some(15_000_000));
-        assert!(full.contains("15MB, mostly of /ci/state") && !full.contains("delete"), "{full}");
-        assert!(advice(Some(9000)).starts_with("delete keys (/billing/ has 400KB), then: etcdctl"));
+        assert!(full.contains("14MiB, mostly of /ci/state") && !full.contains("delete"), "{full}");
+        assert!(
+            advice(Some(9000)).starts_with("delete keys (/billing/ has 390KiB), then: etcdctl")
+        );
         assert!(advice(None).starts_with("compact the history: "));
     }
 }

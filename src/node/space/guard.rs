@@ -27,6 +27,7 @@ use kat_core::store::{Caller, Request, Sizes};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kat_proto::ids::MemberId;
+use kat_proto::units::size;
 
 /// How writes resume in a store that has reached its quota.
 pub(in super::super) const FULL_STORE_HINT: &str = concat!(
@@ -96,7 +97,7 @@ async fn watch_disk(mut disk: Disk, local: &NodeContext) {
 }
 
 fn log_change(was_short: bool, space: DiskSpace, path: &str) {
-    let available = format!("{} MiB", space.free_bytes >> 20);
+    let available = size(space.free_bytes);
     if space.is_short && !was_short {
         let hint = FULL_DISK_HINT;
         tracing::error!(event = "disk_full", path, available, hint, "the disk is nearly full");

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 
 use super::diagnose::{Invalid, Kind, Place, Problem};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
+use kat_proto::units::size;
 
 /// Where the file is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +77,7 @@ impl Text {
             if error.kind() != io::ErrorKind::FileTooLarge {
                 return unreadable(name, &error);
             }
-            let what = format!("{name} is larger than {} MiB", CONFIG_BYTES_MAX >> 20);
+            let what = format!("{name} is larger than {}", size(CONFIG_BYTES_MAX));
             let fix = "kat-agent config example   prints a complete file";
             Problem::new(Kind::UNREADABLE, what, fix)
         })?;

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use kat_archive::{Settings as ArchiveSettings, VARIABLES as ARCHIVE};
 use kat_core::store::{PrefixQuotas, parse_size, unquoted};
+use kat_proto::units::size;
 pub use kat_upkeep::repair::Repair;
 
 pub(super) const REPAIR: &str = "KAT_REPAIR";
@@ -101,7 +102,9 @@ impl MemoryLimit {
     pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
         match bytes {
             0 => Ok(MemoryLimit::Auto),
-            1..MEMORY_BYTES_MIN => Err(format!("{bytes} bytes are too few: a member needs 64MB")),
+            1..MEMORY_BYTES_MIN => {
+                Err(format!("{} are too few: give a member 64MiB or more", size(bytes)))
+            }
             _ => Ok(MemoryLimit::Bytes(bytes)),
         }
     }
@@ -172,7 +175,7 @@ mod tests {
     fn an_invalid_value_is_named_with_its_variable() {
         for (name, text, why) in [
             (REPAIR, "yes", "off, store or replace"),
-            (MEMORY_LIMIT, "256", "256 bytes are too few"),
+            (MEMORY_LIMIT, "256", "256B are too few"),
             (MEMORY_LIMIT, "-1GiB", "a size such as"),
             (PREFIX_QUOTAS, "/a/", "PREFIX=SIZE"),
         ] {

@@ -161,7 +161,7 @@ fn a_request_that_cannot_fit_is_refused_and_smaller_ones_are_served() {
         for request in [read(whole.clone()), txn(vec![], read(everything())), delete(true)] {
             let error = send(client.clone(), request).await.unwrap_err();
             assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
-            assert!(error.message().contains("memory limit of 64 MiB"), "{error}");
+            assert!(error.message().contains("memory limit of 64MiB"), "{error}");
         }
         for request in [
             read(everything()),

@@ -143,7 +143,7 @@ fn a_token_file_is_read_as_people_and_tools_save_it() {
         (with(b""), (9, "missing")),
         (with(&secret.as_bytes()[..80]), (9, "incomplete")),
         (with(format!("{json}\n{other}").as_bytes()), (9, "there are 2 tokens")),
-        (join("/dev/zero"), (2, "limit of 64 KiB")),
+        (join("/dev/zero"), (2, "limit of 64KiB")),
     ] {
         assert!(exit == expected && said.contains(cause) && !said.contains(secret), "{said}");
     }

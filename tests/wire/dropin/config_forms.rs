@@ -123,9 +123,9 @@ fn agent(folder: &Folder, arguments: &str) -> (Option<i32>, String) {
 fn a_file_without_an_end_is_refused_with_its_limit() {
     let folder = Folder::new();
     for (arguments, limit) in [
-        ("config validate /dev/zero", "1 MiB"),
-        ("etcd --config-file /dev/zero", "1 MiB"),
-        ("etcd --auth-token jwt,sign-method=HS256,priv-key=/dev/zero", "1 MiB"),
+        ("config validate /dev/zero", "1MiB"),
+        ("etcd --config-file /dev/zero", "1MiB"),
+        ("etcd --auth-token jwt,sign-method=HS256,priv-key=/dev/zero", "1MiB"),
         ("run --endpoints http://127.0.0.1:1 --user u --password-file /dev/zero", "64 KiB"),
     ] {
         let (exit, said) = agent(&folder, arguments);

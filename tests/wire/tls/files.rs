@@ -140,6 +140,6 @@ fn every_flag_is_named_and_every_file_has_a_size_limit() {
         let endless = format!("{name}=/dev/zero");
         let mut flags: Vec<_> = all.iter().filter(|it| *it != flag).map(String::as_str).collect();
         flags.extend([&endless, "--listen-peer-urls=https://127.0.0.1:PEER"]);
-        assert_refused(&openssl, &flags, [&format!("{name} /dev/zero"), "limit of 4 MiB"]);
+        assert_refused(&openssl, &flags, [&format!("{name} /dev/zero"), "limit of 4MiB"]);
     }
 }

@@ -71,7 +71,7 @@ fn a_txn_is_refused_only_for_the_branch_that_it_takes() {
         ops(Op::RequestTxn(TxnRequest { success: ops(Op::RequestPut(create)), ..<_>::default() }));
     let taken = TxnRequest { success: nested.clone(), ..TxnRequest::default() };
     let refusal = reader.txn_exceeds_prefix_quota(&taken).unwrap().to_string();
-    assert!(refusal.contains("/a/ holds 0 of 0 bytes"), "{refusal}");
+    assert!(refusal.contains("/a/ holds 0B of 0B"), "{refusal}");
     let not_taken = TxnRequest { failure: nested, ..TxnRequest::default() };
     assert_eq!(reader.txn_exceeds_prefix_quota(&not_taken), None);
     assert!(reader.may_exceed_prefix_quota(&Request::Txn(not_taken)).is_some());

@@ -20,6 +20,7 @@ use crate::store::view::{Shared, State};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
+use kat_proto::units::size;
 
 /// A prefix with a quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,15 +60,16 @@ pub struct OverQuota {
 impl fmt::Display for OverQuota {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.state;
+        let (live, quota) = (size(*live), size(*quota));
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
         match (is_auto, is_frozen) {
             (false, _) if self.growth > self.state.ceiling() => write!(
                 formatter,
-                "holds {live} of {quota} bytes, and has no room for a write of {} bytes even \
+                "holds {live} of {quota}, and has no room for a write of {} even \
                  when empty; raise its quota",
-                self.growth
+                size(self.growth)
             ),
-            (false, _) => write!(formatter, "holds {live} of {quota} bytes; delete keys below it"),
+            (false, _) => write!(formatter, "holds {live} of {quota}; delete keys below it"),
             (true, false) => {
                 write!(formatter, "fills the store and is closed; delete keys below it")
             }

@@ -63,7 +63,7 @@ impl FromStr for PrefixQuotas {
             };
             let (prefix, size) = (parse_prefix(name)?, unquoted(size));
             let bytes = parse_size(size)
-                .ok_or_else(|| format!("{size:?} is no size such as 500MiB, 1.5GB or 4096"))?;
+                .ok_or_else(|| format!("{size:?} is no size such as 500MiB, 1.5GiB or 4096"))?;
             if quotas.prefixes.iter().any(|(known, _)| *known == prefix) {
                 return Err(format!("the prefix {name:?} has two quotas"));
             }

@@ -41,7 +41,7 @@ fn the_variable_for_repairs_overrides_the_store() {
 #[test]
 fn invalid_settings_are_reported_together() {
     let found = problems("repair: stroe\nprefixQuotas: /a/=much\nmemoryLimit: 256").join("\n");
-    for part in ["one of off, store, replace", "\"much\" is no size", "256 bytes are too few"] {
+    for part in ["one of off, store, replace", "\"much\" is no size", "256B are too few"] {
         assert!(found.contains(part), "{found}");
     }
 }

@@ -124,7 +124,7 @@ impl Host for Disk {
             return Ok(());
         }
         let why = format!(
-            "a new store takes {} and a margin of 4 to 64 MiB; {} are free",
+            "a new store takes {} and a margin of 4MiB to 64MiB; {} are free",
             size(bytes),
             size(free)
         );

@@ -6,6 +6,7 @@ use tonic::Status;
 
 use kat_core::budget;
 use kat_core::store::Reader;
+use kat_proto::units::size;
 
 /// The memory of a deleted key until its entry is applied: event, row, batch and memtable.
 pub(crate) const DELETED_KEY_BYTES: usize = 600;
@@ -42,10 +43,11 @@ pub(crate) fn fits(reader: &Reader, bytes: usize) -> bool {
 /// The error for a request that does not fit.
 pub(crate) fn refusal(reader: &Reader) -> Status {
     count_refusal();
-    let (room, limit) = (room(reader).unwrap_or(0) >> 20, budget::limit().unwrap_or(0) >> 20);
+    let (room, limit) =
+        (size(room(reader).unwrap_or(0) as u64), size(budget::limit().unwrap_or(0)));
     Status::resource_exhausted(format!(
-        "etcdserver: the request needs more than {room} MiB, which is too much for the member's \
-         memory limit of {limit} MiB: use a smaller range or a limit"
+        "etcdserver: the request needs more than {room}, which is too much for the member's \
+         memory limit of {limit}: use a smaller range or a limit"
     ))
 }
 
@@ -53,9 +55,9 @@ pub(crate) fn refusal(reader: &Reader) -> Status {
 pub(crate) fn deletion_refusal(reader: &Reader) -> Status {
     count_refusal();
     let keys = room(reader).unwrap_or(0).saturating_sub(1) / DELETED_KEY_BYTES;
-    let limit = budget::limit().unwrap_or(0) >> 20;
+    let limit = size(budget::limit().unwrap_or(0));
     Status::resource_exhausted(format!(
-        "etcdserver: the deletion is too large for the member's memory limit of {limit} MiB: \
+        "etcdserver: the deletion is too large for the member's memory limit of {limit}: \
          delete at most {keys} keys in one request"
     ))
 }

@@ -32,6 +32,7 @@ use kat_core::replica::stock::SNAP_BYTES_MAX;
 use kat_core::replica::{Received, Replica, Status};
 use kat_proto::ids::{MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
+use kat_proto::units;
 
 /// The largest message in front of a store of kat. That of etcd also holds the v2 store.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -252,7 +253,7 @@ fn import_database(
     let bytes = io::copy(&mut stream, &mut file)?;
     let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
     if bytes > room::largest(replica.reader().free_bytes()) {
-        let text = format!("a database of {} MiB needs twice as much free space", bytes >> 20);
+        let text = format!("a database of {} needs twice as much free space", units::size(bytes));
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
     replica.import_etcd(message, file).map_err(io::Error::other)

@@ -11,6 +11,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use crate::transport::refused::Refused;
+use kat_proto::units;
 
 /// Limits of the space that stays free for rows which the engine has not written yet, and for the
 /// log entries after the snapshot. In between it is a quarter of the snapshot.
@@ -75,10 +76,10 @@ impl Room {
         if free >= least && least < u64::MAX {
             return Ok(());
         }
-        let (size, needed, free) = (size >> 20, least.div_ceil(1 << 20), free >> 20);
+        let [size, needed, free] = [size, least, free].map(units::size);
         let text = format!(
-            "a snapshot of {size} MiB needs {needed} MiB of free space, and the disk has {free} \
-             MiB left: free disk space"
+            "a snapshot of {size} needs {needed} of free space, and the disk has {free} left: \
+             free disk space"
         );
         Err(Refused(StatusCode::INSUFFICIENT_STORAGE, text.into()))
     }
@@ -127,6 +128,6 @@ mod tests {
         assert!(room.ensure(100 << 20, 0, free).await.is_ok());
         let Refused(status, text) = room.ensure(200 << 20, 0, free).await.unwrap_err();
         assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE);
-        assert!(text.contains("needs 260 MiB") && text.contains("has 200 MiB left"), "{text}");
+        assert!(text.contains("needs 260MiB") && text.contains("has 200MiB left"), "{text}");
     }
 }
