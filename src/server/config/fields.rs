@@ -212,6 +212,12 @@ impl Field {
                 let read = self.shape.text(&bytes.to_string());
                 read.map_err(|hint| refused(Kind::BAD_VALUE, value, "", &hint))
             }
+            // The list is stored as one string, which nodes of 0.3.0 read too.
+            (Quotas, Meaning::List(list)) => {
+                list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
+                let items: Vec<_> = list.iter().map(Value::plain_text).collect();
+                text(&Value { place: value.place, ..Value::scalar(&items.join(","), true) }, "is")
+            }
             (Urls | Names, Meaning::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()
             }

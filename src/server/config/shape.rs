@@ -69,7 +69,7 @@ impl Shape {
             Shape::Names => "a list of DNS names or IP addresses",
             Shape::Advertise => "an IP address, a DNS name or auto",
             Shape::Path => "an absolute path",
-            Shape::Quotas => "a string such as /registry/events/=500MiB,auto, or \"\" for none",
+            Shape::Quotas => "a list such as [/registry/events/=500MiB, auto], or \"\" for none",
             Shape::Memory => "auto, off or a size such as 512MiB",
             Shape::Archive => "s3://BUCKET/PREFIX, a directory, local, or \"\" for none",
             Shape::FileOr(word) => return format!("a path, {word}, or \"\""),
@@ -96,6 +96,7 @@ impl Shape {
             Shape::Cidr => pattern("^[0-9]+(\\.[0-9]+){3}/[0-9]+$"),
             Shape::Path => pattern("^/"),
             Shape::Domain => json!({"type": "string", "maxLength": 200}),
+            Shape::Quotas => json!({"type": ["array", "string"], "items": {"type": "string"}}),
             Shape::Memory => json!({"type": ["string", "integer"]}),
             _ => json!({"type": "string"}),
         }
@@ -111,6 +112,7 @@ impl Shape {
                 let items = items.filter(|item| !item.is_empty());
                 Value::from(Body::List(items.map(|item| Value::scalar(item, true)).collect()))
             }
+            Shape::Quotas if text.ends_with(']') => Shape::Names.typed(text),
             _ => Value::scalar(text, true),
         }
     }

@@ -15,6 +15,7 @@ use super::diagnose::{Invalid, Kind, Problem};
 use super::fields::{ARCHIVE, FIELDS, Field, SPARSE, Scope};
 use super::member::MemberSettings;
 use super::value::Value;
+use kat_core::store::PrefixQuotas;
 
 /// A value for every field of the table, null where none is set.
 pub(super) type Values = BTreeMap<&'static str, Json>;
@@ -233,6 +234,9 @@ pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>,
     for field in FIELDS.iter().filter(|field| is_shared(field)) {
         let stored = root.pointer(&format!("/{}", field.path.replace('.', "/")));
         if let Some(stored) = stored.filter(|stored| !stored.is_null()) {
+            let quotas = stored.as_str().filter(|_| field.path == "prefixQuotas");
+            let escaped = quotas.and_then(PrefixQuotas::escape_stored).map(Json::from);
+            let stored = escaped.as_ref().unwrap_or(stored);
             let value = field.read(&Value::of_json(stored)).map_err(|why| broken(why.what))?;
             values.insert(field.path, value);
             given.push(field.path);

@@ -8,6 +8,7 @@ use super::group::{key_text, parse_key_text};
 /// Every write is compared with each prefix.
 const PREFIXES_MAX: usize = 256;
 const AUTO: &str = "auto";
+const OFF: [&str; 2] = ["off", "none"];
 /// Quotes, which files of variables pass on, and invisible marks of copied text.
 const WRAPPERS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
 const SEPARATORS: [char; 3] = [',', ';', '\n'];
@@ -38,14 +39,16 @@ impl PrefixQuotas {
     pub fn is_off(&self) -> bool {
         self.prefixes.is_empty() && !self.is_auto
     }
-}
 
-impl FromStr for PrefixQuotas {
-    type Err = String;
+    /// Rewrites a setting that 0.3.0 has stored, whose prefixes may look like mistakes.
+    pub fn escape_stored(text: &str) -> Option<String> {
+        text.parse::<PrefixQuotas>().err()?;
+        Some(PrefixQuotas::read(text, |_| None).ok()?.to_string())
+    }
 
-    fn from_str(text: &str) -> Result<PrefixQuotas, String> {
+    fn read(text: &str, check: fn(&str) -> Option<&str>) -> Result<PrefixQuotas, String> {
         let mut quotas = PrefixQuotas::default();
-        if ["off", "none"].iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
+        if OFF.iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
             return Ok(quotas);
         }
         for item in text.split(SEPARATORS).flat_map(items) {
@@ -54,14 +57,17 @@ impl FromStr for PrefixQuotas {
                 continue;
             }
             let parts = item.rsplit_once('=');
-            let parts = parts.map(|(name, size)| (unquoted(name).trim_end_matches('*'), size));
-            let Some((name, size)) = parts.filter(|(name, _)| !name.is_empty()) else {
+            let parts = parts.map(|(name, size)| (unquoted(name), unquoted(size)));
+            let Some((name, size)) = parts.filter(|(name, _)| name.contains(|it| it != '*')) else {
                 return Err(format!(
                     "{item:?} is neither PREFIX=SIZE nor {AUTO}; in a prefix, write a space as \
                      \\x20, a comma as \\x2c and a semicolon as \\x3b"
                 ));
             };
-            let (prefix, size) = (parse_prefix(name)?, unquoted(size));
+            if let Some(why) = check(name) {
+                return Err(format!("{item:?} {why}; if keys do begin so, write it with \\xNN"));
+            }
+            let prefix = parse_key_text(name.trim_end_matches('*'));
             let bytes = parse_size(size)
                 .ok_or_else(|| format!("{size:?} is no size such as 500MiB, 1.5GiB or 4096"))?;
             if quotas.prefixes.iter().any(|(known, _)| *known == prefix) {
@@ -73,6 +79,14 @@ impl FromStr for PrefixQuotas {
             quotas.prefixes.push((prefix, bytes));
         }
         Ok(quotas)
+    }
+}
+
+impl FromStr for PrefixQuotas {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<PrefixQuotas, String> {
+        PrefixQuotas::read(text, mistake)
     }
 }
 
@@ -94,21 +108,31 @@ fn items(text: &str) -> Vec<String> {
     items
 }
 
-/// Reads a prefix, and refuses text that is more likely a pattern or two quotas.
-fn parse_prefix(name: &str) -> Result<Vec<u8>, String> {
+/// Explains why the text before `=SIZE` is more likely a mistake than a prefix.
+fn mistake(written: &str) -> Option<&str> {
+    let name = written.trim_end_matches('*');
     let begins_with_size = |rest: &str| {
         let word = rest.split(|it: char| !it.is_alphanumeric() && it != '.').next().unwrap_or(rest);
         word.ends_with(char::is_alphabetic) && parse_size(word).is_some()
     };
-    if name.contains('*') {
-        return Err(format!("the prefix {name:?} cannot have wildcards; \\x2a is an asterisk"));
+    let first = name.split(['=', ':']).next().filter(|_| !name.ends_with(':')).unwrap_or(name);
+    if OFF.iter().chain([&AUTO]).any(|word| word.eq_ignore_ascii_case(first)) {
+        Some("gives a value to a word that takes none")
+    } else if name.split('=').skip(1).any(begins_with_size) {
+        Some("contains a second quota: put a comma between two")
+    } else if name.contains(|it| "*?^$[]{}()…".contains(it))
+        || [".*", ".+", "...", "/|/", "/%="].iter().any(|it| format!("{written}=").contains(it))
+        || name.split('\\').skip(1).any(|rest| !rest.starts_with('x'))
+    {
+        Some("has a pattern, but a prefix is plain text without wildcards")
+    } else if name.starts_with('=')
+        || name.contains(['<', '>'])
+        || ["==", "=/", "+=", "!=", "~=", "/:="].iter().any(|it| format!("{name}=").contains(it))
+    {
+        Some("needs a single = between the prefix and the size")
+    } else {
+        None
     }
-    if name.split('=').skip(1).any(begins_with_size) {
-        return Err(format!(
-            "the prefix {name:?} contains a quota: put a comma between two, or write = as \\x3d"
-        ));
-    }
-    Ok(parse_key_text(name))
 }
 
 /// Removes the spaces and quotes around the value of a setting.
@@ -119,13 +143,17 @@ pub fn unquoted(text: &str) -> &str {
 impl fmt::Display for PrefixQuotas {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let item = |(prefix, bytes): &(Vec<u8>, u64)| {
-            let is_special =
-                |it: char| ",;=*".contains(it) || it.is_whitespace() || WRAPPERS.contains(&it);
-            let escape = |letter: char| match is_special(letter) {
+            let text = key_text(prefix);
+            let is_odd = mistake(&text).is_some();
+            let is_special = |at, it: char| {
+                let is_suspect = is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
+                is_suspect || ",;=*".contains(it) || it.is_whitespace() || WRAPPERS.contains(&it)
+            };
+            let escape = |(at, letter): (usize, char)| match is_special(at, letter) {
                 true => letter.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
                 false => letter.to_string(),
             };
-            let prefix: String = key_text(prefix).chars().map(escape).collect();
+            let prefix: String = text.char_indices().map(escape).collect();
             let unit = UNITS.iter().find(|(_, unit)| bytes >= unit && bytes.is_multiple_of(*unit));
             let (name, unit) = unit.copied().unwrap_or(("", 1));
             format!("{prefix}={}{name}B", bytes / unit)
@@ -189,6 +217,21 @@ mod tests {
         let special: PrefixQuotas = "\\x22it's\\x3b/shard=1/\\x2a=1MiB".parse().unwrap();
         assert_eq!(special.prefixes, [(b"\"it's;/shard=1/*".to_vec(), 1 << 20)]);
         assert_eq!(special.to_string().parse(), Ok(special));
+    }
+
+    #[test]
+    fn an_odd_prefix_is_refused_unless_it_is_escaped_or_was_stored() {
+        let names = r"auto AUTO off auto=/a/ auto:/a/ /a/.* /a/.+ ^/a/ /a/$ /a/[0-9] /a/? /(a|b)/
+            /a/|/b/ /a/... /a/% ${ROOT}/a/ \/a\/ [/a/ /a/= =/a/ /a/< /a/> /a/: /a/+ /a/<id>/ X=/a/";
+        for text in names.split_whitespace().map(|name| format!("{name}=85")) {
+            assert!(text.parse::<PrefixQuotas>().is_err(), "{text}");
+            let escaped = PrefixQuotas::escape_stored(&text).unwrap();
+            assert_eq!(escaped.parse(), PrefixQuotas::read(&text, |_| None), "{text}");
+        }
+        for name in ["auto/", "auto:", "user:", "a|", "com.example.", "/a.io/b-", "/%2F/", "/c++/"] {
+            let quotas: PrefixQuotas = format!("{name}=1").parse().unwrap();
+            assert_eq!(quotas.prefixes, [(name.into(), 1)]);
+        }
     }
 
     #[test]

@@ -63,3 +63,24 @@ fn a_block_has_one_quota_on_each_line() {
     let config = read(&Inputs::default(), &file("prefixQuotas: |\n  /a/=1MiB\n  auto")).unwrap();
     assert_eq!(config.spec.member_settings().prefix_quotas.to_string(), "/a/=1MiB,auto");
 }
+
+#[test]
+fn a_list_of_quotas_is_stored_as_its_string() {
+    let stored = |value: &str| {
+        let config = read(&Inputs::default(), &file(&format!("prefixQuotas: {value}")));
+        config.unwrap().spec.cluster_json()
+    };
+    for list in ["[/a/=1MiB, auto]", "\n  - /a/=1MiB\n  - 'auto'"] {
+        assert_eq!(stored(list), stored("/a/=1MiB,auto"));
+    }
+    assert_eq!(stored("[]"), stored("''"));
+    for wrong in ["[/a/=1, /a/=2]", "[auto=85]", "[{/a/: 1MiB}]", "[/a/=1,500MB]", "[off, auto]"] {
+        assert_eq!(problems(&format!("prefixQuotas: {wrong}")).len(), 1, "{wrong}");
+    }
+}
+
+#[test]
+fn a_stored_quota_that_is_now_a_mistake_still_opens() {
+    let spec = crate::config::Spec::from_cluster_json(r#"{"prefixQuotas":"auto=85"}"#).unwrap();
+    assert_eq!(spec.member_settings().prefix_quotas.to_string(), r"\x61uto=85B");
+}
