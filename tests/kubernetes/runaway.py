@@ -100,7 +100,7 @@ def test(kat, members, api, kubernetes):
     busiest = json.loads(ask("top", "--once", "-o", "json"))["rows"][0]
     check(busiest["key"] == PREFIX, f"top names {busiest}")
     status = ask("status")
-    check(f"prefix {PREFIX} is closed" in status, f"the status does not name it:\n{status}")
+    check(f"prefix {PREFIX}default/ is closed" in status, f"the status does not name it:\n{status}")
     print(ask("du", "--limit=3"), ask("top", "--once"), status, sep="\n")
     api.expect("POST", "/api/v1/namespaces/default/configmaps", {"metadata": {"name": "other"}})
 

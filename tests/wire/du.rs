@@ -216,9 +216,9 @@ fn auto_closes_a_runaway_prefix_before_the_store_is_full() {
     block_on(async {
         let mut client = connect(&server.endpoint()).await;
         let refusal = fill(&mut client, "/registry/a.io/reports/default/", 20_000).await;
-        assert!(refusal.contains("/registry/a.io/reports/ fills the store"), "{refusal}");
+        assert!(refusal.contains("/registry/a.io/reports/default/ fills the store"), "{refusal}");
         client.put("/registry/leases/kube-node-lease/a", "", None).await.unwrap();
     });
-    let closed = "kat_prefix_closed{by=\"auto\",prefix=\"/registry/a.io/reports/\"} 1";
+    let closed = "kat_prefix_closed{by=\"auto\",prefix=\"/registry/a.io/reports/default/\"} 1";
     until("the metric names it", || server.http_get("/metrics")?.contains(closed).then_some(()));
 }

@@ -82,9 +82,8 @@ fn auto_closes_the_prefix_that_grows_and_not_a_larger_one_that_rests() {
     let (mut fixture, runaway) = (fixture("auto"), "/registry/a.io/reports/");
     assert_eq!(fill(&mut fixture, "/registry/pods/default/", 420), 420);
     let taken = fill(&mut fixture, &format!("{runaway}default/"), 999);
-    assert_eq!((closed(&fixture), percent(&fixture)), (vec![runaway.to_owned()], 85));
-    // Less than a quarter of one step of this small store, which would count as growth.
-    assert!(write(&mut fixture, "/registry/pods/default/new", 100));
+    assert_eq!((closed(&fixture), percent(&fixture)), (vec![format!("{runaway}default/")], 85));
+    assert!(write(&mut fixture, "/registry/pods/default/new", 5000));
     assert!(write(&mut fixture, &format!("{runaway}default/0"), 1000));
     for key in 0..taken {
         fixture.one(delete(&format!("{runaway}default/{key}"))).unwrap();
@@ -136,27 +135,88 @@ fn auto_stops_updates_before_deletions_also_in_a_prefix_that_it_has_opened() {
 
 #[test]
 fn leases_are_written_below_a_closed_etcd_prefix() {
-    for (objects, root) in [("/clusters/a/pods/", "/clusters/a/"), ("/k/a/b/pods/", "/k/a/b/")] {
+    for root in ["/clusters/a/", "/k/a/b/"] {
         let mut fixture = fixture("auto");
-        assert!(fill(&mut fixture, objects, 999) < 999);
+        assert!(write(&mut fixture, &format!("{root}namespaces/kube-system"), 10));
+        assert!(fill(&mut fixture, root, 999) < 999);
         assert!(!write(&mut fixture, &format!("{root}secrets/a"), 10));
         for leases in ["leases", "masterleases", "peerserverleases"] {
             assert!(write(&mut fixture, &format!("{root}{leases}/a"), 10), "{root}{leases}");
         }
     }
-    assert!(fill(&mut fixture("auto"), "/registry/pods/leases/", 999) < 999, "a namespace");
 }
 
 #[test]
-fn auto_spares_leases_the_agent_and_prefixes_below_a_third() {
+fn auto_spares_only_the_leases_of_kubernetes_and_the_agent() {
     for prefix in ["/registry/leases/kube-node-lease/", "/kat/nodes/"] {
         let mut fixture = fixture("auto");
         assert_eq!(fill(&mut fixture, prefix, 850), 850);
         assert!(percent(&fixture) > 88 && closed(&fixture).is_empty());
     }
+    for prefix in ["/registry/pods/leases/", "/dhcp/leases/", "/a/b/leases/", "/katalog/"] {
+        assert!(fill(&mut fixture("auto"), prefix, 850) < 850, "{prefix}");
+    }
+}
+
+/// In the names of the new keys, `#` is a counter, and `%` cycles through ten values.
+#[test]
+fn auto_closes_what_grows_at_the_depth_where_it_grows() {
+    for (resting, growing, expected) in [
+        ("/registry/pods/a/", "/registry/events/a/#", "/registry/events/a/"),
+        ("/registry/pods/a/", "/registry/events/n%/#", "/registry/events/"),
+        ("/registry/pods/a/", "/registry/pods/ci/job-#", "/registry/pods/ci/"),
+        ("/org/eu/prod/7/users/", "/org/eu/prod/7/logs/#", "/org/eu/prod/7/logs/"),
+        ("/app/users/", "/app/jobs/#/log", "/app/jobs/"),
+        ("/app/user-", "/app/job-#", "/app/job-"),
+        ("app:user:", "app:session:#", "app:session:"),
+        ("user", "job#", "job"),
+        ("/t/c/", "/t/a/# /t/b/#", "/t/a/ /t/b/"),
+        ("/z/", "/a/# /b/# /c/#", "/a/ /b/ /c/"),
+    ] {
+        for (keys, bytes) in [(300, 700), (600, 9000), (770, 700)] {
+            let mut fixture = fixture("auto");
+            assert_eq!(fill(&mut fixture, resting, keys), keys);
+            for count in 0.. {
+                let names = growing.replace('#', &count.to_string());
+                let names = names.replace('%', &(count % 10).to_string());
+                if names.split(' ').filter(|key| write(&mut fixture, key, bytes)).count() == 0 {
+                    break;
+                }
+                assert!(count % 4 != 0 || write(&mut fixture, &format!("{resting}1"), 1000));
+            }
+            let mut closed = closed(&fixture);
+            closed.sort();
+            assert_eq!(closed.join(" "), expected, "{growing} of {bytes} beside {keys} keys");
+        }
+    }
+}
+
+#[test]
+fn auto_closes_the_parent_of_a_writer_that_moves_on() {
     let mut fixture = fixture("auto");
-    assert_eq!((fill(&mut fixture, "/old/", 650), fill(&mut fixture, "/new/", 230)), (650, 230));
-    assert!(percent(&fixture) > 88 && closed(&fixture).is_empty());
+    for run in 0..9 {
+        fill(&mut fixture, &format!("/ci/runs/{run}/"), 999);
+    }
+    assert_eq!(closed(&fixture), ["/ci/runs/"]);
+}
+
+#[test]
+fn auto_blames_updates_only_if_no_compaction_frees_their_history() {
+    for (compacts, expected) in [(true, "/reports/"), (false, "/state/")] {
+        let mut fixture = fixture("auto");
+        assert_eq!(fill(&mut fixture, "/old/", 600), 600);
+        let mut count = 0;
+        while write(&mut fixture, &format!("/reports/{count}"), 500)
+            && write(&mut fixture, "/state/a", 3000)
+        {
+            count += 1;
+            if compacts && count % 10 == 0 {
+                fixture.one(compact(fixture.store.reader().revision())).unwrap();
+                while fixture.store.purge() {}
+            }
+        }
+        assert_eq!(closed(&fixture), [expected]);
+    }
 }
 
 #[test]

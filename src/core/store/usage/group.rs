@@ -6,12 +6,18 @@
 use std::fmt::Write as _;
 use std::iter::successors;
 
+use super::sizes::Sums;
+use crate::store::index::key::KeyIndex;
+use crate::store::index::tree::Tree;
+
 /// The longest result of [`group_of`].
-const GROUP_BYTES_MAX: usize = 128;
+pub(super) const GROUP_BYTES_MAX: usize = 128;
 /// The prefixes under which kube-apiserver and OpenShift keep their resources.
 const KUBERNETES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 /// The resources in which nodes, controllers and kube-apiservers show that they are alive.
 const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
+/// Keys that kube-apiserver writes at its start, which show its `--etcd-prefix`.
+const LANDMARKS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
 
 /// Returns the group of a key, or of the first key of a range: a Kubernetes resource, or up to two
 /// parts without the last one. It has at most 128 bytes.
@@ -57,11 +63,17 @@ pub(super) fn is_kubernetes(key: &[u8]) -> bool {
 
 /// Whether a cluster stops without writes to this key or prefix: the agent's keys, and the leases
 /// of Kubernetes under any `--etcd-prefix` of up to three parts.
-pub(super) fn is_vital(key: &[u8]) -> bool {
+pub(super) fn is_vital(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
+    let is_root = |root: &[u8]| {
+        let exists = |name: &&[u8]| Sums::of_prefix(tree, &[root, name].concat()).keys > 0;
+        KUBERNETES.contains(&root) || LANDMARKS.iter().any(exists)
+    };
+    let is_lease =
+        |(root, rest): (_, &[u8])| LEASES.iter().any(|it| rest.starts_with(it)) && is_root(root);
     // Below a known root, a deeper part is a namespace or a custom resource.
     let parts = if is_kubernetes(key) { 1 } else { 3 };
-    let mut ends = successors(part_end(key, 0), |end| part_end(key, *end)).take(parts);
-    key.starts_with(b"/kat/") || ends.any(|end| LEASES.iter().any(|it| key[end..].starts_with(it)))
+    let ends = successors(part_end(key, 0), |end| part_end(key, *end)).take(parts);
+    key.starts_with(b"/kat/") || ends.map(|end| key.split_at(end)).any(is_lease)
 }
 
 fn root_end(key: &[u8]) -> Option<usize> {

@@ -22,6 +22,9 @@ use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
 use kat_proto::units::size;
 
+/// The remedy depends on whether history or live keys fill the store.
+const SEE_STATUS: &str = "for the remedy, see: kat-agent status";
+
 /// A prefix with a quota.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaState {
@@ -70,10 +73,8 @@ impl fmt::Display for OverQuota {
                 size(self.growth)
             ),
             (false, _) => write!(formatter, "holds {live} of {quota}; delete keys below it"),
-            (true, false) => {
-                write!(formatter, "fills the store and is closed; delete keys below it")
-            }
-            (true, true) => write!(formatter, "fills the store; delete keys below it, and compact"),
+            (true, false) => write!(formatter, "fills the store and is closed; {SEE_STATUS}"),
+            (true, true) => write!(formatter, "fills the store and takes no updates; {SEE_STATUS}"),
         }
     }
 }
@@ -136,11 +137,8 @@ impl Shared {
     pub(crate) fn review_prefixes(&self) {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
             let (mut policy, state) = (self.policy.write(), self.state.read());
-            policy.review(
-                state.keyspace.tree(),
-                state.in_use(),
-                self.quota.load(Ordering::Relaxed),
-            );
+            let quota = self.quota.load(Ordering::Relaxed).max(0).unsigned_abs();
+            policy.review(state.keyspace.tree(), state.in_use().unsigned_abs(), quota);
         }
     }
 }
@@ -155,8 +153,9 @@ struct Limit<'a> {
 }
 
 impl Limit<'_> {
-    fn covers(self, put: &PutRequest) -> bool {
-        put.key.starts_with(self.prefix) && !(self.is_auto && is_vital(&put.key))
+    fn covers(self, shared: &Shared, put: &PutRequest) -> bool {
+        put.key.starts_with(self.prefix)
+            && !(self.is_auto && is_vital(shared.state.read().keyspace.tree(), &put.key))
     }
 
     fn state(self, state: &State) -> QuotaState {
@@ -167,17 +166,13 @@ impl Limit<'_> {
 }
 
 fn limits(policy: &Policy) -> impl Iterator<Item = Limit<'_>> {
-    [(&policy.quotas.prefixes, false), (&policy.closed, true)].into_iter().flat_map(
-        |(list, is_auto)| {
-            let is_frozen = is_auto && policy.is_frozen;
-            list.iter().map(move |(prefix, quota)| Limit {
-                prefix,
-                quota: *quota,
-                is_auto,
-                is_frozen,
-            })
-        },
-    )
+    let given = policy.quotas.prefixes.iter().map(|it| (it, false));
+    given.chain(policy.closed().map(|it| (it, true))).map(|((prefix, quota), is_auto)| Limit {
+        prefix,
+        quota: *quota,
+        is_auto,
+        is_frozen: is_auto && policy.is_frozen,
+    })
 }
 
 fn all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
@@ -192,10 +187,11 @@ fn all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
 
 fn check(shared: &Shared, puts: &[&PutRequest]) -> Option<OverQuota> {
     let policy = shared.policy.read();
-    let mut concerned = limits(&policy).filter(|limit| puts.iter().any(|put| limit.covers(put)));
+    let mut concerned =
+        limits(&policy).filter(|limit| puts.iter().any(|put| limit.covers(shared, put)));
     concerned.find_map(|limit| {
         let (mut creates, mut growth) = (false, 0);
-        for put in puts.iter().filter(|put| limit.covers(put)) {
+        for put in puts.iter().filter(|put| limit.covers(shared, put)) {
             let (is_new, bytes) = effect(&shared.state.read(), put);
             (creates, growth) = (creates || is_new, growth + bytes);
         }

@@ -8,11 +8,12 @@
 //! - `listing.rs`: the largest groups below a prefix, and the keys with the longest history.
 //! - `summary.rs`: the same in short, for a store that is nearly full.
 //! - `growth.rs`: compares sizes with an earlier sample.
-//! - `quotas.rs`: the operator's setting. `policy.rs` decides which prefixes `auto` closes, and
-//!   `limits.rs` checks a request before it is proposed.
+//! - `quotas.rs`: the operator's setting. `policy.rs` decides which prefixes `auto` closes, by the
+//!   sizes of `census.rs`. `limits.rs` checks a request before it is proposed.
 //!
 //! Nothing here changes the outcome of a command that is in the log.
 
+mod census;
 pub(super) mod group;
 pub(super) mod growth;
 pub(super) mod limits;

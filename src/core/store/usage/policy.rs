@@ -2,39 +2,49 @@
 //!
 //! The applier reviews the prefixes whenever the store has changed by a small step. So `auto`
 //! keeps up with any rate of writes, needs no clock, and decides alike on members with the same
-//! quota. The decisions are in memory only: after a start, a prefix has to grow for one more step.
+//! quota. The decisions are in memory only: after a start, a prefix has to grow again.
+//!
+//! Refusing new keys stops only the growth of live bytes, so only that growth closes a prefix at
+//! first. History counts once the store is so full that updates are refused too.
 
-use super::group::{Child, child, group_of, is_vital};
+use std::sync::Arc;
+
+use super::census::{Census, Measure};
+use super::group::is_vital;
 use super::quotas::PrefixQuotas;
 use super::sizes::Sums;
 use crate::store::index::key::KeyIndex;
-use crate::store::index::tree::{Held, Tree};
+use crate::store::index::tree::Tree;
 
-/// Percent of the store's quota at which `auto` closes a prefix, and below which it opens all.
-const CLOSE_PERCENT: i64 = 85;
-const OPEN_PERCENT: i64 = 80;
-/// Percent from which on a closed prefix takes no updates either, and only a compaction opens it.
-/// The history of updates, or of keys that are created and deleted, would otherwise raise NOSPACE.
-const FREEZE_PERCENT: i64 = 95;
+/// Percent of the store's quota from which `auto` follows the growth, below which it opens all
+/// prefixes, from which it closes one, and from which a closed one takes no updates either.
+const WATCH_PERCENT: u64 = 60;
+const OPEN_PERCENT: u64 = 80;
+const CLOSE_PERCENT: u64 = 85;
+const FREEZE_PERCENT: u64 = 95;
 /// A review follows each such share of the quota.
-const STEPS: i64 = 400;
-/// A prefix that its deletions opened may grow by such a share of the quota: they free the space
-/// only at the next compaction.
-const GRACE_SHARES: u64 = 50;
+const STEPS: u64 = 400;
 
 /// The quotas of a member.
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
     pub(super) quotas: PrefixQuotas,
-    /// The prefixes that `auto` closed, with their live bytes at that time. None begins another.
-    pub(super) closed: Vec<(Vec<u8>, u64)>,
-    /// The prefixes that it opened in a store that is still nearly full, with their sums then.
-    opened: Vec<(Vec<u8>, Sums)>,
     /// Whether the store is beyond `FREEZE_PERCENT`.
     pub(super) is_frozen: bool,
-    /// The size of the store at the last review, and the prefixes that held much of it.
-    reviewed: i64,
-    large: Vec<(Vec<u8>, Sums)>,
+    /// The growth of the live bytes, and that of all bytes.
+    live: Trend,
+    all: Trend,
+    /// The size of the store at the last review, and its prefixes.
+    reviewed: (u64, Arc<Census>),
+}
+
+/// The recent growth by one measure.
+#[derive(Clone, Default)]
+struct Trend {
+    /// The census from which growth counts, and its successor.
+    marks: Option<[Arc<Census>; 2]>,
+    /// The prefixes that this growth has closed, with their live bytes at that time.
+    closed: Vec<(Vec<u8>, u64)>,
 }
 
 impl Policy {
@@ -44,93 +54,74 @@ impl Policy {
         Policy { quotas, ..kept }
     }
 
-    /// Closes and opens prefixes, for a store of a size and a quota.
-    pub(super) fn review(&mut self, tree: &Tree<KeyIndex>, size: i64, quota: i64) {
-        if quota <= 0 || size < quota / 100 * OPEN_PERCENT {
-            self.closed.clear();
-            self.opened.clear();
-        }
-        self.is_frozen = quota > 0 && size >= quota / 100 * FREEZE_PERCENT;
+    /// The prefixes that `auto` has closed, with their live bytes at that time.
+    pub(super) fn closed(&self) -> impl Iterator<Item = &(Vec<u8>, u64)> {
+        self.live.closed.iter().chain(&self.all.closed)
+    }
+
+    /// Closes and opens prefixes, for a store of a size and a quota; 0 is none.
+    pub(super) fn review(&mut self, tree: &Tree<KeyIndex>, size: u64, quota: u64) {
+        let percent = (size * 100).checked_div(quota).unwrap_or(0);
+        self.is_frozen = FREEZE_PERCENT <= percent;
         if !self.is_frozen {
-            self.open_emptied(tree);
+            self.all.closed.clear();
+            self.live.closed.retain(|(prefix, live)| {
+                OPEN_PERCENT <= percent && live - live / 4 < Sums::of_prefix(tree, prefix).live
+            });
         }
-        let grown = size - self.reviewed;
-        if quota <= 0 || grown.abs() <= quota / STEPS {
-            return;
+        if percent < WATCH_PERCENT {
+            (self.live.marks, self.all.marks) = (None, None);
+        } else if quota / STEPS < size.abs_diff(self.reviewed.0) {
+            let (now, live): (_, Measure) = (Arc::new(Census::of(tree)), |sums| sums.live);
+            let since = self.live.advance(&now, live, quota / 50);
+            if CLOSE_PERCENT <= percent
+                && let Some(prefix) = since.and_then(|it| self.culprit(tree, &it, &now, live))
+            {
+                self.live.close(tree, prefix, &now);
+            }
+            let since = self.all.advance(&now, Sums::bytes, quota / 100).filter(|_| self.is_frozen);
+            if let Some(prefix) = since.and_then(|it| self.culprit(tree, &it, &now, Sums::bytes)) {
+                self.all.close(tree, prefix, &now);
+            }
+            self.reviewed = (size, now);
         }
-        if grown > 0 && size >= quota / 100 * CLOSE_PERCENT {
-            self.close_growing(
-                tree,
-                size.unsigned_abs(),
-                grown.unsigned_abs(),
-                quota.unsigned_abs(),
-            );
-        }
-        self.reviewed = size;
-        self.large = if size >= quota / 2 { large_prefixes(tree) } else { Vec::new() };
     }
 
-    /// Opens the prefixes that have lost a quarter of their live bytes.
-    fn open_emptied(&mut self, tree: &Tree<KeyIndex>) {
-        for (prefix, then) in &mut self.opened {
-            let now = Sums::of_prefix(tree, prefix);
-            // Further deletions do not use up the grace.
-            if now.keys < then.keys {
-                *then = now;
-            }
-        }
-        self.closed.retain(|(prefix, live)| {
-            let now = Sums::of_prefix(tree, prefix);
-            let is_emptied = now.live <= live - live / 4;
-            if is_emptied {
-                self.opened.push((prefix.clone(), now));
-            }
-            !is_emptied
-        });
-    }
-
-    /// Closes the largest prefix that holds a third of the store and a quarter of its growth.
-    fn close_growing(&mut self, tree: &Tree<KeyIndex>, size: u64, grown: u64, quota: u64) {
-        let growing = self.large.iter().filter_map(|(prefix, before)| {
-            let now = Sums::of_prefix(tree, prefix);
-            let is_emptying = now.keys < before.keys || now.live == 0;
-            let grows = now.bytes() > before.bytes() + grown / 4 && now.bytes() >= size / 3;
-            (grows && (self.is_frozen || !is_emptying)).then_some((prefix, now))
-        });
-        let growing: Vec<_> = growing.collect();
-        let is_spared = |prefix: &[u8], now: Sums| {
-            let is_in_grace =
-                |then: &Sums| !self.is_frozen && now.bytes() < then.bytes() + quota / GRACE_SHARES;
-            growing.iter().any(|(other, _)| other.len() > prefix.len() && other.starts_with(prefix))
-                || self.closed.iter().any(|(closed, _)| prefix.starts_with(closed))
-                || self.opened.iter().any(|(opened, then)| opened == prefix && is_in_grace(then))
-        };
-        let candidates = growing.iter().filter(|(prefix, now)| !is_spared(prefix, *now));
-        if let Some((prefix, now)) = candidates.max_by_key(|(_, now)| now.bytes()) {
-            self.opened.retain(|(opened, _)| opened != *prefix);
-            self.closed.retain(|(closed, _)| !closed.starts_with(prefix));
-            self.closed.push(((*prefix).clone(), now.live));
-        }
+    /// Returns the open prefix that has grown most since a census, if it still grows, and if the
+    /// measured bytes are at least half of the store's growth.
+    fn culprit<'a>(
+        &self,
+        tree: &Tree<KeyIndex>,
+        since: &Census,
+        now: &'a Census,
+        measure: Measure,
+    ) -> Option<&'a [u8]> {
+        let closed: Vec<_> = self.closed().map(|(prefix, _)| &prefix[..]).collect();
+        let (prefix, last) = (now.growing(since, measure, &closed), &self.reviewed.1);
+        let is_cause = now.growth(since, &[], Sums::bytes) / 2 <= now.growth(since, &[], measure);
+        let still_grows = now.growth(last, &[], measure) / 10 < now.growth(last, prefix, measure);
+        let is_open = !prefix.is_empty() && !closed.iter().any(|it| prefix.starts_with(it));
+        (is_cause && still_grows && is_open && !is_vital(tree, prefix)).then_some(prefix)
     }
 }
 
-/// Returns prefixes among which are all that hold more than a quarter of the rows: the groups of
-/// the keys at the quartiles, and their first parts.
-fn large_prefixes(tree: &Tree<KeyIndex>) -> Vec<(Vec<u8>, Sums)> {
-    let total = tree.sum(&[], None).1.all();
-    let mut large: Vec<(Vec<u8>, Sums)> = Vec::new();
-    for (key, _) in (1..4).filter_map(|quartile| tree.seek(&[], total / 4 * quartile, Held::all)) {
-        let key = key.to_vec();
-        let group = group_of(&key);
-        let first = match child(&key, 0) {
-            Child::Part(first) | Child::Stem(first) => first,
-            Child::Key => &key[..],
-        };
-        for prefix in [first, group].into_iter().filter(|it| it.len() >= first.len()) {
-            if !is_vital(prefix) && large.iter().all(|(known, _)| known != prefix) {
-                large.push((prefix.to_vec(), Sums::of_prefix(tree, prefix)));
-            }
+impl Trend {
+    /// Returns a census since which the store has grown by one to two spans, if there is one.
+    fn advance(&mut self, now: &Arc<Census>, measure: Measure, span: u64) -> Option<Arc<Census>> {
+        let bytes = measure(now.total);
+        self.marks.take_if(|[older, _]| bytes < measure(older.total));
+        let [older, newer] = self.marks.get_or_insert_with(|| [now, now].map(Arc::clone));
+        let since = Arc::clone(older);
+        if measure(newer.total) + span <= bytes {
+            *older = std::mem::replace(newer, Arc::clone(now));
         }
+        (measure(since.total) + span <= bytes).then_some(since)
     }
-    large
+
+    /// Closes a prefix. The growth until now counts against no other.
+    fn close(&mut self, tree: &Tree<KeyIndex>, prefix: &[u8], now: &Arc<Census>) {
+        self.closed.retain(|(closed, _)| !closed.starts_with(prefix));
+        self.closed.push((prefix.to_vec(), Sums::of_prefix(tree, prefix).live));
+        self.marks = Some([now, now].map(Arc::clone));
+    }
 }

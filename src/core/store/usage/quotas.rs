@@ -146,7 +146,8 @@ impl fmt::Display for PrefixQuotas {
             let text = key_text(prefix);
             let is_odd = mistake(&text).is_some();
             let is_special = |at, it: char| {
-                let is_suspect = is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
+                let is_suspect =
+                    is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
                 is_suspect || ",;=*".contains(it) || it.is_whitespace() || WRAPPERS.contains(&it)
             };
             let escape = |(at, letter): (usize, char)| match is_special(at, letter) {
@@ -228,7 +229,8 @@ mod tests {
             let escaped = PrefixQuotas::escape_stored(&text).unwrap();
             assert_eq!(escaped.parse(), PrefixQuotas::read(&text, |_| None), "{text}");
         }
-        for name in ["auto/", "auto:", "user:", "a|", "com.example.", "/a.io/b-", "/%2F/", "/c++/"] {
+        for name in ["auto/", "auto:", "user:", "a|", "com.example.", "/a.io/b-", "/%2F/", "/c++/"]
+        {
             let quotas: PrefixQuotas = format!("{name}=1").parse().unwrap();
             assert_eq!(quotas.prefixes, [(name.into(), 1)]);
         }

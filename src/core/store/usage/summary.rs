@@ -42,7 +42,13 @@ impl Reader {
         self.usage().largest
     }
 
-    /// The same, and what the history takes.
+    /// The bytes that a compaction at the newest revision frees. It lists no prefixes.
+    #[doc(hidden)]
+    pub fn history_bytes(&self) -> u64 {
+        Sums::of_prefix(self.shared().state.read().keyspace.tree(), &[]).history
+    }
+
+    /// The largest prefixes, and the size of the history.
     #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let mut listing = self.list_prefixes(&[]);

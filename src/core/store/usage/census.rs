@@ -1,0 +1,94 @@
+//! [`Census`]: the sizes of all large prefixes at one time. Two of them show which prefix grows.
+//!
+//! It has the prefixes, at every depth, of keys at even distances. So a prefix that it lacks is
+//! smaller than that distance, and its cost does not grow with the number of keys.
+
+use std::collections::BTreeMap;
+
+use super::group::{Child, GROUP_BYTES_MAX, child};
+use super::sizes::Sums;
+use crate::store::index::key::KeyIndex;
+use crate::store::index::tree::{Held, Tree};
+use crate::store::key_range::successor;
+
+const KEYS: u64 = 256;
+const DEPTH_MAX: usize = 12;
+/// Growth that has moved on from so many closed prefixes is stopped at their parent.
+const SIBLINGS_MAX: usize = 3;
+
+/// Selects the bytes that count.
+pub(super) type Measure = fn(Sums) -> u64;
+
+/// The large prefixes of a store.
+#[derive(Default)]
+pub(super) struct Census {
+    pub(super) total: Sums,
+    /// The groups one level below each prefix.
+    children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    sums: BTreeMap<Vec<u8>, Sums>,
+}
+
+impl Census {
+    pub(super) fn of(tree: &Tree<KeyIndex>) -> Census {
+        let total = Sums::of_prefix(tree, &[]);
+        let mut census = Census { total, sums: [(Vec::new(), total)].into(), ..Census::default() };
+        let skips = (0..KEYS).map(|at| (total.bytes() * at / KEYS).cast_signed());
+        for (key, _) in skips.filter_map(|skip| tree.seek(&[], skip, Held::all)) {
+            census.add(tree, &key.to_vec());
+        }
+        census
+    }
+
+    fn add(&mut self, tree: &Tree<KeyIndex>, key: &[u8]) {
+        let (name, mut parent) = (&key[..key.len().min(GROUP_BYTES_MAX)], &key[..0]);
+        for _ in 0..DEPTH_MAX {
+            let (prefix, is_last) = match child(name, parent.len()) {
+                Child::Part(part) => (part, false),
+                Child::Stem(stem) => (stem, true),
+                Child::Key => (name, true),
+            };
+            if !self.sums.contains_key(prefix) {
+                let sums = match is_last && prefix == key {
+                    true => Sums::of_range(tree, key, Some(&successor(key))),
+                    false => Sums::of_prefix(tree, prefix),
+                };
+                self.sums.insert(prefix.to_vec(), sums);
+                // A name is told from its parent only if that spares other keys.
+                if !is_last || parent.is_empty() || sums != self.sums[parent] {
+                    self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
+                }
+            }
+            if is_last {
+                return;
+            }
+            parent = prefix;
+        }
+    }
+
+    /// Returns the least that a prefix of this census has grown since an earlier one.
+    pub(super) fn growth(&self, earlier: &Census, prefix: &[u8], measure: Measure) -> u64 {
+        let before = earlier.sums.get(prefix).copied().map(measure);
+        measure(self.sums[prefix]).saturating_sub(before.unwrap_or(earlier.total.bytes() / KEYS))
+    }
+
+    /// Follows the greatest growth down to the prefix below which it is spread. The result is empty
+    /// if the growing keys share no prefix.
+    pub(super) fn growing(&self, earlier: &Census, measure: Measure, closed: &[&[u8]]) -> &[u8] {
+        let growth = |prefix: &[u8]| self.growth(earlier, prefix, measure);
+        let mut parent: &[u8] = &[];
+        while let Some(children) = self.children.get(parent)
+            && let Some(top) = children.iter().max_by_key(|it| growth(it))
+        {
+            let beside = closed.iter().filter(|it| it.starts_with(parent) && !it.starts_with(top));
+            // A small group may be one of a series, such as the keys of one job.
+            let stands_out = growth(parent) / 4 < growth(top)
+                && growth(parent) / 3 * 2 < measure(self.sums[top])
+                && beside.count() < SIBLINGS_MAX;
+            if !(stands_out || parent.is_empty() && growth(parent) / 10 < growth(top)) {
+                break;
+            }
+            parent = top;
+        }
+        parent
+    }
+}
