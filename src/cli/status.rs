@@ -10,8 +10,8 @@ use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::global::{Format, Global, block_on, print};
 use crate::table::table;
 use kat_node::{
-    ClusterStatus, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Setup, Status,
-    StoppedStatus, Verdict, at_endpoints, verdict,
+    Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Setup, Status, StoppedStatus, Verdict,
+    at_endpoints, verdict,
 };
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind};
@@ -61,7 +61,7 @@ pub(crate) struct StatusArgs {
 /// Prints the status, and returns the exit code.
 pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failure> {
     let found = match args.endpoints.remote(global)? {
-        None => block_on(verdict(global.inputs()))?.map_err(with_endpoints_hint)?,
+        None => block_on(verdict::<Verdict>(global.inputs()))?.map_err(with_endpoints_hint)?,
         Some(remote) => match block_on(at_endpoints(&remote))? {
             // The login has failed for lack of a quorum, which is enough for the verdict.
             Err(report) if args.check && report.is(Kind::NO_QUORUM) => {
@@ -77,7 +77,7 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
     let (text, json, exit) = match found {
         Err(status) => (stopped(&status), json!(Status::Stopped(status)), STOPPED),
         Ok(verdict) => {
-            let exit = match verdict.status.health {
+            let exit = match verdict.health {
                 Health::Degraded if args.check => DEGRADED,
                 Health::Critical if args.check => CRITICAL,
                 _ => 0,
@@ -95,8 +95,8 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
     Ok(ExitCode::from(exit))
 }
 
-fn cluster(Verdict { status, setup, lines, .. }: &Verdict) -> String {
-    let (mut text, has_nodes) = (String::new(), *setup == Setup::Nodes);
+fn cluster(status: &Verdict) -> String {
+    let (mut text, has_nodes) = (String::new(), status.setup == Setup::Nodes);
     let title = match has_nodes {
         true => title(&status.cluster, &status.uid),
         false => format!("Cluster  {}", status.cluster),
@@ -123,7 +123,7 @@ fn cluster(Verdict { status, setup, lines, .. }: &Verdict) -> String {
     if !backups.is_empty() {
         line(&mut text, &format!("Backups  {}", backups.join(", ")));
     }
-    for each in lines {
+    for each in &status.lines {
         line(&mut text, &format!("{:<7}  {}", each.heading, each.text));
     }
     for problem in &status.problems {
@@ -149,7 +149,7 @@ fn sentence(text: &str) -> String {
 }
 
 /// The cells of a member.
-fn row(node: &NodeStatus, status: &ClusterStatus) -> Row {
+fn row(node: &NodeStatus, status: &Verdict) -> Row {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };
     let own = node.facts.as_ref().filter(|_| is_up);
@@ -195,7 +195,7 @@ fn address(node: &NodeStatus) -> String {
     if hosts.is_empty() { UNKNOWN.to_owned() } else { hosts.join(",") }
 }
 
-fn backup(node: &NodeStatus, status: &ClusterStatus) -> Option<String> {
+fn backup(node: &NodeStatus, status: &Verdict) -> Option<String> {
     let backup = node.facts.as_ref()?.backup.as_ref()?;
     let age = status.now.as_second() - backup.made.as_second();
     Some(format!("{} {} ago", node.name, duration(age.max(0).unsigned_abs())))

@@ -3,7 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 
 use super::*;
-use kat_node::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix, combine};
+use kat_node::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix};
+use kat_server::member::status::{Extra, Survey};
 
 /// The time of the tests.
 fn now() -> Timestamp {
@@ -67,12 +68,11 @@ fn down(node: NodeStatus) -> NodeStatus {
     NodeStatus { state: MemberState::Down, down_seconds: Some(250), reason, ..node }
 }
 
-fn of(nodes: Vec<NodeStatus>) -> ClusterStatus {
-    combine("home".to_owned(), "7f3c-55".to_owned(), now(), nodes, Setup::Nodes, Vec::new())
-}
-
-fn cluster(status: &ClusterStatus) -> String {
-    super::cluster(&status.clone().into())
+fn of(nodes: Vec<NodeStatus>) -> Verdict {
+    let row = |node| kat_server::member::status::Row { node, extra: Extra::default() };
+    let rows = nodes.into_iter().map(row).collect();
+    let survey = Survey { cluster: String::new(), now: now(), is_compatible: false, rows };
+    Verdict::of(survey, Setup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
 }
 
 /// The same voter with other facts.

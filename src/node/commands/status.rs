@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{Access, access};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
@@ -23,7 +24,6 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{Record, State};
 use crate::options::replica_options;
 use crate::ports::Ports;
-use crate::status::Verdict;
 use crate::status::voters::UNLESS_REPLACED;
 use kat_core::engine::free_bytes;
 use kat_proto::ids::{LogIndex, Term};
@@ -108,14 +108,13 @@ impl fmt::Display for Position {
 /// # Errors
 /// There is no node in the directory, or it belongs to no cluster.
 pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
-    Ok(match verdict(inputs).await? {
-        Ok(verdict) => Status::Running(Box::new(verdict.status)),
-        Err(stopped) => Status::Stopped(stopped),
-    })
+    Ok(verdict(inputs).await?.map_or_else(Status::Stopped, Status::Running))
 }
 
-/// Does the same as [`status`], with all that the command shows of a running node.
-pub async fn verdict(inputs: Inputs) -> Result<Result<Verdict, Box<StoppedStatus>>, Failure> {
+/// Does the same as [`status`], and reads the answer of a running node as any type.
+pub async fn verdict<T: DeserializeOwned>(
+    inputs: Inputs,
+) -> Result<Result<T, Box<StoppedStatus>>, Failure> {
     let environment = inputs.environment.clone();
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;

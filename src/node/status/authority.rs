@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use crate::context::facts::AuthorityFacts;
+use crate::context::facts::{AuthorityFacts, Health, Problem};
 use kat_proto::units::duration;
 
 const DAY: i64 = 24 * 3600;
@@ -11,21 +11,10 @@ const DAY: i64 = 24 * 3600;
 const NOTICE_SECONDS: i64 = 365 * DAY;
 const FAULT_SECONDS: i64 = 90 * DAY;
 
-/// How serious a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urgency {
-    Notice,
-    Fault,
-    Outage,
-}
-
-/// The findings about the CA, from the nodes by name: each with its text and its fix.
-pub(super) fn findings(
-    nodes: &[(&str, &AuthorityFacts)],
-    now: Timestamp,
-) -> Vec<(Urgency, String, String)> {
+/// Finds the problems of the CA, from the nodes by name.
+pub(super) fn problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();
-    let mut add = |urgency, text: String, fix: &str| found.push((urgency, text, fix.to_owned()));
+    let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));
     let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
     let first_end = nodes.iter().filter_map(|(_, facts)| facts.ends).min();
     if let Some(left) = first_end.map(|end| end.as_second() - now.as_second()) {
@@ -34,10 +23,10 @@ pub(super) fn findings(
         match left {
             ..0 => {
                 let text = format!("the CA expired {time} ago, and no TLS connection works");
-                add(Urgency::Outage, text, "check the clock, and restart the node: it renews it");
+                add(Health::Critical, text, "check the clock, and restart the node: it renews it");
             }
-            0..FAULT_SECONDS => add(Urgency::Fault, expires, rotate),
-            FAULT_SECONDS..NOTICE_SECONDS => add(Urgency::Notice, expires, rotate),
+            0..FAULT_SECONDS => add(Health::Degraded, expires, rotate),
+            FAULT_SECONDS..NOTICE_SECONDS => add(Health::Ok, expires, rotate),
             _ => {}
         }
     }
@@ -45,15 +34,15 @@ pub(super) fn findings(
         let text = "the CA had expired or was not yet valid, and the nodes have renewed it: \
                     clients with the old ca.crt cannot connect";
         let fix = "give them the ca.crt of a node; to clear this notice: kat-agent cert rotate-ca";
-        add(Urgency::Notice, text.to_owned(), fix);
+        add(Health::Ok, text.to_owned(), fix);
     }
     if nodes.iter().any(|(_, facts)| facts.is_rotating) {
         let text = "a rotation of the CA is not complete, and the old CA is still trusted";
-        add(Urgency::Notice, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
+        add(Health::Ok, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
     }
     for (name, facts) in nodes {
         if let Some((what, fix)) = &facts.failure {
-            add(Urgency::Fault, format!("certificates of {name}: {what}"), fix);
+            add(Health::Degraded, format!("certificates of {name}: {what}"), fix);
         }
     }
     found
@@ -68,9 +57,9 @@ mod tests {
         let urgency = |days: i64| {
             let ends = Timestamp::from_second(days * DAY).ok();
             let facts = AuthorityFacts { ends, ..AuthorityFacts::default() };
-            findings(&[("a", &facts)], Timestamp::UNIX_EPOCH).first().map(|found| found.0)
+            problems(&[("a", &facts)], Timestamp::UNIX_EPOCH).first().map(|found| found.health)
         };
-        let expected = [None, Some(Urgency::Notice), Some(Urgency::Fault), Some(Urgency::Outage)];
+        let expected = [None, Some(Health::Ok), Some(Health::Degraded), Some(Health::Critical)];
         assert_eq!([400, 300, 80, -1].map(urgency), expected);
     }
 }

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::verdict::UNCHECKED;
+use super::voters::UNCHECKED;
 use crate::admin::{Connection, Remote, cause, is_denied, query, report};
 use crate::context::facts::{Alarm, Checks, Fault, MemberState, NodeFacts, Role};
 use kat_proto::etcdserverpb as pb;
@@ -52,12 +52,6 @@ struct Look {
     has_queries: bool,
     /// Its answer to the call that only kat has.
     migration: Result<FinishResponse, Status>,
-}
-
-/// Tells whether the linearizable read of a member has succeeded.
-pub(super) fn is_current(row: &Row) -> bool {
-    let checks = row.node.facts.as_ref().and_then(|facts| facts.checks.as_ref());
-    row.node.state == MemberState::Up && checks.is_some_and(|checks| checks.is_current)
 }
 
 /// Lists the members, which needs no quorum. A learner refuses that, so other endpoints are tried.
@@ -98,7 +92,7 @@ impl Looks {
             .map(|url| look(remote.connect(url), cluster, remote.timeout / 2))
             .collect();
         let mut looks = Looks { found: BTreeMap::new(), failed: BTreeMap::new() };
-        while !wanted.iter().all(|row| looks.found.contains_key(&row.node.member))
+        while !wanted.iter().all(|row| looks.found.contains_key(&row.member))
             && let Some((url, outcome)) = asked.next().await
         {
             match outcome {
@@ -121,17 +115,17 @@ impl Looks {
 
     /// Whether a majority of the voters runs, and no read has succeeded.
     fn may_be_electing(&self, all: &[Row]) -> bool {
-        let voters = all.iter().filter(|row| row.node.role == Role::Voter);
+        let voters = all.iter().filter(|row| row.role == Role::Voter);
         let runs = |row: &&Row| {
-            let has_answered = row.node.state == MemberState::Up && row.extra.program.is_some();
-            has_answered || self.found.contains_key(&row.node.member)
+            let has_answered = row.is_up() && row.extra.program.is_some();
+            has_answered || self.found.contains_key(&row.member)
         };
         let is_decided = |look: &Look| match &look.read {
             Some(read) => read.as_ref().err().is_none_or(is_denied),
             None => false,
         };
         voters.clone().filter(runs).count() > voters.count() / 2
-            && !all.iter().any(is_current)
+            && !all.iter().any(Row::is_current)
             && !self.found.values().any(is_decided)
     }
 
@@ -164,9 +158,9 @@ impl Looks {
         let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
         let has_quorum = self.found.values().any(|look| matches!(look.read, Some(Ok(()))));
         for row in &mut *rows {
-            row.node.is_this = this.is_some_and(|(id, _)| *id == row.node.member);
-            if let Some(look) = self.found.get(&row.node.member) {
-                (row.extra.program, row.node.version) = look.program().unzip();
+            row.is_this = this.is_some_and(|(id, _)| *id == row.member);
+            if let Some(look) = self.found.get(&row.member) {
+                (row.extra.program, row.version) = look.program().unzip();
                 look.describe(row);
             } else {
                 mark_unreached(row, self.failure(row), has_quorum);
@@ -178,7 +172,7 @@ impl Looks {
 
     /// Adds the facts to the row of a member that has answered another member without them.
     pub(super) fn complete(&self, row: &mut Row) {
-        match self.found.get(&row.node.member) {
+        match self.found.get(&row.member) {
             Some(look) => look.describe(row),
             None => {
                 let reason = self.failure(row).reason;
@@ -329,7 +323,7 @@ mod tests {
         let mark = |error: &str, has_quorum| {
             let mut row = Row::of(&pb::Member::default());
             mark_unreached(&mut row, io::Error::other(error).into(), has_quorum);
-            (row.node.state, row.extra.notes.details.contains_key(UNCHECKED))
+            (row.state, row.extra.notes.details.contains_key(UNCHECKED))
         };
         let untrusted = "tls: failed to verify certificate";
         assert_eq!(mark(untrusted, true), (MemberState::Up, true));

@@ -6,7 +6,7 @@ use kat_server::member::status::{Line, Program, Row};
 
 /// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(tag = "phase", rename_all = "camelCase")]
 pub(crate) enum Phase {
     /// All members that answer run stock etcd.
     NotStarted,
@@ -16,21 +16,21 @@ pub(crate) enum Phase {
     Finished,
 }
 
-/// Returns the phase; `None` for a cluster that kat has created.
-pub(super) fn phase(rows: &[Row], is_compatible: bool) -> Option<Phase> {
-    let runs = |program| rows.iter().any(|row| row.extra.program == Some(program));
-    if is_compatible {
-        return Some(if runs(Program::Kat) { Phase::Compatible } else { Phase::NotStarted });
+/// Returns the phase, which is `None` for a cluster that kat has created, and makes the way back
+/// of each member agree with it.
+pub(super) fn settle(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
+    let runs_kat = rows.iter().any(|row| row.extra.program == Some(Program::Kat));
+    let is_closed = rows.iter().any(|row| row.extra.is_way_back_closed == Some(true));
+    for Row { extra, .. } in rows {
+        extra.is_way_back_closed = match extra.program {
+            _ if !is_compatible => is_closed.then_some(true),
+            Some(Program::Etcd) => Some(false),
+            _ => extra.is_way_back_closed,
+        };
     }
-    rows.iter().any(|row| row.extra.is_way_back_closed == Some(true)).then_some(Phase::Finished)
-}
-
-/// Tells whether a member runs etcd or can go back to it; `None` if it has not said so.
-pub(super) fn can_go_back(row: &Row, phase: Phase) -> Option<bool> {
-    match (phase, row.extra.program) {
-        (Phase::Finished, _) => Some(false),
-        (_, Some(Program::Etcd)) => Some(true),
-        _ => row.extra.is_way_back_closed.map(|is_closed| !is_closed),
+    match is_compatible {
+        true => Some(if runs_kat { Phase::Compatible } else { Phase::NotStarted }),
+        false => is_closed.then_some(Phase::Finished),
     }
 }
 
@@ -50,10 +50,12 @@ pub(super) fn lines(rows: &[Row], phase: Phase) -> Vec<Line> {
         Phase::Compatible => {
             let ways = groups(
                 rows,
-                &|row| (row.extra.program != Some(Program::Etcd)).then(|| can_go_back(row, phase)),
+                &|Row { extra, .. }| {
+                    (extra.program != Some(Program::Etcd)).then_some(extra.is_way_back_closed)
+                },
                 [
-                    ("can still go back to etcd:", Some(true)),
-                    ("can no longer go back:", Some(false)),
+                    ("can still go back to etcd:", Some(false)),
+                    ("can no longer go back:", Some(true)),
                     ("unknown:", None),
                 ],
             );

@@ -1,8 +1,8 @@
 //! The verdict of `kat-agent status`, for nodes and for every other kind of cluster.
 //!
 //! ```text
-//!   a node:       monitor.rs ─ own.rs ──────┐                        ┌─ tally.rs
-//!   --endpoints:  remote.rs ─ etcd_api.rs ──┴─ verdict.rs ─ cluster.rs ┴─ problems.rs ─ voters.rs
+//!   a node:       monitor.rs ─ own.rs ──────┐              ┌─ tally.rs
+//!   --endpoints:  remote.rs ─ etcd_api.rs ──┴─ verdict.rs ─┴─ problems.rs ─ voters.rs
 //! ```
 //!
 //! The members observe themselves and one another (`kat_server::member::status`). A node adds its
@@ -11,6 +11,7 @@
 //! (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA (`authority.rs`),
 //! client certificates (`certificates.rs`), disk space (`room.rs`) and quotas (`quotas.rs`).
 //! `migration.rs` describes a migration from etcd, and `setup.rs` chooses the advice.
+//! All of them work on one `Row` for each member; `lines.rs` and `json.rs` present the rows.
 //!
 //! - If the status reports N tolerated failures, writes continue after any N nodes stop.
 //! - The status needs no quorum: it combines the state of the members that respond.
@@ -21,8 +22,9 @@
 
 mod authority;
 mod certificates;
-mod cluster;
 mod etcd_api;
+mod json;
+mod lines;
 mod migration;
 mod monitor;
 mod moved;
@@ -40,7 +42,6 @@ mod verdict;
 pub(super) mod voters;
 
 pub(super) use self::routes::{public_routes, register, routes};
-pub use cluster::combine;
 pub(super) use kat_server::member::status::reason;
 pub(super) use monitor::{is_private, run};
 pub(super) use own::add_facts;

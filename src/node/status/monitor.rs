@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::own;
 use super::setup::Setup;
 use super::verdict::Verdict;
-use crate::context::facts::{ClusterStatus, Health, Problem};
+use crate::context::facts::{Health, Problem};
 use crate::context::node::NodeContext;
 use crate::data_dir::refusals::replaced;
 use kat_proto::endpoint::{Endpoint, Socket};
@@ -21,7 +21,7 @@ const STATUS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Monitors the cluster. It never returns.
 pub(crate) async fn run(local: NodeContext) {
     loop {
-        let is_ok = status(&local).await.is_ok_and(|verdict| verdict.status.health == Health::Ok);
+        let is_ok = status(&local).await.is_ok_and(|verdict| verdict.health == Health::Ok);
         sleep(if is_ok { STATUS_EVERY } else { STATUS_AGAIN_AFTER }).await;
     }
 }
@@ -50,7 +50,7 @@ pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), 
         let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
         let mut verdict = Verdict::of(survey, Setup::Nodes, name, uid);
         if let Some(by) = local.memory.findings().replaced_by {
-            mark_replaced(&mut verdict.status, replaced(&by, &local.paths.data_dir));
+            mark_replaced(&mut verdict, replaced(&by, &local.paths.data_dir));
         }
         verdict
     };
@@ -59,12 +59,12 @@ pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), 
         survey.hide_names();
     }
     let public = judge(survey);
-    publish(local, &public.status);
+    publish(local, &public);
     Ok((whole, public))
 }
 
 /// The status of a node that has stopped voting, and is about to exit. No other advice applies.
-fn mark_replaced(status: &mut ClusterStatus, report: Report) {
+fn mark_replaced(status: &mut Verdict, report: Report) {
     (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
     status.summary = format!("REPLACED: {}", report.what);
     let fix = report.fix.replace('\n', "   ");
@@ -72,7 +72,7 @@ fn mark_replaced(status: &mut ClusterStatus, report: Report) {
 }
 
 /// Passes the verdict on to Prometheus and to the service manager.
-fn publish(local: &NodeContext, status: &ClusterStatus) {
+fn publish(local: &NodeContext, status: &Verdict) {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let gauges = vec![
         ("kat_cluster_health", "0: OK; 1: degraded; 2: critical.", status.health as i64),

@@ -4,21 +4,21 @@
 
 use std::net::IpAddr;
 
-use super::tally::{answers, fresh};
-use crate::context::facts::{
-    ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
-};
+use super::tally::answers;
+use super::verdict::Verdict;
+use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::endpoint::Endpoint;
+use kat_server::member::status::Row;
 
 /// Explains a missing quorum if this node has moved. The others have then probably moved too, so
 /// the usual advice to start them or to recover would be wrong.
-pub(super) fn without_quorum(status: &ClusterStatus) -> Option<Vec<Problem>> {
+pub(super) fn without_quorum(status: &Verdict) -> Option<Vec<Problem>> {
     let answering = status.nodes.iter().filter(|node| answers(node)).count();
     if status.has_quorum || answering > status.voters / 2 {
         return None;
     }
     let this = status.nodes.iter().find(|node| node.is_this)?;
-    let now = &fresh(this)?.peer_urls;
+    let now = &this.fresh()?.peer_urls;
     let parsed = |urls: &[String]| urls.iter().map(|it| Endpoint::parse(it)).collect::<Vec<_>>();
     if now.is_empty() || this.peer_urls.is_empty() || parsed(now) == parsed(&this.peer_urls) {
         return None;
@@ -31,14 +31,13 @@ pub(super) fn without_quorum(status: &ClusterStatus) -> Option<Vec<Problem>> {
     );
     let fix = "if the others have moved too, name the new address of one of them: kat-agent \
                reconnect ADDRESS";
-    let down = status.nodes.iter().filter(|node| node.state == MemberState::Down);
+    let down = status.nodes.iter().filter(|node| !node.is_up());
     Some([Problem::new(Health::Critical, text, fix)].into_iter().chain(down.map(missing)).collect())
 }
 
-fn missing(node: &NodeStatus) -> Problem {
+fn missing(node: &Row) -> Problem {
     let (urls, reason) = (node.peer_urls.join(", "), node.reason.as_deref().unwrap_or("unknown"));
-    let name = if node.name.is_empty() { &node.member } else { &node.name };
-    let health = if node.role == Role::Voter { Health::Degraded } else { Health::Ok };
+    let (name, health) = (node.name(), node.health_without());
     let fix = "see there whether it runs, and at which address: kat-agent status";
     Problem::new(health, format!("{name} does not answer at {urls}: {reason}"), fix)
 }

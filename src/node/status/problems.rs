@@ -5,16 +5,14 @@
 
 use jiff::Timestamp;
 
-use super::authority::{self, Urgency};
 use super::certificates::late_seconds;
-use super::moved;
 use super::setup::Setup;
-use super::{room, voters};
-use crate::context::facts::{
-    Alarm, ClusterStatus, Health, MemberState, NodeFacts, NodeStatus, Problem, Role,
-};
+use super::verdict::Verdict;
+use super::{authority, certificates, moved, quotas, room, voters};
+use crate::context::facts::{Alarm, Health, NodeFacts, Problem, Role};
 use crate::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX, free_space};
 use kat_proto::units::{duration, size};
+use kat_server::member::status::Row;
 
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
 /// does not.
@@ -26,15 +24,24 @@ const SETTLED_SECONDS: u64 = 120;
 /// A learner that is further behind than this has not caught up.
 const LAG_MAX: u64 = 100;
 
-/// Finds all problems, the worst first.
-pub(super) fn find(status: &ClusterStatus, setup: Setup, noted: Vec<Problem>) -> Vec<Problem> {
+/// Finds all problems.
+pub(super) fn find(status: &Verdict) -> Vec<Problem> {
+    let (rows, setup) = (&status.nodes, status.setup);
     let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status, setup));
     found.extend(alarms(status, setup));
-    found.extend(noted);
-    found.extend(of_authority(status));
+    found.extend(rows.iter().filter_map(voters::unchecked));
+    for problem in rows.iter().flat_map(|row| &row.extra.notes.problems) {
+        if !found.contains(problem) {
+            found.push(problem.clone());
+        }
+    }
+    found.extend(certificates::problems(rows, status.now, setup));
+    found.extend(quotas::difference(rows));
+    let authorities: Vec<_> = status.facts().map(|it| (&*it.name, &it.authority)).collect();
+    found.extend(authority::problems(&authorities, status.now));
     found.extend(room::problems(status, setup));
-    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
-    for facts in up.clone().filter_map(|node| node.facts.as_ref()) {
+    let up = rows.iter().filter(|node| node.is_up());
+    for facts in status.facts() {
         found.extend(moved::address(facts, status.has_quorum));
         found.extend(space(facts, setup));
         found.extend(disk(facts));
@@ -45,12 +52,11 @@ pub(super) fn find(status: &ClusterStatus, setup: Setup, noted: Vec<Problem>) ->
     found.extend(up.clone().filter_map(learner));
     found.extend(up.filter_map(unfinished_join));
     found.extend(status.nodes.iter().filter_map(backup));
-    found.sort_by_key(|problem| std::cmp::Reverse(problem.health));
     found
 }
 
-fn alarms(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
-    let facts = status.nodes.iter().filter(|node| node.state == MemberState::Up);
+fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
+    let facts = status.nodes.iter().filter(|node| node.is_up());
     let facts = facts.filter_map(|node| node.facts.as_ref());
     let Some(newest) = facts.max_by_key(|facts| facts.applied_index) else { return Vec::new() };
     let then =
@@ -142,20 +148,6 @@ fn certificate(facts: &NodeFacts, now: Timestamp, setup: Setup) -> Option<Proble
     Some(Problem::new(health, text, fix))
 }
 
-fn of_authority(status: &ClusterStatus) -> Vec<Problem> {
-    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
-    let facts = up.filter_map(|node| Some((node.name.as_str(), &node.facts.as_ref()?.authority)));
-    let problem = |(urgency, text, fix)| {
-        let health = match urgency {
-            Urgency::Notice => Health::Ok,
-            Urgency::Fault => Health::Degraded,
-            Urgency::Outage => Health::Critical,
-        };
-        Problem { health, text, fix }
-    };
-    authority::findings(&facts.collect::<Vec<_>>(), status.now).into_iter().map(problem).collect()
-}
-
 fn slow_disk(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
@@ -173,7 +165,7 @@ fn slow_disk(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
     })
 }
 
-fn clock(node: &NodeStatus, seen_by: &str) -> Option<Problem> {
+fn clock(node: &Row, seen_by: &str) -> Option<Problem> {
     let ahead = node.clock_ahead_millis?;
     if ahead.unsigned_abs() <= CLOCK_MILLIS_MAX {
         return None;
@@ -186,7 +178,7 @@ fn clock(node: &NodeStatus, seen_by: &str) -> Option<Problem> {
     Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
 }
 
-fn learner(node: &NodeStatus) -> Option<Problem> {
+fn learner(node: &Row) -> Option<Problem> {
     let lag = node.lag.filter(|lag| node.role == Role::Learner && *lag > LAG_MAX)?;
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
     let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
@@ -195,7 +187,7 @@ fn learner(node: &NodeStatus) -> Option<Problem> {
 
 /// A learner that nothing makes a voter: its `join` was interrupted, and `run` does not go on with
 /// it.
-fn unfinished_join(node: &NodeStatus) -> Option<Problem> {
+fn unfinished_join(node: &Row) -> Option<Problem> {
     node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
     let text = format!("{} has not finished joining, and has no vote", node.name);
     let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
@@ -205,7 +197,7 @@ fn unfinished_join(node: &NodeStatus) -> Option<Problem> {
 
 /// A store that was not backed up for long. The clock of the node itself tells for how long, as of
 /// when it last answered.
-fn backup(node: &NodeStatus) -> Option<Problem> {
+fn backup(node: &Row) -> Option<Problem> {
     let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > SETTLED_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
     if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {

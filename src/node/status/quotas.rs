@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::context::facts::{Health, MemberState, Problem};
+use crate::context::facts::{Health, Problem};
 use kat_server::member::status::Row;
 
 /// Names the quotas of each member, unless all have the same. It is a notice, because the health
 /// must not depend on whether the reader may see prefixes.
 pub(super) fn difference(rows: &[Row]) -> Option<Problem> {
-    let up = rows.iter().filter(|row| row.node.state == MemberState::Up);
+    let up = rows.iter().filter(|row| row.is_up());
     let mut settings = BTreeMap::<_, Vec<_>>::new();
     for row in up.filter(|row| row.extra.program.is_some()) {
         settings.entry(setting(row)).or_default().push(name(row));

@@ -14,7 +14,6 @@ use super::etcd_api::{self, Looks};
 use super::setup::Setup;
 use super::verdict::Verdict;
 use crate::admin::{Connection, Remote, garbled, query, report};
-use crate::context::facts::MemberState;
 use kat_proto::ids::ClusterId;
 use kat_server::errors::Report;
 use kat_server::member::status::{Row, Survey};
@@ -32,8 +31,8 @@ impl Answer {
     /// Whether a read of any member has shown that the raft leader has a quorum.
     fn is_confirmed(&self) -> bool {
         match self {
-            Answer::Survey(survey) => survey.rows.iter().any(etcd_api::is_current),
-            Answer::Verdict(verdict) => verdict.status.has_quorum,
+            Answer::Survey(survey) => survey.rows.iter().any(Row::is_current),
+            Answer::Verdict(verdict) => verdict.has_quorum,
         }
     }
 }
@@ -59,7 +58,7 @@ pub async fn at_endpoints(remote: &Remote) -> Result<Verdict, Report> {
         Answer::Verdict(verdict) => return Ok(*verdict),
         Answer::Survey(survey) => survey,
     };
-    let is_bare = |row: &Row| row.node.state == MemberState::Up && row.node.facts.is_none();
+    let is_bare = |row: &Row| row.is_up() && row.facts.is_none();
     let bare: Vec<_> = survey.rows.iter().filter(|row| is_bare(row)).cloned().collect();
     if !bare.is_empty() {
         let cluster = ClusterId(u64::from_str_radix(&survey.cluster, 16).unwrap_or_default());

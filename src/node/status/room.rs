@@ -1,19 +1,18 @@
 //! Warns of a member whose disk could not take a snapshot: after an outage it would never catch up.
 
 use super::setup::Setup;
-use crate::context::facts::{ClusterStatus, Health, MemberState, NodeFacts, Problem};
+use super::verdict::Verdict;
+use crate::context::facts::{Health, NodeFacts, Problem};
 use kat_proto::units::size;
 
 /// Finds the members that lack the space, or will when the store has grown by half.
-pub(super) fn problems(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
+pub(super) fn problems(status: &Verdict, setup: Setup) -> Vec<Problem> {
     if status.nodes.len() < 2 {
         return Vec::new();
     }
-    let up = status.nodes.iter().filter(|node| node.state == MemberState::Up);
-    let facts = up.filter_map(|node| node.facts.as_ref());
     // A member that is behind would receive the store of the others.
-    let store = facts.clone().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
-    facts.filter_map(|facts| problem(facts, store, setup)).collect()
+    let store = status.facts().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
+    status.facts().filter_map(|facts| problem(facts, store, setup)).collect()
 }
 
 fn problem(facts: &NodeFacts, store: u64, setup: Setup) -> Option<Problem> {

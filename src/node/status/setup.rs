@@ -3,10 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 /// The way in which a cluster is run, and was asked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Setup {
     /// A node has asked the members.
+    #[default]
     Nodes,
     /// A drop-in or embedded member has.
     Members,

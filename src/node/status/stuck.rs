@@ -1,8 +1,9 @@
 //! Finds the voters that cannot be part of a quorum, for changes of the members.
 
 use super::monitor::status;
-use crate::context::facts::{Fault, MemberState, NodeStatus};
+use crate::context::facts::Fault;
 use crate::context::node::NodeContext;
+use kat_server::member::status::Row;
 
 /// Returns the ids, in hex, of the members that are silent, behind or partitioned in two checks in
 /// a row. Without a quorum no voter replicates, so such a check clears none: if both are such,
@@ -26,12 +27,11 @@ fn common(first: Option<Vec<String>>, second: Option<Vec<String>>) -> Option<Vec
 
 async fn check(local: &NodeContext) -> Option<Vec<String>> {
     // A member whose disk hangs can keep its connections, and still miss the time for its answer.
-    let is_stuck = |node: &NodeStatus| {
-        node.state != MemberState::Up
-            || matches!(node.fault, Some(Fault::Behind | Fault::Partitioned))
+    let is_stuck = |node: &Row| {
+        !node.is_up() || matches!(node.fault, Some(Fault::Behind | Fault::Partitioned))
     };
-    let status = status(local).await.ok()?.status;
-    let stuck = status.nodes.into_iter().filter(is_stuck).map(|node| node.member);
+    let status = status(local).await.ok()?;
+    let stuck = status.nodes.into_iter().filter(is_stuck).map(|row| row.node.member);
     status.has_quorum.then(|| stuck.collect())
 }
 

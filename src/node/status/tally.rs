@@ -11,8 +11,8 @@
 //! A voter with a nearly full disk is up, but cannot be relied on: once a quorum needs it, writes
 //! are refused.
 
-use crate::context::facts::{Checks, Fault, MemberState, NodeFacts, NodeStatus, Role};
-use kat_server::member::status::ELECTION_MAX;
+use crate::context::facts::{Checks, Fault, NodeFacts, Role};
+use kat_server::member::status::{ELECTION_MAX, Row};
 
 /// The result of the count.
 pub(super) struct Tally {
@@ -23,13 +23,13 @@ pub(super) struct Tally {
 }
 
 /// Counts the voters, and marks the members that answer but do not count.
-pub(super) fn count(nodes: &mut [NodeStatus]) -> Tally {
+pub(super) fn count(nodes: &mut [Row]) -> Tally {
     mark_behind(nodes);
     mark_partitioned(nodes);
     let voters = nodes.iter().filter(|node| node.role == Role::Voter).count();
     let majority = voters / 2 + 1;
     let has_quorum = has_quorum(nodes, majority);
-    let has_alarm = nodes.iter().filter_map(fresh).any(|facts| !facts.alarms.is_empty());
+    let has_alarm = nodes.iter().filter_map(Row::fresh).any(|facts| !facts.alarms.is_empty());
     let takes_writes = has_quorum && !has_alarm && !is_unconfirmed(nodes);
     Tally {
         voters,
@@ -42,43 +42,29 @@ pub(super) fn count(nodes: &mut [NodeStatus]) -> Tally {
     }
 }
 
-/// The facts of a member that has answered just now.
-pub(super) fn fresh(node: &NodeStatus) -> Option<&NodeFacts> {
-    node.facts.as_ref().filter(|_| node.state == MemberState::Up)
-}
-
-/// The checks of a member that has answered just now, if it runs any.
-pub(super) fn checks(node: &NodeStatus) -> Option<&Checks> {
-    fresh(node)?.checks.as_ref()
-}
-
 /// The part that stands still in a member that has answered just now, if it reports one.
-pub(super) fn stall(node: &NodeStatus) -> Option<&str> {
-    node.reason.as_deref().filter(|_| node.state == MemberState::Up)
+pub(super) fn stall(node: &Row) -> Option<&str> {
+    node.reason.as_deref().filter(|_| node.is_up())
 }
 
 /// Whether a member is a voter that answers.
-pub(super) fn answers(node: &NodeStatus) -> bool {
-    node.role == Role::Voter && node.state == MemberState::Up
+pub(super) fn answers(node: &Row) -> bool {
+    node.role == Role::Voter && node.is_up()
 }
 
-fn counts(node: &NodeStatus) -> bool {
+fn counts(node: &Row) -> bool {
     answers(node) && node.fault.is_none()
 }
 
 /// Whether a member is a voter that a quorum can rely on.
-fn is_reliable(node: &NodeStatus) -> bool {
-    counts(node) && !fresh(node).and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
+fn is_reliable(node: &Row) -> bool {
+    counts(node) && !node.fresh().and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
 }
 
 /// Whether members have tried a linearizable read, and none has succeeded.
-pub(super) fn is_unconfirmed(nodes: &[NodeStatus]) -> bool {
-    let mut all = nodes.iter().filter_map(checks).peekable();
+pub(super) fn is_unconfirmed(nodes: &[Row]) -> bool {
+    let mut all = nodes.iter().filter_map(Row::checks).peekable();
     all.peek().is_some() && all.all(|checks| !checks.is_current)
-}
-
-fn is_confirmed(nodes: &[NodeStatus]) -> bool {
-    nodes.iter().filter_map(checks).any(|checks| checks.is_current)
 }
 
 /// Whether the reads of a member have failed for longer than an election takes.
@@ -88,14 +74,15 @@ fn is_stalled(checks: &Checks) -> bool {
 
 /// Marks the members whose read has failed through a fault of their own. Without a quorum all
 /// reads fail: then only a member is behind that has a leader and does not get its entries.
-fn mark_behind(nodes: &mut [NodeStatus]) {
-    let is_confirmed = is_confirmed(nodes);
-    let commit = nodes.iter().filter_map(fresh).map(|facts| facts.log_index).max().unwrap_or(0);
+fn mark_behind(nodes: &mut [Row]) {
+    let is_confirmed = nodes.iter().any(Row::is_current);
+    let commit =
+        nodes.iter().filter_map(Row::fresh).map(|facts| facts.log_index).max().unwrap_or(0);
     for node in nodes {
         if stall(node).is_some() {
             node.fault = Some(Fault::Behind);
         }
-        let (Some(facts), Some(checks)) = (fresh(node), checks(node)) else { continue };
+        let (Some(facts), Some(checks)) = (node.fresh(), node.checks()) else { continue };
         let is_stuck =
             is_stalled(checks) && facts.raft_leader.is_some() && facts.applied_index < commit;
         if !checks.is_current && (is_confirmed || is_stuck) {
@@ -105,7 +92,7 @@ fn mark_behind(nodes: &mut [NodeStatus]) {
 }
 
 /// Marks the voters outside the largest group whose members all reach one another.
-fn mark_partitioned(nodes: &mut [NodeStatus]) {
+fn mark_partitioned(nodes: &mut [Row]) {
     let candidates: Vec<_> = nodes.iter().filter(|node| counts(node)).collect();
     let group: Vec<_> = largest_group(candidates).iter().map(|it| it.member.clone()).collect();
     for node in nodes.iter_mut().filter(|node| counts(node) && !group.contains(&node.member)) {
@@ -115,37 +102,37 @@ fn mark_partitioned(nodes: &mut [NodeStatus]) {
 
 /// Of the two ends of a broken link at most one is in the group; both choices are tried. Of groups
 /// of equal size, the one with the raft leader is taken.
-fn largest_group(group: Vec<&NodeStatus>) -> Vec<&NodeStatus> {
+fn largest_group(group: Vec<&Row>) -> Vec<&Row> {
     let mut pairs = group.iter().flat_map(|from| group.iter().map(move |to| (*from, *to)));
     let Some((from, to)) = pairs.find(|(from, to)| broken_link(from, to).is_some()) else {
         return group;
     };
-    let without = |left: &NodeStatus| {
+    let without = |left: &Row| {
         largest_group(group.iter().copied().filter(|it| it.member != left.member).collect())
     };
-    let leads = |node: &&NodeStatus| {
-        fresh(node).is_some_and(|facts| facts.raft_leader.as_ref() == Some(&node.member))
+    let leads = |node: &&Row| {
+        node.fresh().is_some_and(|facts| facts.raft_leader.as_ref() == Some(&node.member))
     };
     std::cmp::max_by_key(without(from), without(to), |it| (it.len(), it.iter().any(leads)))
 }
 
 /// The reason for which one member cannot connect to another, if it cannot.
-pub(super) fn broken_link<'a>(from: &'a NodeStatus, to: &NodeStatus) -> Option<&'a str> {
-    checks(from)?.unreached.get(&to.member).map(String::as_str)
+pub(super) fn broken_link<'a>(from: &'a Row, to: &Row) -> Option<&'a str> {
+    from.checks()?.unreached.get(&to.member).map(String::as_str)
 }
 
 /// Whether writes are served, or will be when a running election ends.
-fn has_quorum(nodes: &[NodeStatus], majority: usize) -> bool {
+fn has_quorum(nodes: &[Row], majority: usize) -> bool {
     let answering = || nodes.iter().filter(|node| answers(node));
     if answering().count() < majority {
         // If a read has succeeded, voters that this node cannot reach have confirmed it.
-        return is_confirmed(nodes);
+        return nodes.iter().any(Row::is_current);
     }
-    let is_able = |node: &&NodeStatus| match checks(node) {
+    let is_able = |node: &&Row| match node.checks() {
         Some(checks) => !is_stalled(checks) && stall(node).is_none(),
         None => node.fault != Some(Fault::Behind),
     };
     let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);
     answering().filter(is_able).count() >= majority
-        && nodes.iter().filter_map(fresh).any(has_leader)
+        && nodes.iter().filter_map(Row::fresh).any(has_leader)
 }

@@ -1,181 +1,139 @@
 //! [`Verdict`]: the status of a cluster of any kind, with all that the command and the page show.
+//!
+//! `tally.rs` decides which voters count. The raft leader knows how much of the log each member
+//! has, also of those that are down.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
+use super::migration::{self, Phase};
 use super::setup::Setup;
-use super::tally::fresh;
-use super::voters::ADD_ENDPOINT;
-use super::{certificates, cluster, migration, quotas};
-use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, Problem, Role};
-use kat_server::member::status::{Line, Program, Row, Survey};
+use super::{lines, problems, tally};
+use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
+use kat_server::member::status::{Line, Row, Survey};
 
-/// The key in a member's details with the reason why it was not checked.
-pub(super) const UNCHECKED: &str = "unchecked";
-
-/// The fields that the JSON of a member has beyond those of `NodeStatus`.
-const MEMBER_FIELDS: [&str; 4] = ["program", "canGoBack", "clientUrls", "details"];
-
-/// A [`ClusterStatus`], and the parts that this exported type cannot get. Its JSON is that of the
-/// status with further fields.
+/// The status of a cluster. Its JSON extends that of the released `ClusterStatus`, which is all
+/// that a node of 0.2.0 sends.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(into = "Value", try_from = "Value")]
+#[serde(rename_all = "camelCase")]
+#[allow(missing_docs, reason = "`ClusterStatus` describes the fields")]
 pub struct Verdict {
-    /// The released part.
-    pub status: ClusterStatus,
-    /// The way in which the cluster is run.
+    pub cluster: String,
+    pub uid: String,
+    pub health: Health,
+    pub summary: String,
+    pub seen_by: String,
+    pub now: Timestamp,
+    pub voters: usize,
+    pub voters_up: usize,
+    pub tolerates: usize,
+    pub has_quorum: bool,
+    pub term: u64,
+    pub raft_leader: Option<String>,
+    pub kat_leader: Option<KatLeader>,
+    #[serde(with = "super::json")]
+    pub nodes: Vec<Row>,
+    pub problems: Vec<Problem>,
+    #[serde(default)]
     pub setup: Setup,
     /// The phase of a migration from etcd, if there is one.
-    pub(crate) migration: Option<migration::Phase>,
+    migration: Option<Phase>,
     /// The lines below the table of members.
+    #[serde(default)]
     pub lines: Vec<Line>,
-    /// The further fields of each member, by id.
-    members: BTreeMap<String, Map<String, Value>>,
 }
 
 impl Verdict {
     /// Judges a survey of the cluster with this name and UID.
-    pub(crate) fn of(survey: Survey, setup: Setup, name: String, uid: String) -> Verdict {
-        let Survey { now, is_compatible, mut rows, .. } = survey;
-        rows.sort_by(|a, b| (&a.node.name, &a.node.member).cmp(&(&b.node.name, &b.node.member)));
-        rows.iter_mut().for_each(|row| row.extra.notes.reveal());
-        let mut problems: Vec<Problem> = rows.iter().filter_map(unchecked).collect();
-        for problem in rows.iter().flat_map(|row| &row.extra.notes.problems) {
-            if !problems.contains(problem) {
-                problems.push(problem.clone());
-            }
-        }
-        problems.extend(certificates::problems(&rows, now, setup));
-        problems.extend(quotas::difference(&rows));
-        let phase = migration::phase(&rows, is_compatible);
-        let mut lines: Vec<_> = phase.iter().flat_map(|it| migration::lines(&rows, *it)).collect();
-        lines.extend(merged_lines(&rows).into_iter().chain(unchecked_links(&rows)));
-        lines.extend(unchecked_quotas(&rows));
-        let fields = |row: &Row| {
-            let can_go_back = phase.and_then(|phase| migration::can_go_back(row, phase));
-            let extra = &row.extra;
-            let values = [
-                json!(extra.program),
-                json!(can_go_back),
-                json!(extra.client_urls),
-                json!(extra.notes.details),
-            ];
-            (
-                row.node.member.clone(),
-                MEMBER_FIELDS.map(str::to_owned).into_iter().zip(values).collect(),
-            )
+    pub fn of(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
+        let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
+        nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
+        nodes.iter_mut().for_each(|row| row.extra.notes.reveal());
+        let migration = migration::settle(&mut nodes, is_compatible);
+        let tally::Tally { voters, voters_up, tolerates, has_quorum } = tally::count(&mut nodes);
+        let facts: Vec<NodeFacts> = nodes.iter().filter_map(Row::fresh).cloned().collect();
+        let age = |it: &&NodeFacts| (it.raft_leader.is_some(), it.term, it.applied_index);
+        let newest = facts.iter().max_by_key(age);
+        let leader = newest.and_then(|facts| facts.raft_leader.as_ref()).filter(|_| has_quorum);
+        let leader = nodes.iter().find(|it| it.is_up() && Some(&it.member) == leader).cloned();
+        nodes.iter_mut().for_each(|it| compare_log(it, leader.as_ref().and_then(Row::fresh)));
+        let mut verdict = Verdict {
+            cluster,
+            uid,
+            health: Health::Ok,
+            summary: String::new(),
+            seen_by: nodes.iter().find(|it| it.is_this).map_or("", Row::name).to_owned(),
+            now,
+            voters,
+            voters_up,
+            tolerates,
+            has_quorum,
+            term: newest.map_or(0, |facts| facts.term),
+            raft_leader: leader.map(|row| row.node.name),
+            // Without a quorum no agent can renew its key.
+            kat_leader: newest.filter(|_| has_quorum).and_then(|it| kat_leader(it, &facts)),
+            lines: lines::of(&nodes, migration),
+            nodes,
+            problems: Vec::new(),
+            setup,
+            migration,
         };
-        let members = rows.iter().map(fields).collect();
-        let nodes = rows.into_iter().map(|row| row.node).collect();
-        let mut status = cluster::combine(name, uid, now, nodes, setup, problems);
-        let checked = status.nodes.iter().filter(|it| it.role == Role::Voter).filter_map(fresh);
-        if setup == Setup::EtcdApi && status.has_quorum && checked.count() <= status.voters / 2 {
-            status.summary += "; the cluster has a quorum, so more voters run than answer here";
-        }
-        Verdict { status, setup, migration: phase, lines, members }
+        verdict.add(problems::find(&verdict));
+        verdict
     }
-}
 
-/// One line for each heading, with the parts of all members.
-fn merged_lines(rows: &[Row]) -> Vec<Line> {
-    let mut parts = BTreeMap::<_, Vec<_>>::new();
-    for row in rows {
-        for Line { heading, text } in &row.extra.notes.lines {
-            parts.entry(heading.clone()).or_default().push(format!("{} {text}", row.name()));
-        }
+    /// The facts of the members that have answered.
+    pub(super) fn facts(&self) -> impl Iterator<Item = &NodeFacts> + Clone {
+        self.nodes.iter().filter_map(Row::fresh)
     }
-    let line = |(heading, parts): (String, Vec<String>)| {
-        let separator = if parts.iter().any(|part| part.contains(',')) { "; " } else { ", " };
-        Line { heading, text: parts.join(separator) }
-    };
-    parts.into_iter().map(line).collect()
-}
 
-/// A member that runs, and that the command cannot ask.
-fn unchecked(row: &Row) -> Option<Problem> {
-    if row.node.state == MemberState::Down || row.node.fault != Some(Fault::Unreachable) {
-        return None;
-    }
-    let why = row.extra.notes.details.get(UNCHECKED).and_then(Value::as_str);
-    let why = why.map_or(String::new(), |why| format!(": {why}"));
-    let runs = if row.extra.program == Some(Program::Etcd) { "runs etcd" } else { "runs" };
-    let text = format!("{} {runs}, and cannot be checked without its client port{why}", row.name());
-    let health = if row.node.role == Role::Voter { Health::Degraded } else { Health::Ok };
-    Some(Problem::new(health, text, ADD_ENDPOINT))
-}
-
-/// Names the voters that cannot say which other voters they reach.
-fn unchecked_links(rows: &[Row]) -> Option<Line> {
-    let is_up = |row: &&Row| row.node.role == Role::Voter && row.node.state == MemberState::Up;
-    let is_silent = |row: &&Row| {
-        let checks = row.node.facts.as_ref().and_then(|facts| facts.checks.as_ref());
-        checks.is_none_or(|checks| checks.reached.is_empty() && checks.unreached.is_empty())
-    };
-    let voters = rows.iter().filter(is_up);
-    let names: Vec<_> = voters.clone().filter(is_silent).map(Row::name).collect();
-    (voters.count() > 2 && !names.is_empty()).then(|| Line {
-        heading: "Unchecked".to_owned(),
-        text: format!("the connections from {} to the other voters", names.join(", ")),
-    })
-}
-
-/// Names the members whose quota is unknown: etcd reports it from 3.6 on.
-fn unchecked_quotas(rows: &[Row]) -> Option<Line> {
-    let is_unknown = |row: &&Row| {
-        let has_none = fresh(&row.node).is_some_and(|facts| facts.quota_bytes == 0);
-        has_none && row.extra.program == Some(Program::Etcd)
-    };
-    let names: Vec<_> = rows.iter().filter(is_unknown).map(Row::name).collect();
-    (!names.is_empty()).then(|| Line {
-        heading: "Unchecked".to_owned(),
-        text: format!("the quota of {}: etcd reports it from 3.6 on", names.join(", ")),
-    })
-}
-
-impl From<ClusterStatus> for Verdict {
-    fn from(status: ClusterStatus) -> Verdict {
-        let (lines, members) = Default::default();
-        Verdict { status, setup: Setup::Nodes, migration: None, lines, members }
-    }
-}
-
-impl From<Verdict> for Value {
-    fn from(Verdict { status, setup, migration, lines, mut members }: Verdict) -> Value {
-        let mut json = json!(status);
-        for (node, of) in json["nodes"].as_array_mut().into_iter().flatten().zip(&status.nodes) {
-            if let Value::Object(node) = node {
-                node.extend(members.remove(&of.member).unwrap_or_default());
-            }
-        }
-        json["setup"] = json!(setup);
-        json["migration"] = json!(migration.map(|phase| json!({ "phase": phase })));
-        json["lines"] = json!(lines);
-        json
-    }
-}
-
-/// A node of an earlier release sends a plain [`ClusterStatus`].
-impl TryFrom<Value> for Verdict {
-    type Error = serde_json::Error;
-
-    fn try_from(json: Value) -> Result<Verdict, serde_json::Error> {
-        let status = ClusterStatus::deserialize(&json)?;
-        let fields = |node: &Value| {
-            let field = |name: &&str| Some(((*name).to_owned(), node.get(name)?.clone()));
-            MEMBER_FIELDS.iter().filter_map(field).collect()
+    /// Adds problems, and updates the health and the summary.
+    pub(super) fn add(&mut self, problems: Vec<Problem>) {
+        self.problems.extend(problems);
+        self.problems.sort_by_key(|problem| Reverse(problem.health));
+        let worst = self.problems.first().filter(|worst| worst.health > Health::Ok);
+        self.health = worst.map_or(Health::Ok, |worst| worst.health);
+        let Verdict { voters, voters_up: up, tolerates, has_quorum, .. } = *self;
+        let word = match self.health {
+            Health::Ok => "OK",
+            Health::Degraded => "DEGRADED",
+            Health::Critical if has_quorum => "CRITICAL",
+            Health::Critical => "NO QUORUM",
         };
-        let ids = status.nodes.iter().map(|node| node.member.clone());
-        let members = ids.zip(json["nodes"].as_array().into_iter().flatten().map(fields)).collect();
-        Ok(Verdict {
-            setup: Setup::deserialize(&json["setup"]).unwrap_or(Setup::Nodes),
-            migration: Deserialize::deserialize(&json["migration"]["phase"]).ok(),
-            lines: Deserialize::deserialize(&json["lines"]).unwrap_or_default(),
-            members,
-            status,
-        })
+        let s = if tolerates == 1 { "" } else { "s" };
+        self.summary =
+            format!("{word}: {up} of {voters} voters up, tolerates {tolerates} more failure{s}");
+        // A voter that is down needs no more words than the count.
+        let all = self.nodes.iter().filter(|it| it.role == Role::Voter);
+        if let Some(worst) = worst.filter(|_| word == "CRITICAL" || all.clone().all(Row::is_up)) {
+            self.summary.extend(["; ", &worst.text]);
+        }
+        let is_minority = all.filter_map(Row::fresh).count() <= voters / 2;
+        if self.setup == Setup::EtcdApi && has_quorum && is_minority {
+            self.summary += "; the cluster has a quorum, so more voters run than answer here";
+        }
     }
+}
+
+/// Says how much of the log a member has, from what the raft leader knows, or else from what
+/// the member says.
+fn compare_log(node: &mut Row, leader: Option<&NodeFacts>) {
+    let is_up = node.is_up();
+    let matched = leader.and_then(|leader| leader.matched.get(&node.member).copied());
+    let said = node.facts.as_ref().map(|facts| facts.log_index);
+    // A member that was stuck before the election has acknowledged nothing to this leader.
+    node.log_index = matched.filter(|index| *index > 0 || !is_up).or(said);
+    let behind = |leader: &NodeFacts| Some(leader.log_index.saturating_sub(node.log_index?));
+    node.lag = leader.filter(|_| is_up).and_then(behind);
+}
+
+fn kat_leader(newest: &NodeFacts, facts: &[NodeFacts]) -> Option<KatLeader> {
+    let leader = newest.kat_leader.clone()?;
+    let own = facts.iter().find(|facts| facts.name == leader.name);
+    let own = own.and_then(|facts| facts.kat_leader.clone());
+    Some(own.filter(|own| own.name == leader.name).unwrap_or(leader))
 }
 
 #[cfg(test)]

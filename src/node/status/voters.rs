@@ -5,17 +5,20 @@
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
 use super::setup::Setup;
-use super::tally::{answers, broken_link, checks, fresh, is_unconfirmed, stall};
-use crate::context::facts::{ClusterStatus, Fault, Health, MemberState, NodeStatus, Problem, Role};
+use super::tally::{answers, broken_link, is_unconfirmed, stall};
+use super::verdict::Verdict;
+use crate::context::facts::{Fault, Health, Problem, Role};
 use kat_proto::units::{duration, size};
-use kat_server::member::status::ELECTION_MAX;
+use kat_server::member::status::{ELECTION_MAX, Program, Row};
 use kat_server::process::START;
 
+/// The key in a member's details with the reason why it was not checked.
+pub(super) const UNCHECKED: &str = "unchecked";
 /// The condition under which a node of a cluster without a quorum may be started.
 pub(crate) const UNLESS_REPLACED: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
 /// The advice for a member that the command cannot ask.
-pub(super) const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
+const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
                                        --endpoints; for TLS, give --cacert, --cert and --key";
 /// The condition of `UNLESS_REPLACED` for members that another supervisor runs.
 const UNLESS_RESTORED: &str =
@@ -35,7 +38,7 @@ fn read_log(setup: Setup) -> &'static str {
 }
 
 /// Finds the problems of the quorum, and those of each member.
-pub(crate) fn find(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
+pub(crate) fn find(status: &Verdict, setup: Setup) -> Vec<Problem> {
     let mut found: Vec<_> = quorum(status, setup).into_iter().collect();
     found.extend(status.nodes.iter().filter_map(|node| down(node, status, setup)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
@@ -48,12 +51,12 @@ pub(crate) fn find(status: &ClusterStatus, setup: Setup) -> Vec<Problem> {
     found
 }
 
-fn answering(status: &ClusterStatus) -> usize {
+fn answering(status: &Verdict) -> usize {
     status.nodes.iter().filter(|node| answers(node)).count()
 }
 
-fn quorum(status: &ClusterStatus, setup: Setup) -> Option<Problem> {
-    let ClusterStatus { voters, voters_up, seen_by, has_quorum, .. } = status;
+fn quorum(status: &Verdict, setup: Setup) -> Option<Problem> {
+    let Verdict { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
     if !has_quorum && answering(status) < needed {
         let text = format!(
@@ -79,7 +82,7 @@ fn quorum(status: &ClusterStatus, setup: Setup) -> Option<Problem> {
         let text = "the voters do not agree on a raft leader, and no writes are served";
         return Some(Problem::new(Health::Critical, text, compare(setup)));
     }
-    let knows_leader = status.nodes.iter().filter_map(fresh).any(|it| it.raft_leader.is_some());
+    let knows_leader = status.facts().any(|it| it.raft_leader.is_some());
     let is_out_of_reach = knows_leader && answering(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
@@ -96,17 +99,25 @@ fn quorum(status: &ClusterStatus, setup: Setup) -> Option<Problem> {
     })
 }
 
-fn health(node: &NodeStatus) -> Health {
-    if node.role == Role::Voter { Health::Degraded } else { Health::Ok }
+/// A member that runs, and that the command cannot ask.
+pub(super) fn unchecked(row: &Row) -> Option<Problem> {
+    if !row.is_up() || row.fault != Some(Fault::Unreachable) {
+        return None;
+    }
+    let why = row.extra.notes.details.get(UNCHECKED).and_then(|it| it.as_str());
+    let why = why.map_or(String::new(), |why| format!(": {why}"));
+    let runs = if row.extra.program == Some(Program::Etcd) { "runs etcd" } else { "runs" };
+    let text = format!("{} {runs}, and cannot be checked without its client port{why}", row.name());
+    Some(Problem::new(row.health_without(), text, ADD_ENDPOINT))
 }
 
-fn down(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> Option<Problem> {
-    if node.state == MemberState::Up {
+fn down(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
+    if node.is_up() {
         return None;
     }
     let (name, urls) = (&node.name, node.peer_urls.join(", "));
     let reason = node.reason.as_deref().unwrap_or("unknown");
-    let reaches = |it: &&NodeStatus| checks(it).is_some_and(|it| it.reached.contains(&node.member));
+    let reaches = |it: &&Row| it.checks().is_some_and(|it| it.reached.contains(&node.member));
     if let Some(witness) = status.nodes.iter().filter(|it| !it.is_this).find(reaches) {
         let (witness, seen_by) = (&witness.name, &status.seen_by);
         let text = format!(
@@ -114,21 +125,21 @@ fn down(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> Option<Probl
              {reason}"
         );
         let fix = format!("check the firewall and the route from {seen_by} to {name}");
-        return Some(Problem::new(health(node), text, fix));
+        return Some(Problem::new(node.health_without(), text, fix));
     }
     if name.is_empty() {
         let text = format!("a member was added for {urls}, and never started");
         let fix = format!("start it, or remove it: etcdctl member remove {}", node.member);
-        return Some(Problem::new(health(node), text, fix));
+        return Some(Problem::new(node.health_without(), text, fix));
     }
     // The reason of the command names the client URL that it has tried.
     let at = if setup == Setup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
-    Some(Problem::new(health(node), text, remedy(node, status, setup)))
+    Some(Problem::new(node.health_without(), text, remedy(node, status, setup)))
 }
 
 /// The advice for a member that does not answer.
-fn remedy(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> String {
+fn remedy(node: &Row, status: &Verdict, setup: Setup) -> String {
     let name = &node.name;
     // A quorum that includes voters which do not answer: this may be one of them.
     let may_run = status.has_quorum && answering(status) <= status.voters / 2;
@@ -163,9 +174,9 @@ fn remedy(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> String {
 }
 
 /// The voters that answer this node, but to which another voter cannot connect.
-fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
+fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
     let targets = status.nodes.iter().filter(|to| answers(from) && answers(to));
-    let describe = |to: &NodeStatus| {
+    let describe = |to: &Row| {
         let reason = broken_link(from, to)?;
         Some(format!("{} at {} ({reason})", to.name, to.peer_urls.join(", ")))
     };
@@ -179,7 +190,7 @@ fn broken_links(from: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
 }
 
 /// A member that answers this node, and says that a part of it stands still.
-fn stuck(node: &NodeStatus, setup: Setup) -> Option<Problem> {
+fn stuck(node: &Row, setup: Setup) -> Option<Problem> {
     let text = format!("{} is stuck: {}", node.name, stall(node)?);
     let fix = format!(
         "check its disk and its kernel log; it resumes when the disk does. If it does not, {}",
@@ -189,8 +200,8 @@ fn stuck(node: &NodeStatus, setup: Setup) -> Option<Problem> {
 }
 
 /// A member that answers this node, but has no raft leader.
-fn leaderless(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
-    let seconds = fresh(node)?.leaderless_seconds?;
+fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
+    let seconds = node.fresh()?.leaderless_seconds?;
     let leader = status.raft_leader.as_ref().filter(|_| seconds >= ELECTION_MAX)?;
     let time = duration(seconds);
     let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name);
@@ -198,17 +209,16 @@ fn leaderless(node: &NodeStatus, status: &ClusterStatus) -> Option<Problem> {
 }
 
 /// A voter that runs, and does not apply what is committed.
-fn behind(node: &NodeStatus, status: &ClusterStatus, setup: Setup) -> Option<Problem> {
+fn behind(node: &Row, status: &Verdict, setup: Setup) -> Option<Problem> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }
-    let stalled = checks(node).and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
+    let stalled = node.checks().and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
     let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
     let text = format!("{} runs, but has not caught up with the raft log{time}", node.name);
-    let store =
-        status.nodes.iter().filter_map(fresh).map(|it| it.snapshot_bytes).max().unwrap_or(0);
-    let (cause, fix) = match fresh(node).and_then(|facts| facts.snapshot_room_bytes) {
-        _ if checks(node).is_some_and(|it| it.is_importing) => {
+    let store = status.facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
+    let (cause, fix) = match node.fresh().and_then(|facts| facts.snapshot_room_bytes) {
+        _ if node.checks().is_some_and(|it| it.is_importing) => {
             (": it is receiving a snapshot".to_owned(), "wait".to_owned())
         }
         Some(room) if room < store => (

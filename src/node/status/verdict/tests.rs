@@ -1,11 +1,14 @@
 //! The verdict for given surveys of drop-in members and of stock etcd.
 
 use jiff::Timestamp;
+use serde_json::json;
 
 use super::migration::Phase;
 use super::*;
-use crate::context::facts::{Alarm, Checks, LargePrefix, NodeFacts};
+use crate::context::facts::{Alarm, Checks, ClusterStatus, Fault, LargePrefix, MemberState};
+use crate::status::voters::UNCHECKED;
 use kat_proto::etcdserverpb::Member;
+use kat_server::member::status::Program;
 use kat_wire::api::ClientCertificate;
 
 const NOW: i64 = 1_800_000_000;
@@ -82,8 +85,7 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
         changed(&|it| (it.snapshot_room_bytes, it.snapshot_bytes) = (Some(1), 100)),
         changed(&|it| it.certificate_ends = Timestamp::from_second(NOW - 1).ok()),
     ] {
-        let [nodes, members] =
-            [Setup::Nodes, Setup::Members].map(|it| judge(&rows, it, false).status);
+        let [nodes, members] = [Setup::Nodes, Setup::Members].map(|it| judge(&rows, it, false));
         assert_eq!((&nodes.summary, nodes.tolerates), (&members.summary, members.tolerates));
         assert_eq!(nodes.problems.len(), members.problems.len());
         assert!(!members.problems.is_empty(), "{}", members.summary);
@@ -106,7 +108,7 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
 #[test]
 fn a_migration_shows_the_programs_and_the_way_back() {
     let before = judge(&[stock(0xa), stock(0xb), stock(0xc)], Setup::EtcdApi, true);
-    assert_eq!(before.status.summary, "OK: 3 of 3 voters up, tolerates 1 more failure");
+    assert_eq!(before.summary, "OK: 3 of 3 voters up, tolerates 1 more failure");
     assert_eq!(
         lines(&before),
         [
@@ -130,7 +132,9 @@ fn a_migration_shows_the_programs_and_the_way_back() {
     assert_eq!(column("program"), json!(["kat", "kat", "etcd", null]));
     assert_eq!(column("canGoBack"), json!([true, false, true, null]));
     assert_eq!(json["migration"]["phase"], "compatible");
-    assert_eq!(json!(Verdict::try_from(json.clone()).unwrap()), json);
+    assert_eq!(json!(Verdict::deserialize(&json).unwrap()), json);
+    let released = json!(ClusterStatus::deserialize(&json).unwrap());
+    assert_eq!(Verdict::deserialize(&released).unwrap().summary, during.summary);
     assert_eq!(judge(&[closed], Setup::Members, false).migration, Some(Phase::Finished));
     assert_eq!(judge(&[member(0xa)], Setup::Members, false).migration, None);
 }
@@ -140,7 +144,7 @@ fn a_stock_member_that_was_not_checked_does_not_count() {
     let mut unchecked = stock(0xc);
     (unchecked.node.facts, unchecked.node.fault) = (None, Some(Fault::Unreachable));
     unchecked.extra.notes.fact(UNCHECKED, &"http://c:2379: timed out");
-    let status = judge(&[member(0xa), member(0xb), unchecked], Setup::Members, true).status;
+    let status = judge(&[member(0xa), member(0xb), unchecked], Setup::Members, true);
     assert_eq!((status.health, status.voters_up, status.tolerates), (Health::Degraded, 2, 0));
     assert!(
         status.summary.ends_with("client port: http://c:2379: timed out"),
@@ -155,7 +159,7 @@ fn what_etcds_api_does_not_show_is_not_taken_for_a_fault_or_for_health() {
     facts(&mut old).quota_bytes = 0;
     let verdict = judge(&[old, down(0xb), down(0xc)], Setup::EtcdApi, true);
     assert_eq!(lines(&verdict)[1], "Unchecked: the quota of a: etcd reports it from 3.6 on");
-    let ClusterStatus { has_quorum, voters_up, problems, summary, .. } = verdict.status;
+    let Verdict { has_quorum, voters_up, problems, summary, .. } = verdict;
     assert!(summary.ends_with("more voters run than answer here"), "{summary}");
     assert!(has_quorum && voters_up == 1);
     assert!(problems.iter().all(|it| it.fix.starts_with("it may run: add")), "{problems:?}");
@@ -203,12 +207,9 @@ fn the_notes_of_the_members_join_the_verdict() {
     }
     let verdict = judge(&rows, Setup::Members, false);
     assert_eq!(lines(&verdict), ["Scrub: a 1h ago, b 2h ago"]);
-    assert_eq!(verdict.status.problems.len(), 1);
+    assert_eq!(verdict.problems.len(), 1);
     assert!(
-        verdict
-            .status
-            .summary
-            .starts_with("DEGRADED: 3 of 3 voters up, tolerates 1 more failure; /a/")
+        verdict.summary.starts_with("DEGRADED: 3 of 3 voters up, tolerates 1 more failure; /a/")
     );
 }
 
@@ -223,7 +224,7 @@ fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
             row.extra.notes.certificates.push(certificate);
             row
         });
-        let status = judge(&rows, Setup::Members, false).status;
+        let status = judge(&rows, Setup::Members, false);
         (status.health, status.problems.iter().map(|it| &*it.text).collect::<Vec<_>>().join("|"))
     };
     let text = |when: &str| format!("the client certificate of api at 10.0.0.5 {when}");
@@ -244,9 +245,9 @@ fn quotas_that_differ_are_a_notice_that_names_the_members() {
         row
     };
     let rows = [with(0xa, "/q/=1MiB", false), stock(0xb), with(0xc, "/q/=10KiB", true)];
-    let status = judge(&rows, Setup::Members, true).status;
+    let status = judge(&rows, Setup::Members, true);
     let text = "differ: /q/=10KiB on c (has closed /q/); /q/=1MiB on a; none on b";
     assert!(status.health == Health::Ok && status.problems[0].text.ends_with(text), "{status:?}");
     let rows = [with(0xa, "/q/=1B,/r/=2B", true), with(0xb, "/r/=2B,/q/=1B", false), down(0xc)];
-    assert_eq!(judge(&rows, Setup::Members, false).status.problems.len(), 1);
+    assert_eq!(judge(&rows, Setup::Members, false).problems.len(), 1);
 }

@@ -3,12 +3,13 @@
 //! Members of different releases exchange these types: a missing field has its default.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::facts::{Health, MemberState, NodeFacts, NodeStatus, Problem, Role};
+use super::facts::{Checks, Health, MemberState, NodeFacts, NodeStatus, Problem, Role};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_wire::api::ClientCertificate;
@@ -30,7 +31,7 @@ pub struct Survey {
     pub rows: Vec<Row>,
 }
 
-/// One member of a survey.
+/// One member, from its observation to the verdict. It dereferences to its released part.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
     /// Its state and its facts.
@@ -114,6 +115,20 @@ pub(super) fn hide_names(facts: Option<&mut NodeFacts>, notes: &mut Notes) {
     }
 }
 
+impl Deref for Row {
+    type Target = NodeStatus;
+
+    fn deref(&self) -> &NodeStatus {
+        &self.node
+    }
+}
+
+impl DerefMut for Row {
+    fn deref_mut(&mut self) -> &mut NodeStatus {
+        &mut self.node
+    }
+}
+
 impl Row {
     /// The row of a listed member, before it has answered anything.
     pub fn of(member: &Member) -> Row {
@@ -134,6 +149,31 @@ impl Row {
             facts: None,
         };
         Row { node, extra: Extra { client_urls: member.client_ur_ls.clone(), ..Extra::default() } }
+    }
+
+    /// Whether the member has answered just now.
+    pub fn is_up(&self) -> bool {
+        self.state == MemberState::Up
+    }
+
+    /// The facts of the member, if it has answered just now.
+    pub fn fresh(&self) -> Option<&NodeFacts> {
+        self.facts.as_ref().filter(|_| self.is_up())
+    }
+
+    /// The results of its checks, if it has just run any.
+    pub fn checks(&self) -> Option<&Checks> {
+        self.fresh()?.checks.as_ref()
+    }
+
+    /// Whether its linearizable read has succeeded.
+    pub fn is_current(&self) -> bool {
+        self.checks().is_some_and(|checks| checks.is_current)
+    }
+
+    /// The health of the cluster without this member.
+    pub fn health_without(&self) -> Health {
+        if self.role == Role::Voter { Health::Degraded } else { Health::Ok }
     }
 
     /// Returns the name of the member, or its id if it has never started.

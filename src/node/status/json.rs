@@ -1,0 +1,39 @@
+//! The form of a [`Row`] in the JSON of the status: a released `NodeStatus` with further fields.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+
+use crate::context::facts::NodeStatus;
+use kat_server::member::status::{Extra, Notes, Program, Row};
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Shown {
+    #[serde(flatten)]
+    node: NodeStatus,
+    program: Option<Program>,
+    can_go_back: Option<bool>,
+    #[serde(default)]
+    client_urls: Vec<String>,
+    #[serde(default)]
+    details: BTreeMap<String, Value>,
+}
+
+pub(super) fn serialize<S: Serializer>(rows: &[Row], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(rows.iter().cloned().map(|Row { node, extra }| {
+        let Extra { program, is_way_back_closed, client_urls, notes } = extra;
+        let can_go_back = is_way_back_closed.map(|it| !it);
+        Shown { node, program, can_go_back, client_urls, details: notes.details }
+    }))
+}
+
+pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<Row>, D::Error> {
+    let row = |Shown { node, program, can_go_back, client_urls, details }| {
+        let (mut notes, is_way_back_closed) = (Notes::default(), can_go_back.map(|it| !it));
+        notes.details = details;
+        Row { node, extra: Extra { program, is_way_back_closed, client_urls, notes } }
+    };
+    Ok(Vec::deserialize(from)?.into_iter().map(row).collect())
+}

@@ -1,0 +1,49 @@
+//! The lines below the table of members: the notes of their features, and what was not checked.
+
+use std::collections::BTreeMap;
+
+use super::migration::{self, Phase};
+use super::tally::answers;
+use kat_server::member::status::{Line, Program, Row};
+
+/// Returns all lines.
+pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
+    let mut lines = phase.map(|phase| migration::lines(rows, phase)).unwrap_or_default();
+    lines.extend(merged_lines(rows));
+    let unchecked = unchecked_links(rows).into_iter().chain(unchecked_quotas(rows));
+    lines.extend(unchecked.map(|text| Line { heading: "Unchecked".to_owned(), text }));
+    lines
+}
+
+/// One line for each heading, with the parts of all members.
+fn merged_lines(rows: &[Row]) -> Vec<Line> {
+    let mut parts = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        for Line { heading, text } in &row.extra.notes.lines {
+            parts.entry(heading.clone()).or_default().push(format!("{} {text}", row.name()));
+        }
+    }
+    let line = |(heading, parts): (String, Vec<String>)| {
+        let separator = if parts.iter().any(|part| part.contains(',')) { "; " } else { ", " };
+        Line { heading, text: parts.join(separator) }
+    };
+    parts.into_iter().map(line).collect()
+}
+
+/// Names the voters that cannot say which other voters they reach.
+fn unchecked_links(rows: &[Row]) -> Option<String> {
+    let is_silent =
+        |row: &&Row| row.checks().is_none_or(|it| it.reached.is_empty() && it.unreached.is_empty());
+    let voters = rows.iter().filter(|row| answers(row));
+    let names = Vec::from_iter(voters.clone().filter(is_silent).map(Row::name)).join(", ");
+    (voters.count() > 2 && !names.is_empty())
+        .then(|| format!("the connections from {names} to the other voters"))
+}
+
+/// Names the members whose quota is unknown.
+fn unchecked_quotas(rows: &[Row]) -> Option<String> {
+    let stock = rows.iter().filter(|row| row.extra.program == Some(Program::Etcd));
+    let unknown = stock.filter(|row| row.fresh().is_some_and(|facts| facts.quota_bytes == 0));
+    let names = Vec::from_iter(unknown.map(Row::name)).join(", ");
+    (!names.is_empty()).then(|| format!("the quota of {names}: etcd reports it from 3.6 on"))
+}
