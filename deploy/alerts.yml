@@ -115,8 +115,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the store has reached 80% of its quota"
-          description: "At the quota all writes fail. Compact the history; if that is not enough,
-            delete keys or raise the quota. `kat-agent status` shows what takes the space."
+          description: "At the quota all writes fail. `kat-agent status` names the cause, and prints
+            the commands for it."
 
       - alert: KatNoRoomToCatchUp
         expr: kat_snapshot_room_bytes < 1.5 * etcd_mvcc_db_total_size_in_use_in_bytes
@@ -132,8 +132,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ with $labels.prefix }}the prefix {{ . }}{{ else }}a
             prefix{{ end }} takes no new keys"
-          description: "Stop its writer (`kat-agent top`), and delete keys below it or raise its
-            quota. `kat-agent du` shows the sizes."
+          description: "Stop its writer (`kat-agent top`). `kat-agent status` says how it opens."
 
       - alert: KatAlarm
         expr: etcd_debugging_server_alarms > 0

@@ -12,11 +12,11 @@ use tokio::task::block_in_place;
 use crate::endpoints::EndpointArgs;
 use crate::global::{Format, Global, block_on, print, print_error};
 use crate::progress;
-use crate::source::{PointArgs, Source, SourceArgs, open, temporary};
+use crate::source::{PointArgs, Source, SourceArgs, ask, open, temporary};
 use kat_archive::verify::{self, Verified};
 use kat_archive::{
-    ClockStep, Error, Fault, Key, Point, Restored, Scratch, Settings, Summary, Timeline, Wanted,
-    damage, files, short_time, show_time,
+    ClockStep, Fault, Key, Point, Restored, Scratch, Settings, Summary, Timeline, Wanted, damage,
+    files, short_time, show_time,
 };
 use kat_node::{Fetched, Partial, Progress, cannot_write};
 use kat_proto::paths::with_suffix;
@@ -180,18 +180,14 @@ pub(crate) fn run(args: &ArchiveArgs, global: &Global) -> Result<(), Failure> {
 }
 
 async fn status(args: &ReadArgs, global: &Global) -> Result<(), Failure> {
-    let standing = match args.source.choose(&args.endpoints, global).await? {
-        Source::Member(target) => {
-            target.ask::<_, Result<Standing, Error>>(STATUS, &(), STATUS_WITHIN).await??
-        }
+    let (standing, asked): (Standing, _) = match args.source.choose(&args.endpoints, global).await?
+    {
+        Source::Member(target) => ask(&target, STATUS, &(), STATUS_WITHIN).await?,
         Source::Archive(settings) => {
-            block_in_place(|| standing(&settings, args.source.within.timeline.clone()))?
+            (block_in_place(|| standing(&settings, args.source.within.timeline.clone()))?, None)
         }
     };
-    match global.format() {
-        Format::Json => print(json!(standing)),
-        Format::Text => status_lines(&standing).into_iter().for_each(print),
-    }
+    global.show_answer(asked.as_ref(), &standing, &status_lines(&standing).join("\n"));
     standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
 }
 
@@ -274,15 +270,13 @@ async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
     if global.format() == Format::Text {
         print_error("Restoring the archive");
     }
-    let verified = match source {
-        Source::Member(target) => {
-            target.ask::<_, Result<Verified, Error>>(VERIFY, &all, VERIFY_WITHIN).await??
-        }
+    let (verified, asked): (Verified, _) = match source {
+        Source::Member(target) => ask(&target, VERIFY, &all, VERIFY_WITHIN).await?,
         Source::Archive(settings) => {
             let work = move |progress: &Progress| {
                 Ok(verify::alone(&open(&settings, progress)?, &wanted, &temporary(), all)?)
             };
-            progress::blocking(&Progress::default(), work).await?
+            (progress::blocking(&Progress::default(), work).await?, None)
         }
     };
     warn_of_loss(verified.lost_until);
@@ -292,13 +286,9 @@ async fn verify(args: &VerifyArgs, global: &Global) -> Result<(), Failure> {
     } else {
         "restorable; not compared with a cluster"
     };
-    match global.format() {
-        Format::Json => print(json!(verified)),
-        Format::Text => print(format!(
-            "revision {} is {outcome}: {} keys, {} leases, {} users",
-            it.revision, it.keys, it.leases, it.users
-        )),
-    }
+    let counts = format!("{} keys, {} leases, {} users", it.keys, it.leases, it.users);
+    let text = format!("revision {} is {outcome}: {counts}", it.revision);
+    global.show_answer(asked.as_ref(), &verified, &text);
     Ok(())
 }
 

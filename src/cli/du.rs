@@ -47,8 +47,9 @@ pub(crate) fn run(args: &DuArgs, global: &Global) -> Result<(), Failure> {
     let target = args.endpoints.target(global)?;
     let prefix = args.prefix.as_deref().map(with_raw_bytes).unwrap_or_default();
     let arguments = Arguments { prefix, limit: Some(args.limit.into()) };
-    let report: Report = block_on(target.ask(QUERY, &arguments, ANSWER_WITHIN))??;
-    global.show(&report, text(&report).trim_end());
+    let (report, asked): (Report, _) =
+        block_on(target.ask_named(QUERY, &arguments, ANSWER_WITHIN))??;
+    global.show_answer(Some(&asked), &report, text(&report).trim_end());
     Ok(())
 }
 

@@ -142,6 +142,18 @@ impl EndpointArgs {
         ]
     }
 
+    /// Returns the flags for TLS and the user as etcdctl's variables, without any secret.
+    pub(crate) fn credentials(&self) -> Vec<(String, String)> {
+        let public = |(name, value): (&str, Option<String>)| match name {
+            "user" => Some((variable(name), value?.split(':').next()?.to_owned())),
+            "cacert" | "cert" | "key" | "insecure-skip-tls-verify" => {
+                Some((variable(name), value?))
+            }
+            _ => None,
+        };
+        self.flags().into_iter().filter_map(public).collect()
+    }
+
     fn is_remote(
         &self,
         environment: &BTreeMap<String, String>,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use crate::global::{Format, Global, block_on, print, print_for_shell};
-use kat_node::{client_certificate, endpoint, endpoints_of_members};
+use crate::global::{Format, Global, block_on, print, print_error, print_for_shell};
+use kat_node::{client_certificate, endpoint, endpoints_of_members, local_node};
 use kat_server::errors::Failure;
 
 /// The variable with etcdctl's endpoints.
@@ -56,7 +56,28 @@ pub(crate) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
         print(args.shell.unset());
         return Ok(());
     }
-    let endpoints = match args.all {
+    let values = variables(args.all, global)?;
+    if args.all
+        && let Ok(asked) = block_on(local_node(global.inputs())?.asked())?
+        && !asked.is_current
+    {
+        print_error(format!("warning: the list of members is from {asked}"));
+    }
+    match global.format() {
+        Format::Text => {
+            values.iter().for_each(|(name, value)| print_for_shell(&args.shell.set(name, value)));
+        }
+        Format::Json => print(json!(BTreeMap::from_iter(values))),
+    }
+    Ok(())
+}
+
+/// Returns etcdctl's variables for this node, or for all members.
+pub(crate) fn variables(
+    all: bool,
+    global: &Global,
+) -> Result<Vec<(&'static str, String)>, Failure> {
+    let endpoints = match all {
         false => endpoint(global.inputs())?,
         true => block_on(endpoints_of_members(global.inputs()))??.join(","),
     };
@@ -66,13 +87,7 @@ pub(crate) fn run(args: &EnvArgs, global: &Global) -> Result<(), Failure> {
         let files = files.map(|path| path.to_string_lossy().into_owned());
         values.extend(CERTIFICATES.into_iter().zip(files));
     }
-    match global.format() {
-        Format::Text => {
-            values.iter().for_each(|(name, value)| print_for_shell(&args.shell.set(name, value)));
-        }
-        Format::Json => print(json!(BTreeMap::from_iter(values))),
-    }
-    Ok(())
+    Ok(values)
 }
 
 impl Shell {

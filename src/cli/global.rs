@@ -12,6 +12,7 @@ use serde::Serialize;
 use kat_server::config::{ConfigSource, Inputs, Override};
 use kat_server::errors::{Failure, Report};
 use kat_server::log::{flush as flush_log, printable};
+use kat_server::member::status::Asked;
 
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
@@ -68,6 +69,14 @@ impl Global {
             Format::Json => print(serde_json::json!(json)),
             Format::Text => print(text),
         }
+    }
+
+    /// Does the same for an answer, and names its member if it has one.
+    pub(crate) fn show_answer(&self, asked: Option<&Asked>, json: &impl Serialize, text: &str) {
+        let Some(asked) = asked else { return self.show(json, text) };
+        let mut json = serde_json::json!(json);
+        json["asked"] = serde_json::json!(asked);
+        self.show(&json, format!("{text}\nAsked {asked}"));
     }
 
     /// The data directory, if the flag names one.

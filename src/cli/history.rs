@@ -8,10 +8,10 @@ use tokio::task::block_in_place;
 use crate::du::with_raw_bytes;
 use crate::endpoints::EndpointArgs;
 use crate::global::{Global, block_on};
-use crate::source::{Source, SourceArgs, open, temporary};
+use crate::source::{Source, SourceArgs, ask, open, temporary};
 use crate::table::table;
 use kat_archive::history::{Arguments, QUERY, Report, Row, history};
-use kat_archive::{Error, Moment, Past, short_time};
+use kat_archive::{Moment, Past, short_time};
 use kat_node::Progress;
 use kat_server::errors::Failure;
 
@@ -64,11 +64,9 @@ pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
     let &HistoryArgs { prefix, since, until, diff, limit, .. } = args;
     let (key, client) = (with_raw_bytes(&args.target), args.client.clone());
     let arguments = Arguments { key, prefix, since, until, client, diff, limit: limit.into() };
-    let report = block_on(async {
-        Ok::<Report, Failure>(match args.source.choose(&args.endpoints, global).await? {
-            Source::Member(target) => {
-                target.ask::<_, Result<_, Error>>(QUERY, &arguments, ANSWER_WITHIN).await??
-            }
+    let (report, asked) = block_on(async {
+        Ok::<(Report, _), Failure>(match args.source.choose(&args.endpoints, global).await? {
+            Source::Member(target) => ask(&target, QUERY, &arguments, ANSWER_WITHIN).await?,
             Source::Archive(settings) => block_in_place(|| {
                 let archive = open(&settings, &Progress::default())?;
                 let timeline = args.source.within.timeline.clone();
@@ -76,10 +74,11 @@ pub(crate) fn run(args: &HistoryArgs, global: &Global) -> Result<(), Failure> {
                     &Past::of_archive(archive, (timeline, arguments.reach()), temporary())?,
                     &arguments,
                 )
+                .map(|report| (report, None))
             })?,
         })
     })??;
-    global.show(&report, text(&report, diff).join("\n"));
+    global.show_answer(asked.as_ref(), &report, &text(&report, diff).join("\n"));
     Ok(())
 }
 

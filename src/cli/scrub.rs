@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoints::EndpointArgs;
@@ -17,6 +18,7 @@ use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log::printable;
 use kat_server::member::scrub::{Arguments, FindingKind, Outcome, QUERY, Standing};
+use kat_server::member::status::Asked;
 use kat_wire::transport::{Answered, Unanswered};
 
 const EXAMPLES: &str = "Examples:
@@ -69,14 +71,19 @@ pub(crate) fn run(args: &ScrubArgs, global: &Global) -> Result<(), Failure> {
     if global.format() == Format::Text {
         print_error("Scrubbing all members");
     }
-    let members = block_on(progress::run(&progress, scrub(target, progress.clone())))??;
-    global.show(&serde_json::json!({ "members": members }), text(&members).trim_end());
+    let (members, asked) = block_on(progress::run(&progress, scrub(target, progress.clone())))??;
+    global.show_answer(
+        Some(&asked),
+        &serde_json::json!({ "members": members }),
+        text(&members).trim_end(),
+    );
     Ok(judge(&members)?)
 }
 
 /// Runs a scrub. If the command is stopped, the members continue.
-async fn scrub(target: Target, progress: Progress) -> Result<Vec<MemberScrub>, Failure> {
+async fn scrub(target: Target, progress: Progress) -> Result<(Vec<MemberScrub>, Asked), Failure> {
     let work = async {
+        let (IgnoredAny, asked) = target.ask_named("ping", &(), QUERY_TIMEOUT).await?;
         let mut round = Round::default();
         round.begin(target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?);
         while !round.arguments.since.is_empty() {
@@ -89,7 +96,7 @@ async fn scrub(target: Target, progress: Progress) -> Result<Vec<MemberScrub>, F
             progress.advance(usize::try_from(done).unwrap_or(usize::MAX)).ok();
             sleep(POLL_EVERY).await;
         }
-        Ok::<_, Failure>(round.members)
+        Ok::<_, Failure>((round.members, asked))
     };
     tokio::select! {
         members = work => members,

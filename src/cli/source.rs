@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::endpoints::EndpointArgs;
 use crate::global::{Global, environment, print_error};
@@ -16,6 +18,7 @@ use kat_node::admin::Target;
 use kat_node::{Progress, place_of};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::archive::{STANDING, Standing};
+use kat_server::member::status::Asked;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
@@ -153,6 +156,17 @@ impl SourceArgs {
         print_error("note: no member answers, so this is the archive alone; --endpoints names one");
         Ok(Source::Archive(settings))
     }
+}
+
+/// Asks a member a query that reads the archive or the history.
+pub(crate) async fn ask<A: DeserializeOwned>(
+    target: &Target,
+    name: &str,
+    arguments: &impl Serialize,
+    limit: Duration,
+) -> Result<(A, Option<Asked>), Failure> {
+    let (answer, asked) = target.ask_named::<_, Result<A, Error>>(name, arguments, limit).await?;
+    Ok((answer?, Some(asked)))
 }
 
 /// Opens an archive whose reads count as progress, and stop with the command.

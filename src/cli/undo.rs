@@ -8,9 +8,9 @@ use crate::du::with_raw_bytes;
 use crate::endpoints::EndpointArgs;
 use crate::global::{Global, block_on};
 use crate::history::rows;
-use crate::source::SourceArgs;
+use crate::source::{SourceArgs, ask};
+use kat_archive::Moment;
 use kat_archive::undo::{Arguments, Outcome, QUERY, Report, Target};
-use kat_archive::{Error, Moment};
 use kat_server::errors::Failure;
 use kat_server::log::printable;
 
@@ -73,18 +73,16 @@ pub(crate) fn run(args: &UndoArgs, global: &Global) -> Result<(), Failure> {
     };
     let is_open = matches!(target, Target::Keys { .. });
     let is_namespace = matches!(target, Target::Namespace { .. });
-    let mut report = block_on(async {
+    let (mut report, asked): (Report, _) = block_on(async {
         let member = SourceArgs::default().member(&args.endpoints, global).await?;
         let arguments = Arguments { target, confirm, reads_lost: true };
-        Ok::<Report, Failure>(
-            member.ask::<_, Result<_, Error>>(QUERY, &arguments, ANSWER_WITHIN).await??,
-        )
+        ask(&member, QUERY, &arguments, ANSWER_WITHIN).await
     })??;
     if is_namespace && report.done && report.lost.is_none() {
         let note = "This member is too old to check that the objects stay: check with kubectl.";
         report.notes.push(note.to_owned());
     }
-    global.show(&report, text(&report, is_open).join("\n"));
+    global.show_answer(asked.as_ref(), &report, &text(&report, is_open).join("\n"));
     report.loss().map_or(Ok(()), |loss| Err(loss.into()))
 }
 

@@ -8,6 +8,7 @@
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts | `power.rs` |
+//! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
 //! | `kat-agent top` | `top.rs` |
 //! | the archive, `history`, `undo` | `archiving/` |
@@ -30,6 +31,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod abuse;
+mod advice;
 mod agent;
 mod archiving;
 mod clients;

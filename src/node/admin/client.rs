@@ -18,12 +18,14 @@ use tokio::net::UnixStream;
 
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::member::SOCKET;
+use kat_server::member::status::Asked;
 use kat_server::process::start_command;
 
 /// The most bytes of a response that is read as a whole.
 const RESPONSE_MAX: usize = 64 << 20;
 /// The longest wait for a response to begin. Some requests wait for a quorum.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running node of a data directory, for a command on the same machine.
 #[derive(Clone, Debug)]
@@ -40,6 +42,22 @@ impl Admin {
     /// Reads a page.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.read(self.open(Method::GET, path, Vec::new(), TIMEOUT).await?).await
+    }
+
+    /// Asks a query.
+    pub(super) async fn query<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: Vec<u8>,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        self.read(self.open(Method::POST, &format!("/query/{name}"), arguments, limit).await?).await
+    }
+
+    /// Names the node, and checks whether it is current. One of 0.3.0 confirms nothing.
+    pub async fn asked(&self) -> Result<Asked, Failure> {
+        let asked: Option<_> = self.query("ping", b"null".into(), PING_TIMEOUT).await?;
+        Ok(asked.unwrap_or(Asked { name: "this node of 0.3.0".to_owned(), ..Asked::default() }))
     }
 
     /// Sends a request that may change something.
@@ -105,10 +123,7 @@ impl Admin {
         })
     }
 
-    pub(super) async fn read<T: DeserializeOwned>(
-        &self,
-        response: Response<Incoming>,
-    ) -> Result<T, Failure> {
+    async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
         let body = to_bytes(Body::new(response.into_body()), RESPONSE_MAX).await;
         let body = body.map_err(|why| self.interrupted(&why))?;
         // A page without a result has an empty body.

@@ -3,21 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::connection::{Connection, Login, cause, is_denied, is_unidentified, lacks_quorum};
+use super::probe::Probe;
 use kat_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
-use kat_proto::kat::query::{QueryRequest, QueryResponse};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::ClientTls;
 
-/// The head start of each endpoint before the next one.
-const HEAD_START: Duration = Duration::from_millis(200);
+/// The time for which a query waits for further endpoints, which may be of another cluster.
+const STRAGGLERS: Duration = Duration::from_millis(300);
 /// How long a login is repeated while the cluster has no raft leader, and the pause between.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -34,13 +33,6 @@ pub struct Remote {
     login: Login,
     /// The endpoint that has answered the last query.
     chosen: Mutex<Option<Arc<Connection>>>,
-}
-
-/// An endpoint that answers.
-pub(crate) struct Chosen {
-    pub(crate) connection: Arc<Connection>,
-    /// Whether its member serves queries; stock etcd and earlier releases do not.
-    pub(crate) has_queries: bool,
 }
 
 /// The errors of the endpoints, each with its URL.
@@ -77,99 +69,86 @@ impl Remote {
         Arc::new(connection)
     }
 
-    /// Asks a query of the member that has answered the last one, or else of the first that
-    /// serves queries.
-    pub(crate) async fn ask(
-        &self,
-        name: &str,
-        arguments: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, Refusals> {
+    /// Chooses the member for a query: that of the last one while it is current, or else the first
+    /// that is, or else the first that serves queries.
+    pub(super) async fn choose(&self, name: &str) -> Result<Probe, Report> {
         let last = self.chosen.lock().clone();
-        if let Some(last) = last {
-            match query(&last, name, arguments.clone(), limit).await {
-                Err(why) if is_lost(&why) => *self.chosen.lock() = None,
-                outcome => return outcome.map_err(|why| vec![(last.url.clone(), why)]),
-            }
+        if let Some(last) = last
+            && let Ok(probe) = Probe::of(last, self.timeout / 2).await
+            && probe.has_queries
+            && probe.asked.is_current
+        {
+            return Ok(probe);
         }
-        let chosen = match self.choose(false).await {
-            Ok(chosen) => chosen.connection,
-            Err(refusals) => self.discover(refusals).await?,
-        };
-        *self.chosen.lock() = Some(Arc::clone(&chosen));
-        query(&chosen, name, arguments, limit).await.map_err(|why| vec![(chosen.url.clone(), why)])
+        let (mut probes, mut refusals) = self.probe(&self.connections, STRAGGLERS).await;
+        if let Some(other) = probes.iter().find(|it| it.asked.contradicts(&probes[0].asked)) {
+            let (one, other) = (&probes[0].connection.url, &other.connection.url);
+            let what = format!("the endpoints {one} and {other} are of different clusters");
+            return Err(Report::usage(what, "name the members of one cluster in --endpoints"));
+        }
+        if let Some(first) = probes.first().filter(|_| !probes.iter().any(|it| it.has_queries)) {
+            let (mut found, refused) = self.probe(&self.listed(first).await, Duration::ZERO).await;
+            found.retain(|it| !it.asked.contradicts(&first.asked));
+            probes.extend(found);
+            refusals.extend(refused);
+        }
+        for probe in probes {
+            if probe.has_queries {
+                *self.chosen.lock() = Some(Arc::clone(&probe.connection));
+                return Ok(probe);
+            }
+            refusals.push((probe.connection.url.clone(), Status::unimplemented("")));
+        }
+        Err(report(name, &refusals))
     }
 
-    /// Finds a member that serves queries in the member list of an endpoint that does not.
-    async fn discover(&self, mut refusals: Refusals) -> Result<Arc<Connection>, Refusals> {
-        let Some((url, _)) = refusals.iter().find(|(_, why)| why.code() == Code::Unimplemented)
-        else {
-            return Err(refusals);
-        };
+    /// Returns the further client URLs in the member list of an endpoint.
+    async fn listed(&self, at: &Probe) -> Vec<Arc<Connection>> {
         let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
         let list: Result<MemberListResponse, _> =
-            self.connect(url).call(method, request, self.timeout).await;
+            at.connection.call(method, request, self.timeout).await;
         let urls = list.iter().flat_map(|list| &list.members).flat_map(|it| &it.client_ur_ls);
-        let mut pings = FuturesUnordered::new();
-        for url in urls.filter(|url| self.connections.iter().all(|known| known.url != **url)) {
-            pings.push(ping(self.connect(url), Duration::ZERO, self.timeout / 2));
-        }
-        while let Some((connection, outcome)) = pings.next().await {
-            match outcome {
-                Ok(()) => return Ok(connection),
-                Err(why) => refusals.push((connection.url.clone(), why)),
-            }
-        }
-        Err(refusals)
+        let further = urls.filter(|url| self.connections.iter().all(|known| known.url != **url));
+        further.map(|url| self.connect(url)).collect()
     }
 
-    /// Returns the first endpoint that serves queries to this user, or with `takes_any` the first
-    /// that answers.
-    pub(crate) async fn choose(&self, takes_any: bool) -> Result<Chosen, Refusals> {
-        let deadline = Instant::now() + ELECTION_TIMEOUT;
+    /// Probes endpoints at the same time. Once a current member serves queries, the others have
+    /// only the time `rest`. The result begins with the current members.
+    pub(crate) async fn probe(
+        &self,
+        all: &[Arc<Connection>],
+        rest: Duration,
+    ) -> (Vec<Probe>, Refusals) {
+        let election_ends = Instant::now() + ELECTION_TIMEOUT;
         loop {
-            let mut pings = FuturesUnordered::new();
-            for (connection, place) in self.connections.iter().zip(0..) {
-                pings.push(ping(Arc::clone(connection), HEAD_START * place, self.timeout));
+            let (mut running, mut outcomes) = (FuturesUnordered::new(), Vec::new());
+            for (at, connection) in all.iter().cloned().enumerate() {
+                running.push(async move { (at, Probe::of(connection, self.timeout).await) });
+                outcomes.push(Err(Status::deadline_exceeded("timed out")));
             }
-            let mut refusals = Refusals::new();
-            while let Some((connection, outcome)) = pings.next().await {
+            let mut limit = Duration::MAX;
+            while let Ok(Some((at, outcome))) = timeout(limit, running.next()).await {
+                if let Ok(probe) = &outcome {
+                    let suffices = probe.has_queries && probe.asked.is_current;
+                    limit = limit.min(if suffices { rest } else { self.timeout / 2 });
+                }
+                outcomes[at] = outcome;
+            }
+            let (mut probes, mut refusals) = (Vec::new(), Refusals::new());
+            for (connection, outcome) in all.iter().zip(outcomes) {
                 match outcome {
-                    Ok(()) => return Ok(Chosen { connection, has_queries: true }),
-                    Err(why) if takes_any && why.code() == Code::Unimplemented => {
-                        return Ok(Chosen { connection, has_queries: false });
-                    }
+                    Ok(probe) => probes.push(probe),
                     Err(why) => refusals.push((connection.url.clone(), why)),
                 }
             }
-            if Instant::now() >= deadline || !refusals.iter().any(|(_, why)| lacks_quorum(why)) {
-                return Err(refusals);
+            probes.sort_by_key(|it| (!it.asked.is_current, !it.has_queries));
+            let may_elect = probes.is_empty() && refusals.iter().any(|(_, why)| lacks_quorum(why));
+            if !may_elect || election_ends <= Instant::now() {
+                return (probes, refusals);
             }
             sleep(RETRY_AFTER).await;
         }
     }
-}
-
-async fn ping(
-    connection: Arc<Connection>,
-    delay: Duration,
-    limit: Duration,
-) -> (Arc<Connection>, Result<(), Status>) {
-    sleep(delay).await;
-    let outcome = query(&connection, "ping", Bytes::from_static(b"null"), limit).await;
-    (connection, outcome.map(drop))
-}
-
-/// Asks a query on one connection.
-pub(crate) async fn query(
-    connection: &Connection,
-    name: &str,
-    arguments: Bytes,
-    limit: Duration,
-) -> Result<Bytes, Status> {
-    let request = QueryRequest { name: name.to_owned(), arguments };
-    let response: QueryResponse = connection.call("/kat.query.Query/Ask", request, limit).await?;
-    Ok(response.answer)
 }
 
 /// Whether another member may answer what this one has not.

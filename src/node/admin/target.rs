@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::Admin;
+use super::probe::{Probe, query};
 use super::remote::{Remote, report};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::ForAll;
+use kat_server::member::status::Asked;
 use kat_wire::transport::Answered;
 
 /// The time that a member has beyond that of the members which it asks.
@@ -22,7 +23,7 @@ const MARGIN: Duration = Duration::from_secs(5);
 pub enum Target {
     /// The node of a data directory.
     Node(Admin),
-    /// The first of some endpoints that answers.
+    /// One of some endpoints, preferably a current member.
     Remote(Arc<Remote>),
 }
 
@@ -34,16 +35,32 @@ impl Target {
         arguments: &Q,
         limit: Duration,
     ) -> Result<A, Failure> {
+        let Target::Node(admin) = self else {
+            return Ok(self.ask_named(name, arguments, limit).await?.0);
+        };
+        let arguments = serde_json::to_vec(arguments).map_err(|why| garbled(name, &why))?;
+        admin.query(name, arguments, limit).await
+    }
+
+    /// Does the same, and returns the member that has answered too.
+    pub async fn ask_named<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: &Q,
+        limit: Duration,
+    ) -> Result<(A, Asked), Failure> {
         let arguments = serde_json::to_vec(arguments).map_err(|why| garbled(name, &why))?;
         match self {
             Target::Node(admin) => {
-                let path = format!("/query/{name}");
-                admin.read(admin.open(Method::POST, &path, arguments, limit).await?).await
+                let asked = admin.asked().await?;
+                Ok((admin.query(name, arguments, limit).await?, asked))
             }
             Target::Remote(remote) => {
-                let answer = Box::pin(remote.ask(name, arguments.into(), limit)).await;
-                let answer = answer.map_err(|refusals| report(name, &refusals))?;
-                Ok(serde_json::from_slice(&answer).map_err(|why| garbled(name, &why))?)
+                let Probe { connection, asked, .. } = Box::pin(remote.choose(name)).await?;
+                let answer = query(&connection, name, arguments.into(), limit).await;
+                let answer =
+                    answer.map_err(|why| report(name, &vec![(connection.url.clone(), why)]))?;
+                Ok((serde_json::from_slice(&answer).map_err(|why| garbled(name, &why))?, asked))
             }
         }
     }

@@ -138,7 +138,7 @@ fn open_stream(path: &Path) -> Result<File, Report> {
     }
 }
 
-/// Copies the store of a node, and returns the warning of a salvaged one.
+/// Copies the store of a node, and returns the warning of a salvaged or stale one.
 async fn copy(
     place: &Place,
     out: impl Write + Send,
@@ -146,11 +146,15 @@ async fn copy(
     progress: &Progress,
 ) -> Result<Option<String>, Failure> {
     let source = Source::find(place)?;
-    let copied = source.copy(out, path, progress).await;
     let warning = match &source {
         Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
-        Source::Running(_) | Source::Stopped(..) => None,
+        Source::Running(admin) => {
+            let stale = admin.asked().await.ok().filter(|asked| !asked.is_current);
+            stale.map(|asked| format!("the snapshot is from {asked}"))
+        }
+        Source::Stopped(..) => None,
     };
+    let copied = source.copy(out, path, progress).await;
     tokio::task::block_in_place(|| drop(source));
     copied.map(|()| warning)
 }

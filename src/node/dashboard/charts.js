@@ -11,8 +11,8 @@ const HOUR = 3600;
 const STEP = 10;
 /** The lengths of the axis, in minutes. Each has round quarters. */
 const SPANS = [1, 2, 4, 8, 12, 20, 40, 60];
-const HEIGHT = 56;
-const TOP = 12;
+const HEIGHT = 48;
+const TOP = 2;
 /** The number of classes `member-N` in the style sheet. */
 const COLOURS = 7;
 
@@ -24,6 +24,7 @@ const CHARTS = [
   { field: 'write', name: 'Write p99, ms', show: number },
   { field: 'sync', name: 'Sync p99, ms', show: number },
   { field: 'size', name: 'Database', show: bytes, base: 1024 },
+  { field: 'memory', name: 'Memory', show: bytes, base: 1024 },
 ];
 
 /** Each has an id, a name, a class, its samples, and how far its clock is off. */
@@ -76,7 +77,7 @@ function drawAxis() {
 function curves(member, field, x, y) {
   const runs = [];
   let before = -Infinity;
-  for (const sample of member.samples.filter((it) => it[field] !== null)) {
+  for (const sample of member.samples.filter((it) => Number.isFinite(it[field]))) {
     if (sample.time - before > 2.5 * STEP) runs.push([]);
     runs.at(-1).push(`${x(sample.time).toFixed(1)} ${y(sample[field]).toFixed(1)}`);
     before = sample.time;
@@ -99,7 +100,7 @@ function draw({ field, show, base, value, plot }) {
   const grid = [0, top].map((at) =>
     make('line', { class: 'grid', x1: 0, x2: width, y1: y(at), y2: y(at) }),
   );
-  const label = highest > 0 ? [make('text', { x: 2, y: TOP - 3 }, show(top))] : [];
+  const label = highest > 0 ? [make('text', { x: -6, y: TOP + 8 }, show(top))] : [];
   const marks = [];
   if (cursor !== undefined && samples.length) {
     const at = x(nearest(cursor).time);
@@ -117,7 +118,7 @@ function describe({ field, show }, member) {
   if (!member.samples.length) return '–';
   const at = cursor === undefined ? end : nearest(cursor).time;
   const sample = nearest(at, member.samples);
-  return Math.abs(sample.time - at) <= 2.5 * STEP && sample[field] !== null
+  return Math.abs(sample.time - at) <= 2.5 * STEP && Number.isFinite(sample[field])
     ? show(sample[field])
     : '–';
 }

@@ -37,7 +37,7 @@ function state(node) {
 }
 
 function cells(node, hasNodes) {
-  const { facts } = node;
+  const [facts, memory] = [node.facts, node.details?.memory];
   const isUp = node.state === 'up';
   const self = hasNodes ? ' (this node)' : ' (asked)';
   const lag = node.lag === null ? '' : ` (${number(node.lag)} behind)`;
@@ -48,18 +48,15 @@ function cells(node, hasNodes) {
     state(node),
     known(node.logIndex, (index) => number(index) + lag),
     isUp ? known(facts?.syncP99Millis, (millis) => `${number(millis)} ms`) : '–',
-    isUp ? known(facts?.storeBytes, bytes) : '–',
-    memory(node.details?.memory),
+    isUp ? known(facts, (it) => share(it.storeBytes, it.quotaBytes)) : '–',
+    memory ? share(memory.usedBytes, memory.limitBytes) : '–',
     facts?.certificateEnds ? duration(seconds(facts.certificateEnds) - now()) : '–',
     node.version || 'unknown',
     ...(hasNodes ? [backup(facts?.backup)] : []),
   ];
 }
 
-function memory(use) {
-  if (!use) return '–';
-  return bytes(use.usedBytes) + (use.limitBytes ? ` of ${bytes(use.limitBytes)}` : '');
-}
+const share = (used, limit) => bytes(used) + (limit > 0 ? ` of ${bytes(limit)}` : '');
 
 function backup(made) {
   if (!made) return '–';
@@ -102,7 +99,6 @@ function show(status) {
     ...(hasNodes ? [['KAT Leader', katLeader ? katLeader.name + leads : 'none']] : []),
     ['Raft leader', `${raftLeader ?? 'none'} (term ${number(status.term)})`],
     ['Revision', known(own?.revision, number)],
-    ['Quota', own?.quotaBytes > 0 ? bytes(own.quotaBytes) : own?.quotaBytes ? 'none' : 'unknown'],
     ...(hasNodes ? [['Cluster UID', status.uid]] : []),
     // The memory has a column.
     ...status.lines.filter((it) => it.heading !== 'Memory').map((it) => [it.heading, it.text]),

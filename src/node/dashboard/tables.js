@@ -21,7 +21,9 @@ async function fill(id, parameters, render) {
   const asked = JSON.stringify(parameters());
   let shown;
   try {
-    shown = render(await read(`/page/${id}`, parameters()));
+    const answer = await read(`/page/${id}`, parameters());
+    shown = render(answer);
+    shown.notes.push(`Asked ${answer.asked}.`);
   } catch (error) {
     shown = { tables: [], notes: [error.isRefusal ? error.message : 'There is no answer.'] };
   }
@@ -72,7 +74,7 @@ function open(change) {
   updateSpace();
 }
 
-function showSpace({ rows, others, longHistories, growthSeconds, complete }) {
+function showSpace({ rows, others, longHistories, quotas, growthSeconds, complete }) {
   const name = (row) => {
     if (row === others) return '(others)';
     if (row.isKey || row.prefix === opened.at(-1)) return row.prefix;
@@ -93,12 +95,19 @@ function showSpace({ rows, others, longHistories, growthSeconds, complete }) {
     ['Versions', (row) => number(row.versions), 'number'],
     history,
   ];
+  const ofQuotas = [
+    ['Prefix with a quota', (row) => row.prefix, 'key'],
+    ['Live', (row) => bytes(row.liveBytes), 'number'],
+    ['Quota', (row) => (row.auto ? 'auto' : bytes(row.quotaBytes)), 'number'],
+    ['State', (row) => (row.closed ? '▲ closed' : 'open'), 'number'],
+  ];
   const all = others ? [...rows, others] : rows;
   const minutes = Math.ceil(growthSeconds / 60);
   return {
     tables: [
       ...(all.length ? [table(columns, all)] : []),
       ...(longHistories.length ? [table(ofKeys, longHistories)] : []),
+      ...(quotas.length ? [table(ofQuotas, quotas)] : []),
     ],
     notes: [
       !all.length && 'There are no keys.',

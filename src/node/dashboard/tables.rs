@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use super::keys::is_hidden;
 use super::responses::{Query, failed, malformed, respond};
 use crate::admin::Target;
+use kat_server::member::status::Asked;
 
 /// The time that a member has for its samples, and for a table.
 const SAMPLES_WITHIN: Duration = Duration::from_secs(2);
@@ -60,20 +61,25 @@ async fn history(State(target): State<Target>, uri: Uri) -> Response {
     let Some(prefix) = prefix else { return malformed() };
     let arguments = json!({ "key": prefix, "prefix": true, "limit": 2 * ROWS_MAX });
     match target
-        .ask::<_, Result<Value, kat_archive::Error>>("history", &arguments, TABLE_WITHIN)
+        .ask_named::<_, Result<_, kat_archive::Error>>("history", &arguments, TABLE_WITHIN)
         .await
     {
-        Ok(Ok(table)) => respond(StatusCode::OK, &without_tokens(table)),
-        Ok(Err(why)) => failed(&why.into()),
+        Ok((Ok(table), asked)) => show(table, &asked),
+        Ok((Err(why), _)) => failed(&why.into()),
         Err(failure) => failed(&failure),
     }
 }
 
 async fn read(target: &Target, name: &str, arguments: Value) -> Response {
-    match target.ask(name, &arguments, TABLE_WITHIN).await {
-        Ok(table) => respond(StatusCode::OK, &without_tokens(table)),
+    match target.ask_named(name, &arguments, TABLE_WITHIN).await {
+        Ok((table, asked)) => show(table, &asked),
         Err(failure) => failed(&failure),
     }
+}
+
+fn show(mut table: Map<String, Value>, asked: &Asked) -> Response {
+    table.insert("asked".to_owned(), json!(asked.to_string()));
+    respond(StatusCode::OK, &without_tokens(table.into()))
 }
 
 /// Removes the rows that name the join tokens of nodes.

@@ -21,7 +21,7 @@ pub(crate) fn start(lifecycle: &Lifecycle, local: &NodeContext, inputs: Inputs) 
     lifecycle.spawn(moves::search(local.clone()));
     lifecycle.spawn(moves::publish(local.clone()));
     lifecycle.spawn(reload::reload_on_signal(inputs));
-    lifecycle.spawn(watch_health(local.replica.clone(), space::FULL_STORE_HINT));
+    lifecycle.spawn(watch_health(local.replica.clone()));
     lifecycle.spawn(status::log_on_signal(local.clone()));
     status::register(local);
     lifecycle.spawn(status::run(local.clone()));

@@ -19,7 +19,7 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::disk::Disk;
-use super::quota::{self, SIZE_PERCENT_MAX};
+use super::quota;
 use super::room;
 use crate::context::facts::{DiskSpace, NodeFacts};
 use crate::context::node::NodeContext;
@@ -28,18 +28,11 @@ use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kat_proto::ids::MemberId;
 use kat_proto::units::size;
+use kat_server::member::status::WARNING_PERCENT;
 
-/// How writes resume in a store that has reached its quota.
-pub(in super::super) const FULL_STORE_HINT: &str = concat!(
-    "free space (see: kat-agent status), or raise storeQuotaMiB in the file, then: ",
-    "kat-agent config apply"
-);
-
-/// What helps a disk that is nearly full.
-pub(in super::super) const FULL_DISK_HINT: &str = concat!(
-    "remove other files on that disk, such as old logs, or delete keys and then: ",
-    "etcdctl compact REVISION"
-);
+/// The remedy for a disk that is nearly full.
+pub(in super::super) const FULL_DISK_HINT: &str =
+    "remove other files on that disk, such as old logs, or enlarge it";
 /// The part of the quota from which on an alarm stays, in percent.
 const FULL_PERCENT: i64 = 90;
 
@@ -155,7 +148,7 @@ fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
 fn has_shrunk(sizes: Sizes) -> bool {
     let Sizes { total, in_use, quota } = sizes;
     let is_below = |limit| reaches(limit, total, quota) && !reaches(limit, in_use, quota);
-    is_below(SIZE_PERCENT_MAX) || is_below(FULL_PERCENT)
+    is_below(WARNING_PERCENT) || is_below(FULL_PERCENT)
 }
 
 /// Whether a size is at least so many percent of a quota, if there is one.

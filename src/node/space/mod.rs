@@ -4,18 +4,15 @@
 //! - `quota.rs`: the default quota, which leaves space for a snapshot.
 //! - `room.rs`: frees space for an incoming snapshot, and computes the largest one that fits.
 //! - `guard.rs`: the task that releases the reserve, and raises and clears the alarm.
-//! - `advice.rs`: what the status advises for a store that is nearly full.
 //!
 //! The store, not this module, enforces the quota on each write.
 
-mod advice;
 mod disk;
 mod guard;
 mod quota;
 mod room;
 
-pub(super) use advice::free_space;
 pub(super) use disk::{are_on_one_disk, make_room, measure, remove_reserve};
-pub(super) use guard::{FULL_DISK_HINT, FULL_STORE_HINT, run};
-pub(super) use quota::{SIZE_PERCENT_MAX, share};
+pub(super) use guard::{FULL_DISK_HINT, run};
+pub(super) use quota::share;
 pub(super) use room::yield_to_snapshots;

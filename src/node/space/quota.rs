@@ -20,9 +20,7 @@ use crate::context::node::NodeContext;
 use kat_core::engine::pinned;
 use kat_server::config::Spec;
 use kat_server::member::MEMBER;
-
-/// The part of its quota that a store may use without a warning, in percent.
-pub(in super::super) const SIZE_PERCENT_MAX: i64 = 80;
+use kat_server::member::status::WARNING_PERCENT;
 
 /// The file with the number of copies, in the directory of the member.
 const COPIES: &str = "quota-copies";
@@ -65,7 +63,7 @@ pub(super) async fn keep(local: &NodeContext) {
     let Ok(size) = disk_size(data_dir) else { return };
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);
-    let fits = || reader.sizes().in_use < signed(Some(copies)) / 100 * SIZE_PERCENT_MAX;
+    let fits = || reader.sizes().in_use < signed(Some(copies)) / 100 * WARNING_PERCENT;
     let mut current = recorded(data_dir);
     loop {
         let is_higher = current.is_some_and(|current| current > copies);
@@ -74,7 +72,7 @@ pub(super) async fn keep(local: &NodeContext) {
             && (is_higher || fits() && local.replica.linearize().await.is_ok() && fits())
         {
             // The quota counts space that was needed once, until the store has settled.
-            if reader.sizes().total >= signed(Some(copies)) / 100 * SIZE_PERCENT_MAX {
+            if reader.sizes().total >= signed(Some(copies)) / 100 * WARNING_PERCENT {
                 local.replica.settle().await;
             }
             current = Some(copies);

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::voters::UNCHECKED;
-use crate::admin::{Connection, Remote, cause, is_denied, query, report};
+use crate::admin::{Connection, Remote, cause, is_denied, query, read, report, status};
 use crate::context::facts::{Alarm, Checks, Fault, MemberState, NodeFacts, Role};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
@@ -129,11 +129,13 @@ impl Looks {
             && !self.found.values().any(is_decided)
     }
 
-    /// Returns a member that can survey the others, preferably one with a quorum.
+    /// Returns a member that can survey the others, unless it is cut off from a quorum.
     pub(super) fn member_with_queries(&self) -> Option<Arc<Connection>> {
         let able = self.found.values().filter(|look| look.has_queries);
-        let best = able.min_by_key(|look| !matches!(look.read, Some(Ok(()))))?;
-        Some(Arc::clone(&best.connection))
+        let is_current = |look: &Look| matches!(look.read, Some(Ok(())));
+        let best = able.min_by_key(|look| !is_current(look))?;
+        let is_stale = matches!(best.read, Some(Err(_))) && self.found.values().any(is_current);
+        (!is_stale).then(|| Arc::clone(&best.connection))
     }
 
     /// Fills all rows, and returns whether stock etcd can be a member.
@@ -236,20 +238,6 @@ async fn look(
     (url, Ok((MemberId(header.member_id).to_string(), look)))
 }
 
-async fn status(connection: &Connection, limit: Duration) -> Result<pb::StatusResponse, Status> {
-    connection.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}, limit).await
-}
-
-async fn read(connection: &Connection, is_learner: bool) -> Option<Result<(), Status>> {
-    if is_learner {
-        return None;
-    }
-    let request = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
-    let read =
-        connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request, APPLY_WITHIN);
-    Some(read.await.map(drop))
-}
-
 impl Look {
     async fn repeat(&mut self) {
         self.read = read(&self.connection, self.status.is_learner).await;
@@ -261,6 +249,7 @@ impl Look {
     /// The program and its version. A learner of kat refuses the call that shows it.
     fn program(&self) -> Option<(Program, String)> {
         match &self.migration {
+            Ok(_) if self.has_queries => Some((Program::Kat, "unknown".to_owned())),
             Ok(_) => Some((Program::Kat, EARLIER_RELEASE.to_owned())),
             Err(why) if why.code() == Code::Unimplemented => {
                 Some((Program::Etcd, format!("etcd {}", self.status.version)))
@@ -290,6 +279,7 @@ impl Look {
             applied_index: status.raft_applied_index,
             revision: status.header.map_or(0, |header| header.revision),
             store_bytes: status.db_size,
+            snapshot_bytes: status.db_size_in_use.unsigned_abs(),
             quota_bytes: status.db_size_quota,
             alarms: status.errors.iter().filter_map(|text| alarm(text)).collect(),
             checks,

@@ -1,15 +1,16 @@
 //! The verdict of `kat-agent status`, for nodes and for every other kind of cluster.
 //!
 //! ```text
-//!   a node:       monitor.rs ─ own.rs ──────┐              ┌─ tally.rs
-//!   --endpoints:  remote.rs ─ etcd_api.rs ──┴─ verdict.rs ─┴─ problems.rs ─ voters.rs
+//!   a node:       monitor.rs ─ own.rs ──────┐               ┌─ verdict.rs ─ tally.rs
+//!   --endpoints:  remote.rs ─ etcd_api.rs ──┴─ problems.rs ─┴─ voters.rs, full.rs …
 //! ```
 //!
 //! The members observe themselves and one another (`kat_server::member::status`). A node adds its
 //! own facts (`own.rs`), and the command adds those of stock members (`etcd_api.rs`). Then the
 //! healthy voters are counted (`tally.rs`), and the problems are listed: general ones
 //! (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA (`authority.rs`),
-//! client certificates (`certificates.rs`), disk space (`room.rs`) and quotas (`quotas.rs`).
+//! client certificates (`certificates.rs`), disk space (`room.rs`), a full store (`full.rs`),
+//! quotas of prefixes (`quotas.rs`) and `endpoints.rs`. `merge.rs` states each problem once.
 //! `migration.rs` describes a migration from etcd, and `setup.rs` chooses the advice.
 //! All of them work on one `Row` for each member; `lines.rs` and `json.rs` present the rows.
 //!
@@ -22,9 +23,12 @@
 
 mod authority;
 mod certificates;
+mod endpoints;
 mod etcd_api;
+mod full;
 mod json;
 mod lines;
+mod merge;
 mod migration;
 mod monitor;
 mod moved;
@@ -45,6 +49,7 @@ pub(super) use self::routes::{public_routes, register, routes};
 pub(super) use kat_server::member::status::reason;
 pub(super) use monitor::{is_private, run};
 pub(super) use own::add_facts;
+pub use problems::judge;
 pub use remote::at_endpoints;
 pub use setup::Setup;
 pub(super) use signal::{log_on_signal, log_on_signal_without_member};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::own;
+use super::problems;
 use super::setup::Setup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, Problem};
@@ -48,7 +49,7 @@ pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), 
     let mut survey = Box::pin(local.observer.survey()).await;
     let judge = |survey| {
         let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
-        let mut verdict = Verdict::of(survey, Setup::Nodes, name, uid);
+        let mut verdict = problems::judge(survey, Setup::Nodes, name, uid);
         if let Some(by) = local.memory.findings().replaced_by {
             mark_replaced(&mut verdict, replaced(&by, &local.paths.data_dir));
         }

@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use super::certificates::late_seconds;
 use super::setup::Setup;
 use super::verdict::Verdict;
-use super::{authority, certificates, moved, quotas, room, voters};
+use super::{authority, certificates, full, merge, moved, quotas, room, voters};
 use crate::context::facts::{Alarm, Health, NodeFacts, Problem, Role};
-use crate::space::{FULL_DISK_HINT, SIZE_PERCENT_MAX, free_space};
+use crate::space::FULL_DISK_HINT;
 use kat_proto::units::{duration, size};
-use kat_server::member::status::Row;
+use kat_server::member::status::{Row, Survey};
 
 /// The most that clocks may differ. Certificates, tokens and logs need clocks that agree, raft
 /// does not.
@@ -24,17 +24,19 @@ const SETTLED_SECONDS: u64 = 120;
 /// A learner that is further behind than this has not caught up.
 const LAG_MAX: u64 = 100;
 
-/// Finds all problems.
-pub(super) fn find(status: &Verdict) -> Vec<Problem> {
+/// Judges a survey of the cluster with this name and UID.
+pub fn judge(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
+    let mut verdict = Verdict::counted(survey, setup, cluster, uid);
+    verdict.add(merge::alike(find(&verdict), &verdict.nodes));
+    verdict
+}
+
+fn find(status: &Verdict) -> Vec<Problem> {
     let (rows, setup) = (&status.nodes, status.setup);
     let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status, setup));
     found.extend(alarms(status, setup));
     found.extend(rows.iter().filter_map(voters::unchecked));
-    for problem in rows.iter().flat_map(|row| &row.extra.notes.problems) {
-        if !found.contains(problem) {
-            found.push(problem.clone());
-        }
-    }
+    found.extend(rows.iter().flat_map(|row| row.extra.notes.problems.clone()));
     found.extend(certificates::problems(rows, status.now, setup));
     found.extend(quotas::difference(rows));
     let authorities: Vec<_> = status.facts().map(|it| (&*it.name, &it.authority)).collect();
@@ -43,7 +45,6 @@ pub(super) fn find(status: &Verdict) -> Vec<Problem> {
     let up = rows.iter().filter(|node| node.is_up());
     for facts in status.facts() {
         found.extend(moved::address(facts, status.has_quorum));
-        found.extend(space(facts, setup));
         found.extend(disk(facts));
         found.extend(certificate(facts, status.now, setup));
         found.extend(slow_disk(facts, setup));
@@ -56,60 +57,34 @@ pub(super) fn find(status: &Verdict) -> Vec<Problem> {
 }
 
 fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
-    let facts = status.nodes.iter().filter(|node| node.is_up());
-    let facts = facts.filter_map(|node| node.facts.as_ref());
-    let Some(newest) = facts.max_by_key(|facts| facts.applied_index) else { return Vec::new() };
-    let then =
-        setup.advice("writes resume by themselves", "then: etcdctl defrag; etcdctl alarm disarm");
-    let found = newest.alarms.iter().map(|alarm| {
+    let newest = status.facts().max_by_key(|facts| facts.applied_index);
+    let (mut found, mut is_at_quota) = (Vec::new(), false);
+    for alarm in newest.iter().flat_map(|facts| &facts.alarms) {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
-        let name = node.map_or(&alarm.member, |node| &node.name);
-        let facts = node.and_then(|node| node.facts.as_ref());
+        let name = node.map_or(&*alarm.member, Row::name);
         let (text, fix) = match alarm.kind.as_str() {
-            "NOSPACE" if facts.and_then(short_disk).is_some() => (
-                format!(
-                    "alarm NOSPACE: the disk of {name} is nearly full, and only reads and \
-                         deletions are served"
-                ),
-                format!("{FULL_DISK_HINT}; {then}"),
-            ),
-            "NOSPACE" => (
-                format!(
-                    "alarm NOSPACE: {name} has reached its quota, and only reads and \
-                         deletions are served"
-                ),
-                format!("{}; {then}", free_space(newest, setup == Setup::Nodes)),
-            ),
+            "NOSPACE" if node.and_then(|node| short_disk(node.facts.as_ref()?)).is_some() => {
+                let then = setup.advice("writes then resume", "then: etcdctl alarm disarm");
+                let effect = "only reads and deletions are served";
+                let text = format!("the disk of {name} is nearly full, and {effect}");
+                (text, format!("{FULL_DISK_HINT}; {then}"))
+            }
+            "NOSPACE" => {
+                is_at_quota = true;
+                continue;
+            }
             "CORRUPT" => (
-                format!("alarm CORRUPT: the store of {name} differs from the others"),
-                setup
-                    .advice(
-                        "compare them: eval \"$(kat-agent env --all)\" && etcdctl endpoint hashkv \
-                         -w table",
-                        "compare them: etcdctl endpoint hashkv --cluster -w table",
-                    )
-                    .to_owned(),
+                format!("the store of {name} differs from the others"),
+                "compare them: etcdctl endpoint hashkv --cluster -w table".to_owned(),
             ),
-            kind => (
-                format!("alarm {kind} of {name} is active"),
-                "look at the log of that node, then: etcdctl alarm disarm".to_owned(),
-            ),
+            _ => {
+                (format!("{name} has raised it"), "read its log, then: etcdctl alarm disarm".into())
+            }
         };
-        Problem::new(Health::Critical, text, fix)
-    });
-    found.collect()
-}
-
-fn space(facts: &NodeFacts, setup: Setup) -> Option<Problem> {
-    let NodeFacts { name, store_bytes, quota_bytes, .. } = facts;
-    let has_alarm = facts.alarms.iter().any(|alarm| alarm.kind == "NOSPACE");
-    let percent = store_bytes.saturating_mul(100).checked_div(*quota_bytes)?;
-    if has_alarm || *quota_bytes < 0 || percent <= SIZE_PERCENT_MAX {
-        return None;
+        found.push(Problem::new(Health::Critical, format!("alarm {}: {text}", alarm.kind), fix));
     }
-    let (used, quota) = (size(store_bytes.unsigned_abs()), size(quota_bytes.unsigned_abs()));
-    let text = format!("the store of {name} has {used}, {percent}% of its quota of {quota}");
-    Some(Problem::new(Health::Degraded, text, free_space(facts, setup == Setup::Nodes)))
+    found.extend(full::problem(status, is_at_quota));
+    found
 }
 
 /// What is left of a disk that is nearly full.

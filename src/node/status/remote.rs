@@ -3,17 +3,16 @@
 //! Only a member can check the connections between members, so its survey is preferred, also if
 //! the endpoints name only stock etcd. Without such a member, etcd's API gives all rows.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use futures::future::join_all;
 use jiff::Timestamp;
 use serde::Deserialize;
 
+use super::endpoints;
 use super::etcd_api::{self, Looks};
+use super::problems;
 use super::setup::Setup;
 use super::verdict::Verdict;
-use crate::admin::{Connection, Remote, garbled, query, report};
+use crate::admin::{Connection, Probe, Remote, garbled, query, report};
 use kat_proto::ids::ClusterId;
 use kat_server::errors::Report;
 use kat_server::member::status::{Row, Survey};
@@ -27,22 +26,26 @@ enum Answer {
     Verdict(Box<Verdict>),
 }
 
-impl Answer {
-    /// Whether a read of any member has shown that the raft leader has a quorum.
-    fn is_confirmed(&self) -> bool {
-        match self {
-            Answer::Survey(survey) => survey.rows.iter().any(Row::is_current),
-            Answer::Verdict(verdict) => verdict.has_quorum,
+/// Takes the status of the cluster at these endpoints, and checks each of them.
+pub async fn at_endpoints(remote: &Remote) -> Result<Verdict, Report> {
+    let (probes, refusals) = remote.probe(&remote.connections, remote.timeout / 2).await;
+    let mut failure = None;
+    for probe in &probes {
+        match Box::pin(through(remote, probe)).await {
+            Ok(mut verdict) => {
+                endpoints::check(&mut verdict, &probe.asked, &probes, &refusals);
+                return Ok(verdict);
+            }
+            Err(why) => failure = failure.or(Some(why)),
         }
     }
+    Err(failure.unwrap_or_else(|| report("status", &refusals)))
 }
 
-/// Takes the status of the cluster at these endpoints.
-pub async fn at_endpoints(remote: &Remote) -> Result<Verdict, Report> {
-    let first = remote.choose(true).await.map_err(|refusals| report("status", &refusals))?;
+async fn through(remote: &Remote, first: &Probe) -> Result<Verdict, Report> {
     remote.connections.iter().for_each(|other| other.share_token(&first.connection));
     let (answer, looks) = match first.has_queries {
-        true => (best_answer(remote, &first.connection).await?, None),
+        true => (ask(remote, &first.connection).await?, None),
         false => {
             let (cluster, mut rows) = etcd_api::members(remote, &first.connection).await?;
             let looks = Box::pin(Looks::at(remote, cluster, &rows, &rows)).await;
@@ -73,24 +76,7 @@ pub async fn at_endpoints(remote: &Remote) -> Result<Verdict, Report> {
 
 fn judge(survey: Survey, setup: Setup) -> Verdict {
     let id = survey.cluster.clone();
-    Verdict::of(survey, setup, id.clone(), id)
-}
-
-/// Asks the first member. If that one sees no quorum, it may be cut off from one that another
-/// endpoint sees.
-async fn best_answer(remote: &Remote, first: &Arc<Connection>) -> Result<Answer, Report> {
-    let answer = ask(remote, first).await;
-    if answer.as_ref().is_ok_and(Answer::is_confirmed) {
-        return answer;
-    }
-    let others = remote.connections.iter().filter(|other| !Arc::ptr_eq(other, first));
-    let asked: Vec<_> = others.map(|other| ask(remote, other)).collect();
-    let others = join_all(asked).await.into_iter().flatten();
-    let best = others.max_by_key(Answer::is_confirmed);
-    match best {
-        Some(best) if best.is_confirmed() || answer.is_err() => Ok(best),
-        _ => answer,
-    }
+    problems::judge(survey, setup, id.clone(), id)
 }
 
 async fn ask(remote: &Remote, member: &Connection) -> Result<Answer, Report> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::migration::{self, Phase};
 use super::setup::Setup;
-use super::{lines, problems, tally};
+use super::{lines, tally};
 use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
 use kat_server::member::status::{Line, Row, Survey};
 
@@ -43,11 +43,14 @@ pub struct Verdict {
     /// The lines below the table of members.
     #[serde(default)]
     pub lines: Vec<Line>,
+    /// The named endpoints that serve this cluster, each with the id of its member.
+    #[serde(skip)]
+    pub endpoints: Vec<(String, String)>,
 }
 
 impl Verdict {
-    /// Judges a survey of the cluster with this name and UID.
-    pub fn of(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
+    /// Counts the voters of a survey. The result lacks the problems and the summary.
+    pub(super) fn counted(survey: Survey, setup: Setup, cluster: String, uid: String) -> Verdict {
         let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
         nodes.iter_mut().for_each(|row| row.extra.notes.reveal());
@@ -59,7 +62,7 @@ impl Verdict {
         let leader = newest.and_then(|facts| facts.raft_leader.as_ref()).filter(|_| has_quorum);
         let leader = nodes.iter().find(|it| it.is_up() && Some(&it.member) == leader).cloned();
         nodes.iter_mut().for_each(|it| compare_log(it, leader.as_ref().and_then(Row::fresh)));
-        let mut verdict = Verdict {
+        Verdict {
             cluster,
             uid,
             health: Health::Ok,
@@ -77,11 +80,10 @@ impl Verdict {
             lines: lines::of(&nodes, migration),
             nodes,
             problems: Vec::new(),
+            endpoints: Vec::new(),
             setup,
             migration,
-        };
-        verdict.add(problems::find(&verdict));
-        verdict
+        }
     }
 
     /// The facts of the members that have answered.

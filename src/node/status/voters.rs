@@ -23,15 +23,8 @@ const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to 
 /// The condition of `UNLESS_REPLACED` for members that another supervisor runs.
 const UNLESS_RESTORED: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
-
-fn compare(setup: Setup) -> &'static str {
-    setup.advice(
-        "wait for the election. If none succeeds, compare the members: eval \
-         \"$(kat-agent env --all)\" && etcdctl endpoint status -w table",
-        "wait for the election. If none succeeds, compare the members: etcdctl endpoint status \
-         --cluster -w table",
-    )
-}
+const COMPARE: &str = "wait for the election. If none succeeds, compare the members: etcdctl \
+                       endpoint status --cluster -w table";
 
 fn read_log(setup: Setup) -> &'static str {
     setup.advice("read its log: journalctl -u kat-agent", "read its log")
@@ -80,21 +73,21 @@ fn quorum(status: &Verdict, setup: Setup) -> Option<Problem> {
     }
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(Problem::new(Health::Critical, text, compare(setup)));
+        return Some(Problem::new(Health::Critical, text, COMPARE));
     }
     let knows_leader = status.facts().any(|it| it.raft_leader.is_some());
     let is_out_of_reach = knows_leader && answering(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
-        return Some(Problem::new(Health::Degraded, text, compare(setup)));
+        return Some(Problem::new(Health::Degraded, text, COMPARE));
     }
     if is_unconfirmed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
-        return Some(Problem::new(Health::Degraded, text, compare(setup)));
+        return Some(Problem::new(Health::Degraded, text, COMPARE));
     }
     (*voters == 2).then(|| {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
-        let how = setup.advice("kat-agent token create", "etcdctl member add");
+        let how = setup.advice("kat-agent token create", "see etcdctl member add --help");
         Problem::new(Health::Ok, text, format!("add a third one: {how}"))
     })
 }

@@ -38,10 +38,6 @@ const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
 /// second before, and scripts kill a process that does not end soon.
 const FLUSH_WITHIN: Duration = Duration::from_millis(400);
 
-/// How writes resume in a store that has reached its quota.
-const FULL_STORE_HINT: &str =
-    "free space as the event store_full says, then: etcdctl defrag; etcdctl alarm disarm";
-
 /// How the process has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
@@ -155,7 +151,7 @@ pub(crate) async fn run_member(
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
-    lifecycle.spawn(watch_health(member.replica().clone(), FULL_STORE_HINT));
+    lifecycle.spawn(watch_health(member.replica().clone()));
     let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
     lifecycle.spawn(async move { transport.await_store(&urls).await });
     on_stage(Stage::Opened(member));

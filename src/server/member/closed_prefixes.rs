@@ -45,19 +45,16 @@ impl Quota {
     /// Says why the prefix is closed, and how it opens. All members use the same words.
     pub fn explain(&self) -> (String, String) {
         let prefix = &self.prefix;
+        let updates = if self.frozen { ", which has no room for its updates either" } else { "" };
         let (cause, remedy) = match self.auto {
-            true if self.frozen => (
-                "it fills the store, which has no room for its updates either".to_owned(),
-                "compact the store (etcdctl compact); then delete its keys",
-            ),
             true => (
-                "it fills the store".to_owned(),
-                "delete a quarter of its keys, or compact the store below 80% of its quota",
+                format!("it fills the store{updates}"),
+                "make room in the store, as the status advises",
             ),
             false => (
                 format!("it has reached its quota of {}", size(self.quota_bytes)),
-                "delete keys below it, or raise its quota: in KAT_PREFIX_QUOTAS, or on nodes in \
-                 prefixQuotas with kat-agent config apply",
+                "delete keys below it that no client needs, or raise its quota: in \
+                 KAT_PREFIX_QUOTAS, or on nodes in prefixQuotas with kat-agent config apply",
             ),
         };
         let fix = format!("To open it, stop its writer (see: kat-agent top) and {remedy}");

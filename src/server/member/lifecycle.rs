@@ -20,9 +20,7 @@ use super::compaction::{self, History};
 use super::lock::Lock;
 use super::member::Member;
 use super::repair::Repairs;
-use super::{
-    closed_prefixes, du, memory, queries, scrub, status, stock_release, top, usage, versions,
-};
+use super::{closed_prefixes, du, memory, queries, scrub, status, stock_release, top, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use crate::process::crash_report;
@@ -141,7 +139,6 @@ impl Lifecycle {
         queries::register(transport);
         top::register(transport, api.load());
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
-        tasks.spawn(usage::run(replica.clone(), api.load()));
         tasks.spawn(du::serve(transport.queries(), replica));
         tasks.spawn(closed_prefixes::serve(observer, replica.reader(), api.load()));
         memory::add_to_status(observer, replica.clone());

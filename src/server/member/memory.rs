@@ -62,6 +62,11 @@ fn read_limit() {
     });
 }
 
+/// Returns the memory in use, as the status shows it.
+pub(super) fn used_bytes(replica: &Replica) -> u64 {
+    Memory::of(replica).used_bytes
+}
+
 /// Adds the memory and its warnings to the status.
 pub(super) fn add_to_status(observer: &Observer, replica: Replica) {
     observer.add(move |notes| Memory::of(&replica).note(notes));

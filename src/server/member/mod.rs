@@ -22,7 +22,6 @@
 //! - `memory.rs`: sets the memory limit, and warns when it comes near.
 //! - `status/`: observes the members for the status; `queries.rs` serves all commands.
 //! - `monitor.rs`: logs alarms and a lost quorum.
-//! - `usage.rs`: logs what fills a store at its quota.
 //! - `du.rs`: reports the sizes of prefixes; `closed_prefixes.rs` those that take no new keys.
 //! - `top.rs`: merges the load of all members.
 //! - `scrub/`: reads all files, and compares the stores, once a day.
@@ -61,7 +60,6 @@ mod stock;
 mod stock_release;
 mod stopped;
 pub mod top;
-mod usage;
 mod versions;
 
 pub use compaction::History;
@@ -89,4 +87,3 @@ pub use snapshots::cannot_catch_up;
 pub(super) use staging::write_in_place;
 pub(super) use stock::refuse_orphaned_wal;
 pub use stopped::{StoppedMember, catch, with_engines};
-pub use usage::is_worth_freeing;

@@ -37,9 +37,8 @@ enum Notice {
     Quorum(Duration),
 }
 
-/// Logs alarms and a lost quorum. It never returns. `hint` says how writes resume when the
-/// store has reached its quota.
-pub async fn watch_health(replica: Replica, hint: &'static str) {
+/// Logs alarms and a lost quorum. It never returns.
+pub async fn watch_health(replica: Replica) {
     let (mut monitor, begin) = (Monitor::default(), Instant::now());
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -47,7 +46,7 @@ pub async fn watch_health(replica: Replica, hint: &'static str) {
         ticks.tick().await;
         let has_leader = replica.status().leader.is_some();
         let notices = monitor.update(begin.elapsed(), has_leader, replica.reader().alarms());
-        notices.iter().for_each(|notice| log(notice, &replica, hint));
+        notices.iter().for_each(|notice| log(notice, &replica));
     }
 }
 
@@ -74,7 +73,7 @@ impl Monitor {
     }
 }
 
-fn log(notice: &Notice, replica: &Replica, hint: &str) {
+fn log(notice: &Notice, replica: &Replica) {
     let of = |alarm: &AlarmMember| (alarm_name(alarm), format!("{:x}", alarm.member_id));
     match notice {
         Notice::Raised(alarm) if alarm.alarm == AlarmType::Nospace as i32 => {
@@ -88,6 +87,7 @@ fn log(notice: &Notice, replica: &Replica, hint: &str) {
                 return;
             }
             let text = "the store has reached its quota: only reads and deletions are served";
+            let hint = "for the cause and the remedy, see: kat-agent status";
             tracing::error!(event = "quota_reached", member, size, quota, hint, "{text}");
         }
         Notice::Raised(alarm) => {

@@ -1,4 +1,4 @@
-//! The queries that commands need of every member, beside those of the features.
+//! The query `all`, with which a command asks every member through one of them.
 
 use std::time::Duration;
 
@@ -21,9 +21,8 @@ pub struct ForAll {
     pub limit: Duration,
 }
 
-/// Registers `ping`, with which a command finds a member that serves it, and `all`.
+/// Registers the query.
 pub(super) fn register(transport: &Transport) {
-    transport.queries().register("ping", |()| std::future::ready(Ok(())));
     let own = transport.clone();
     transport.queries().register("all", move |ForAll { name, arguments, limit }| {
         let transport = own.clone();

@@ -116,6 +116,12 @@ impl Api {
         self.shared.services.member.metrics.sources.write().push(Box::new(read));
     }
 
+    /// Whether further clients have to wait for a connection.
+    #[doc(hidden)]
+    pub fn is_at_connection_limit(&self) -> bool {
+        self.connections.is_full()
+    }
+
     /// Returns the certificates that clients use.
     #[doc(hidden)]
     pub fn client_certificates(&self) -> Vec<ClientCertificate> {

@@ -373,7 +373,10 @@ fn a_browser_shows_the_dashboard_of_drop_in_members() {
         ("health", "3 of 3 voters up"),
         ("nodes", "m0 (asked)"),
         ("legend", "● m2"),
+        ("nodes", "of 2GiB"),
+        ("du", "Asked m0 at"),
         ("strips", "Write p99"),
+        ("strips", "Memory"),
         ("strips", r#"member-0" d="M"#),
         ("strips", r#"member-2" d="M"#),
     ];

@@ -103,9 +103,9 @@ fn writes_resume_by_themselves_when_a_store_has_space_again() {
     let (written, why) = fill("old");
     assert!(written.len() > 40 && why.contains(NO_SPACE), "{}: {why}", written.len());
     agent.wait_for("the store has reached its quota");
-    until("the status says what to delete", || {
+    until("the status names the keys", || {
         let status = String::from_utf8(host.output(&["status"]).stdout).unwrap();
-        status.contains("Delete keys (old/ has 1").then_some(())
+        status.contains("live keys fill it, old/ has 1").then_some(())
     });
     let deleted = block_on(async { delete(&mut host.client().await, "old").await });
     assert_eq!(deleted, i64::try_from(written.len()).unwrap());
@@ -114,6 +114,14 @@ fn writes_resume_by_themselves_when_a_store_has_space_again() {
     let log = agent.log();
     let errors: Vec<_> = log.lines().filter(|line| line.contains(r#""level":"error""#)).collect();
     assert_eq!(errors.len(), 1, "{errors:?}");
+
+    block_on(async {
+        let mut client = host.client().await;
+        while client.put("state", vec![1; VALUE_BYTES], None).await.is_ok() {}
+    });
+    crate::advice::paste(&String::from_utf8(host.output(&["status"]).stdout).unwrap());
+    until("it is healthy", || host.output(&["status", "--check"]).status.success().then_some(()));
+    assert_eq!(block_on(async { keys(&mut host.client().await, "state").await }).len(), 1);
 
     // The quota can be raised while the alarm is active.
     let (written, why) = fill("new");

@@ -64,7 +64,8 @@ fn a_healthy_node_shows_its_cluster() {
     let mut agent = host.start("init.log", &["init", "--node-name", "node-a", "--set", &listen]);
     agent.wait_for("Became leader: node-a");
     let (exit, text) = status(&host, &[]);
-    let first = "OK: 1 of 1 voters up, tolerates 0 more failures\nKAT Leader   node-a  (for ";
+    let first = "OK: 1 of 1 voters up, tolerates 0 more failures (asked node-a)\n\
+                 KAT Leader   node-a  (for ";
     assert!(exit == 0 && text.starts_with("Cluster  home (uid ") && text.contains(first), "{text}");
     assert!(text.contains("node-a*  voter  up "), "{text}");
     // Other tests write to the same disk, so it may really be slow.

@@ -72,20 +72,28 @@ impl Census {
     }
 
     /// Follows the greatest growth down to the prefix below which it is spread. The result is empty
-    /// if the growing keys share no prefix.
-    pub(super) fn growing(&self, earlier: &Census, measure: Measure, closed: &[&[u8]]) -> &[u8] {
+    /// if the growing keys share no prefix, or if it is too early to tell and the caller can wait.
+    pub(super) fn growing(
+        &self,
+        earlier: &Census,
+        measure: Measure,
+        closed: &[&[u8]],
+        can_wait: bool,
+    ) -> &[u8] {
         let growth = |prefix: &[u8]| self.growth(earlier, prefix, measure);
         let mut parent: &[u8] = &[];
         while let Some(children) = self.children.get(parent)
             && let Some(top) = children.iter().max_by_key(|it| growth(it))
         {
             let beside = closed.iter().filter(|it| it.starts_with(parent) && !it.starts_with(top));
-            // A small group may be one of a series, such as the keys of one job.
-            let stands_out = growth(parent) / 4 < growth(top)
-                && growth(parent) / 3 * 2 < measure(self.sums[top])
-                && beside.count() < SIBLINGS_MAX;
-            if !(stands_out || parent.is_empty() && growth(parent) / 10 < growth(top)) {
+            let shares = if parent.is_empty() { 10 } else { 4 };
+            let has_moved_on = !parent.is_empty() && SIBLINGS_MAX <= beside.count();
+            if growth(top) <= growth(parent) / shares || has_moved_on {
                 break;
+            }
+            // A small group has just begun to grow, or is one of a series, such as one job's keys.
+            if !parent.is_empty() && measure(self.sums[top]) <= growth(parent) / 3 * 2 {
+                return if can_wait { &[] } else { parent };
             }
             parent = top;
         }

@@ -16,12 +16,14 @@ use super::sizes::Sums;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
-/// Percent of the store's quota from which `auto` follows the growth, below which it opens all
+/// Percent of the store's quota from which `auto` follows the growth, up to which it opens all
 /// prefixes, from which it closes one, and from which a closed one takes no updates either.
 const WATCH_PERCENT: u64 = 60;
 const OPEN_PERCENT: u64 = 80;
 const CLOSE_PERCENT: u64 = 85;
 const FREEZE_PERCENT: u64 = 95;
+/// For these two stages, the percent from which a doubt about the depth closes the parent.
+const DECIDE_PERCENT: [u64; 2] = [91, 97];
 /// A review follows each such share of the quota.
 const STEPS: u64 = 400;
 
@@ -66,21 +68,25 @@ impl Policy {
         if !self.is_frozen {
             self.all.closed.clear();
             self.live.closed.retain(|(prefix, live)| {
-                OPEN_PERCENT <= percent && live - live / 4 < Sums::of_prefix(tree, prefix).live
+                OPEN_PERCENT < percent && live - live / 4 < Sums::of_prefix(tree, prefix).live
             });
         }
         if percent < WATCH_PERCENT {
             (self.live.marks, self.all.marks) = (None, None);
         } else if quota / STEPS < size.abs_diff(self.reviewed.0) {
             let (now, live): (_, Measure) = (Arc::new(Census::of(tree)), |sums| sums.live);
+            let can_wait = percent < DECIDE_PERCENT[usize::from(self.is_frozen)];
             let since = self.live.advance(&now, live, quota / 50);
             if CLOSE_PERCENT <= percent
-                && let Some(prefix) = since.and_then(|it| self.culprit(tree, &it, &now, live))
+                && let Some(prefix) =
+                    since.and_then(|it| self.culprit(tree, &it, &now, live, can_wait))
             {
                 self.live.close(tree, prefix, &now);
             }
             let since = self.all.advance(&now, Sums::bytes, quota / 100).filter(|_| self.is_frozen);
-            if let Some(prefix) = since.and_then(|it| self.culprit(tree, &it, &now, Sums::bytes)) {
+            if let Some(prefix) =
+                since.and_then(|it| self.culprit(tree, &it, &now, Sums::bytes, can_wait))
+            {
                 self.all.close(tree, prefix, &now);
             }
             self.reviewed = (size, now);
@@ -95,9 +101,10 @@ impl Policy {
         since: &Census,
         now: &'a Census,
         measure: Measure,
+        can_wait: bool,
     ) -> Option<&'a [u8]> {
         let closed: Vec<_> = self.closed().map(|(prefix, _)| &prefix[..]).collect();
-        let (prefix, last) = (now.growing(since, measure, &closed), &self.reviewed.1);
+        let (prefix, last) = (now.growing(since, measure, &closed, can_wait), &self.reviewed.1);
         let is_cause = now.growth(since, &[], Sums::bytes) / 2 <= now.growth(since, &[], measure);
         let still_grows = now.growth(last, &[], measure) / 10 < now.growth(last, prefix, measure);
         let is_open = !prefix.is_empty() && !closed.iter().any(|it| prefix.starts_with(it));

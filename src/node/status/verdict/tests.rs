@@ -52,7 +52,7 @@ fn facts(row: &mut Row) -> &mut NodeFacts {
 fn judge(rows: &[Row], setup: Setup, is_compatible: bool) -> Verdict {
     let (now, rows) = (Timestamp::from_second(NOW).unwrap(), rows.to_vec());
     let survey = Survey { cluster: "c1".to_owned(), now, is_compatible, rows };
-    Verdict::of(survey, setup, "c1".to_owned(), "c1".to_owned())
+    crate::judge(survey, setup, "c1".to_owned(), "c1".to_owned())
 }
 
 fn lines(verdict: &Verdict) -> Vec<String> {
@@ -250,4 +250,21 @@ fn quotas_that_differ_are_a_notice_that_names_the_members() {
     assert!(status.health == Health::Ok && status.problems[0].text.ends_with(text), "{status:?}");
     let rows = [with(0xa, "/q/=1B,/r/=2B", true), with(0xb, "/r/=2B,/q/=1B", false), down(0xc)];
     assert_eq!(judge(&rows, Setup::Members, false).problems.len(), 1);
+}
+
+/// Applies the fix to the sizes of a store with a quota of 100 MB.
+#[test]
+fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space() {
+    for (live, history) in (1..99).flat_map(|live| (0..99 - live).map(move |it| (live, it))) {
+        let mut row = member(0xa);
+        let it = facts(&mut row);
+        (it.store_bytes, it.quota_bytes) = (99_000_000, 100_000_000);
+        it.snapshot_bytes = (live + history) * 1_000_000;
+        it.history = Some(LargePrefix { prefix: String::new(), bytes: history * 1_000_000 });
+        let fix = judge(&[row], Setup::Members, false).problems.remove(0).fix;
+        let in_use = if fix.contains("etcdctl compact") { live } else { live + history };
+        let total = if fix.contains("etcdctl defrag") { in_use } else { 99 };
+        let raises = fix.contains("--quota-backend-bytes=198");
+        assert!(if live < 80 { total < 80 && !raises } else { raises }, "{live} {history}: {fix}");
+    }
 }

@@ -81,6 +81,6 @@ fn a_list_of_quotas_is_stored_as_its_string() {
 
 #[test]
 fn a_stored_quota_that_is_now_a_mistake_still_opens() {
-    let spec = crate::config::Spec::from_cluster_json(r#"{"prefixQuotas":"auto=85"}"#).unwrap();
+    let spec = Spec::from_cluster_json(r#"{"prefixQuotas":"auto=85"}"#).unwrap();
     assert_eq!(spec.member_settings().prefix_quotas.to_string(), r"\x61uto=85B");
 }

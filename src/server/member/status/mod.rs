@@ -9,6 +9,7 @@
 //! (`checks.rs`), and serves both on its peer port. For a status it asks all others
 //! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` keeps what
 //! only time shows, `space.rs` what fills the store, and `samples.rs` the last hour for the charts.
+//! `asked.rs` names the member to a command.
 //! The types that releases have exported are in [`facts`], the others in `survey.rs`.
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
@@ -17,6 +18,7 @@
 //!
 //! Deliberately not here: the verdict. The command also reaches it for clusters of stock etcd.
 
+mod asked;
 mod checks;
 pub mod facts;
 mod histogram;
@@ -29,9 +31,11 @@ mod space;
 mod survey;
 mod timeline;
 
+pub use asked::Asked;
 pub use checks::{APPLY_WITHIN, ELECTION_MAX, Unreached, reason};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;
 pub(super) use serve::{for_members, register, run, try_reads};
+pub use space::{Cause, WARNING_PERCENT};
 pub use survey::{EXPIRES_SOON_SECONDS, Extra, Line, Notes, Program, Row, Survey};

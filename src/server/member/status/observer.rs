@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::facts::NodeFacts;
@@ -25,6 +26,7 @@ pub struct Observer {
     pub(super) api: Api,
     pub(super) data_dir: PathBuf,
     pub(super) heartbeat: Duration,
+    pub(super) started: Timestamp,
     pub(super) timeline: Timeline,
     pub(super) samples: Samples,
     pub(super) space: Space,
@@ -54,6 +56,7 @@ impl Observer {
             api,
             data_dir: data_dir.to_owned(),
             heartbeat,
+            started: Timestamp::now(),
             timeline: Timeline::default(),
             samples: Samples::default(),
             space: Space::default(),

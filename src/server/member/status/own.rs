@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::checks;
-use super::facts::{Alarm, DiskSpace, NodeFacts, Role};
+use super::facts::{Alarm, DiskSpace, Health, NodeFacts, Role};
 use super::observer::{Additions, Observer};
 use super::survey::{EXPIRES_SOON_SECONDS, Notes};
 use crate::member::monitor::alarm_name;
@@ -69,7 +69,13 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
         facts = complete(facts).await;
     }
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
-    observer.space.describe(&mut facts, &mut notes);
+    observer.space.describe(observer.replica.reader(), &mut facts, &mut notes);
+    notes.fact("started", &observer.started);
+    if observer.api.is_at_connection_limit() {
+        let text = format!("{} accepts no more connections of clients", notes.name());
+        let fix = "close idle clients, or raise the limit of open files (LimitNOFILE=)";
+        notes.problem(Health::Degraded, text, fix);
+    }
     notes.certificates = observer.api.client_certificates();
     sources.iter().for_each(|source| source(&mut notes));
     notes.certificates.retain(|it| it.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);

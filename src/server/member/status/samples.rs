@@ -12,12 +12,13 @@ use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::histogram::{Times, percentile, since};
+use crate::member::memory::used_bytes;
 use kat_core::replica::Replica;
 use kat_wire::api::Api;
 
 /// The time between two samples.
 const EVERY: Duration = Duration::from_secs(10);
-/// The number of samples that are kept: one hour of them, in less than 40 KiB.
+/// The number of samples that are kept: one hour of them, in less than 50 KiB.
 const SAMPLES_MAX: usize = 360;
 
 /// One step. The rates are means of the time since the sample before.
@@ -37,6 +38,8 @@ pub struct Sample {
     write: Option<f64>,
     /// Bytes of the store on disk.
     size: i64,
+    /// Bytes of memory that the process uses.
+    memory: u64,
 }
 
 /// The samples of the last hour, the oldest first.
@@ -81,7 +84,7 @@ impl Counts {
     }
 
     /// The step from earlier counters to these.
-    fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64) -> Sample {
+    fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64, memory: u64) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
         let [sync, read, write] = [0, 1, 2].map(|at| {
             let seconds = percentile(&since(&self.times[at], &before.times[at]));
@@ -96,6 +99,7 @@ impl Counts {
             read,
             write,
             size,
+            memory,
         }
     }
 }
@@ -119,8 +123,8 @@ pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
         ticks.tick().await;
         let now = Counts::read(replica, api);
         let (watchers, _) = replica.watchers();
-        let size = replica.reader().sizes().total;
-        samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size));
+        let (size, memory) = (replica.reader().sizes().total, used_bytes(replica));
+        samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size, memory));
         before = now;
     }
 }
@@ -139,12 +143,21 @@ mod tests {
     fn a_sample_has_the_rates_since_the_one_before() {
         let begin = Instant::now();
         let before = counts(begin, 100, 10);
-        let sample = counts(begin + EVERY, 350, 110).since(&before, 5, 3, 4096);
+        let sample = counts(begin + EVERY, 350, 110).since(&before, 5, 3, 4096, 9);
         let (sync, read, write) = (Some(1.98), None, Some(1.98));
-        let expected =
-            Sample { time: 5, puts: 25.0, gets: 0.0, watchers: 3, sync, read, write, size: 4096 };
+        let expected = Sample {
+            time: 5,
+            puts: 25.0,
+            gets: 0.0,
+            watchers: 3,
+            sync,
+            read,
+            write,
+            size: 4096,
+            memory: 9,
+        };
         assert_eq!(sample, expected);
-        let idle = counts(begin + EVERY, 100, 10).since(&before, 5, 3, 4096);
+        let idle = counts(begin + EVERY, 100, 10).since(&before, 5, 3, 4096, 9);
         assert_eq!((idle.puts, idle.sync), (0.0, None));
     }
 
@@ -153,7 +166,7 @@ mod tests {
         let (samples, begin) = (Samples::default(), Instant::now());
         let zero = counts(begin, 0, 0);
         for time in 0..1000 {
-            samples.push(zero.since(&zero, time, 0, 0));
+            samples.push(zero.since(&zero, time, 0, 0, 0));
         }
         let times = |after| samples.after(after).iter().map(|it| it.time).collect::<Vec<_>>();
         assert_eq!(times(i64::MIN), (640..1000).collect::<Vec<_>>());

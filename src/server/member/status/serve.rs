@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::asked::Asked;
 use super::checks::{self, ELECTION_MAX};
 use super::observer::Observer;
 use super::others::{OWN_PAGE, WITH_CHECKS};
@@ -45,12 +46,17 @@ async fn own_report(
     Json(report)
 }
 
-/// Registers the queries `status` and `samples`. A node replaces `status` with its verdict.
+/// Registers the queries `status`, `ping` and `samples`. A node answers the first with its verdict.
 pub(in crate::member) fn register(observer: &Arc<Observer>) {
     let (queries, own) = (observer.peers.queries(), Arc::clone(observer));
     queries.register("status", move |()| {
         let observer = Arc::clone(&own);
         async move { Ok(json!({ "survey": observer.survey().await })) }
+    });
+    let own = Arc::clone(observer);
+    queries.register("ping", move |()| {
+        let observer = Arc::clone(&own);
+        async move { Ok(Asked::of(&observer).await) }
     });
     let own = Arc::clone(observer);
     // The argument is an age, because the clocks of the members may differ.

@@ -1,4 +1,4 @@
-//! Finds the prefixes and the client that fill a store, while the status warns of its quota.
+//! Finds the cause, the prefixes and the client that fill a store, for the status and the log.
 
 use std::time::Duration;
 
@@ -8,48 +8,76 @@ use tokio::time::sleep;
 
 use super::facts::{LargePrefix, NodeFacts};
 use super::survey::Notes;
-use crate::log::printable;
-use kat_core::store::{PrefixSize, Reader, Sizes};
+use kat_core::store::{Reader, Sizes, Usage, key_text};
 use kat_proto::etcdserverpb::AlarmType;
 use kat_proto::units::size;
 use kat_wire::api::{Load, Writer};
 
 /// The status warns of a store above this percentage of its quota.
-const WARNING_PERCENT: i64 = 80;
+pub const WARNING_PERCENT: i64 = 80;
+/// A store that needs less than this percentage may keep its history.
+const ROOMY_PERCENT: u64 = 70;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The causes of a store that is nearly full; `None` while it has space.
-#[derive(Default)]
-pub(super) struct Space(Mutex<Option<Causes>>);
-
-#[derive(Clone)]
-struct Causes {
-    live: Vec<LargePrefix>,
-    history: LargePrefix,
-    writer: Option<Writer>,
+/// The part of a full store that has to shrink, in the order of the cost of the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// Space that a compaction has freed, and that counts until a defragmentation.
+    Freed,
+    /// Old revisions, which a compaction frees.
+    History,
+    /// The newest versions of the keys, and the leases.
+    Live,
 }
 
+impl Cause {
+    /// Returns the cheapest cause whose remedy ends the warning.
+    pub fn of(in_use: u64, history: u64, quota: u64) -> Cause {
+        let (percent, limit) = (quota / 100, quota / 100 * WARNING_PERCENT.unsigned_abs());
+        if in_use < ROOMY_PERCENT * percent || in_use < limit && history < percent {
+            Cause::Freed
+        } else if in_use.saturating_sub(history) < limit {
+            Cause::History
+        } else {
+            Cause::Live
+        }
+    }
+}
+
+/// The contents of a store that is nearly full, and its main writer; `None` while it has space.
+#[derive(Default)]
+pub(super) struct Space(Mutex<Option<(Usage, Option<Writer>)>>);
+
 impl Space {
-    /// Follows the store. It never returns.
+    /// Follows the store, and logs the cause once for each alarm `NOSPACE`. It never returns.
     pub(super) async fn run(&self, reader: &Reader, load: &Load) {
+        let mut is_logged = false;
         loop {
+            let (sizes, own, mut usage) = (reader.sizes(), reader.clone(), None);
             let has_alarm = reader.alarms().iter().any(|it| it.alarm == AlarmType::Nospace as i32);
-            let mut causes = None;
-            if has_alarm || is_nearly_full(reader.sizes()) {
-                let reader = reader.clone();
-                let found = spawn_blocking(move || large_prefixes(&reader)).await.ok();
-                causes =
-                    found.map(|(live, history)| Causes { live, history, writer: load.writer(b"") });
+            if has_alarm || is_nearly_full(sizes) {
+                usage = spawn_blocking(move || own.usage()).await.ok();
             }
-            *self.0.lock() = causes;
+            let is_full = has_alarm && is_nearly_full(sizes);
+            usage.iter().filter(|_| is_full && !is_logged).for_each(|it| log(sizes, it, load));
+            is_logged = is_full;
+            *self.0.lock() = usage.map(|usage| (usage, load.writer(b"")));
             sleep(CHECK_EVERY).await;
         }
     }
 
-    /// Adds the causes to a report.
-    pub(super) fn describe(&self, facts: &mut NodeFacts, notes: &mut Notes) {
-        let Some(Causes { live, history, writer }) = self.0.lock().clone() else { return };
-        (facts.large_prefixes, facts.history) = (live, Some(history));
+    /// Adds the contents to a report. The size of the history decides the advice, so it is as new
+    /// as the other sizes; the prefixes may be a second old.
+    pub(super) fn describe(&self, reader: &Reader, facts: &mut NodeFacts, notes: &mut Notes) {
+        if facts.alarms.is_empty() && !is_nearly_full(reader.sizes()) {
+            return;
+        }
+        let (usage, writer) = self.0.lock().clone().unwrap_or_default();
+        let shown = |prefix: &[u8], bytes| LargePrefix { prefix: key_text(prefix), bytes };
+        let least = facts.quota_bytes.max(0).unsigned_abs() / 100;
+        let largest = usage.largest.iter().filter(|it| least <= it.bytes);
+        facts.large_prefixes = largest.map(|it| shown(&it.prefix, it.bytes)).collect();
+        facts.history = Some(shown(&usage.history_prefix, reader.history_bytes()));
         if let Some(writer) = writer {
             let (client, rate) = (&writer.client, size(writer.bytes_per_second));
             let text = format!("gets most from {client} ({rate}/s to {})", writer.prefix);
@@ -63,15 +91,15 @@ fn is_nearly_full(Sizes { total, quota, .. }: Sizes) -> bool {
     quota > 0 && total >= quota / 100 * WARNING_PERCENT
 }
 
-/// Returns the prefixes whose live keys take the most space, if it is at least a hundredth of the
-/// quota: deleting others would not help. And the history.
-fn large_prefixes(reader: &Reader) -> (Vec<LargePrefix>, LargePrefix) {
-    let (usage, least) = (reader.usage(), reader.sizes().quota.max(0).unsigned_abs() / 100);
-    let largest = usage.largest.into_iter().filter(|found| found.bytes >= least);
-    let shown = |PrefixSize { prefix, bytes }| {
-        let prefix = printable(&String::from_utf8_lossy(&prefix)).into_owned();
-        LargePrefix { prefix, bytes }
+fn log(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
+    let (live, history) = (usage.live_bytes, usage.history_bytes);
+    let (cause, prefix) = match Cause::of(in_use.unsigned_abs(), history, quota.unsigned_abs()) {
+        Cause::Freed => ("space that is no longer in use", &[][..]),
+        Cause::History => ("old revisions", &*usage.history_prefix),
+        Cause::Live => ("live keys", usage.largest.first().map_or(&[][..], |it| &it.prefix)),
     };
-    let history = PrefixSize { prefix: usage.history_prefix, bytes: usage.history_bytes };
-    (largest.map(shown).collect(), shown(history))
+    // Only the member that serves the client knows it; all members write this line.
+    let (client, prefix) = (load.writer(prefix).map(|writer| writer.client), key_text(prefix));
+    let (event, hint) = ("store_full", "for the remedy, see: kat-agent status");
+    tracing::warn!(event, live, history, prefix, client, hint, "the store is filled by {cause}");
 }

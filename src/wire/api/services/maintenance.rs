@@ -113,6 +113,10 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.member.may_administer(&Credentials::of(&request)).await?;
         let _running = self.member.metrics.defragments.begin();
+        // `compact --physical` has waited only for the member that received it. A snapshot or a
+        // scrub can hold a compaction up for long, so the wait is bounded.
+        let purged = self.member.replica.purged(self.member.reader().compact_revision());
+        tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
         if !self.member.replica.defragment().await {
             return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
         }

@@ -4,8 +4,11 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use clap::Args;
+use rustix::termios::tcgetwinsize;
 use serde_json::json;
+use unicode_width::UnicodeWidthStr as _;
 
+use super::{fix, wrap};
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::global::{Format, Global, block_on, print};
 use crate::table::table;
@@ -25,8 +28,9 @@ const EXAMPLES: &str = "Examples:
 
 Exit codes: 0; 3 this node does not run, or no endpoint answers; with --check also 20 degraded
 (a voter that is down, lagging or partitioned from a peer, an old backup, a certificate that was
-not renewed, a store or memory above 80% of its limit, a disk that is nearly full) and
-21 critical (no quorum, an alarm, an expired certificate).
+not renewed, a store or memory above 80% of its limit, a disk that is nearly full, an endpoint
+that serves no client) and 21 critical (no quorum, an alarm, an expired certificate, endpoints of
+different clusters).
 ";
 
 /// The exit code if the node does not run.
@@ -43,6 +47,7 @@ const NONE: &str = "-";
 /// The columns of the table.
 const COLUMNS: [&str; 9] =
     ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION", "ADDRESS"];
+const COLUMNS_MIN: usize = 3;
 
 /// The cells of a line of the table.
 type Row = [String; COLUMNS.len()];
@@ -74,9 +79,13 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
             verdict => Ok(verdict?),
         },
     };
+    // A pipe gets whole lines.
+    let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
+    let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
         Err(status) => (stopped(&status), json!(Status::Stopped(status)), STOPPED),
-        Ok(verdict) => {
+        Ok(mut verdict) => {
+            fix::direct(&mut verdict, &args.endpoints.credentials(), global);
             let exit = match verdict.health {
                 Health::Degraded if args.check => DEGRADED,
                 Health::Critical if args.check => CRITICAL,
@@ -84,24 +93,24 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
             };
             let mut json = json!(verdict);
             json["agent"] = json!("running");
-            (cluster(&verdict), json, exit)
+            (cluster(&verdict, width), json, exit)
         }
     };
     match (global.format(), args.check) {
         (Format::Json, _) => print(json),
         (Format::Text, true) => print(text.lines().next().unwrap_or_default()),
-        (Format::Text, false) => print(text.trim_end()),
+        (Format::Text, false) => text.lines().for_each(|it| print(wrap::line(it, width))),
     }
     Ok(ExitCode::from(exit))
 }
 
-fn cluster(status: &Verdict) -> String {
+fn cluster(status: &Verdict, width: usize) -> String {
     let (mut text, has_nodes) = (String::new(), status.setup == Setup::Nodes);
     let title = match has_nodes {
         true => title(&status.cluster, &status.uid),
         false => format!("Cluster  {}", status.cluster),
     };
-    line(&mut text, &format!("{title}   {}", status.summary));
+    line(&mut text, &format!("{title}   {} (asked {})", status.summary, status.seen_by));
     let kat_leader = match &status.kat_leader {
         Some(leader) => match leader.since {
             Some(since) => {
@@ -117,8 +126,7 @@ fn cluster(status: &Verdict) -> String {
     let kat_leader =
         if has_nodes { format!("KAT Leader   {kat_leader}      ") } else { String::new() };
     line(&mut text, &format!("{kat_leader}Raft leader  {raft_leader}  (term {term})"));
-    let rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
-    text += &table(COLUMNS, &rows);
+    text += &members(status, width);
     let backups: Vec<_> = status.nodes.iter().filter_map(|node| backup(node, status)).collect();
     if !backups.is_empty() {
         line(&mut text, &format!("Backups  {}", backups.join(", ")));
@@ -130,6 +138,19 @@ fn cluster(status: &Verdict) -> String {
         line(&mut text, &format!("!  {}. {}", problem.text, sentence(&problem.fix)));
     }
     text
+}
+
+/// The table of the members, without the last columns if they do not fit.
+fn members(status: &Verdict, width: usize) -> String {
+    let mut rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
+    let mut columns = COLUMNS;
+    for at in (COLUMNS_MIN..COLUMNS.len()).rev() {
+        if table(columns, &rows).lines().any(|line| width < line.width()) {
+            columns[at] = "";
+            rows.iter_mut().for_each(|row| row[at].clear());
+        }
+    }
+    table(columns, &rows)
 }
 
 fn title(cluster: &str, uid: &str) -> String {
@@ -181,7 +202,11 @@ fn row(node: &NodeStatus, status: &Verdict) -> Row {
         state,
         log,
         of_own(&|facts| facts.sync_p99_millis.map(|millis| format!("{millis:.1}ms"))),
-        of_own(&|facts| Some(size(facts.store_bytes.max(0).unsigned_abs()))),
+        of_own(&|facts| {
+            let [used, quota] =
+                [facts.store_bytes, facts.quota_bytes].map(|it| size(it.unsigned_abs()));
+            Some(if facts.quota_bytes > 0 { format!("{used} of {quota}") } else { used })
+        }),
         certificate.map_or(NONE.to_owned(), |ends| format!("{}d", days(ends))),
         node.version.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
         address(node),

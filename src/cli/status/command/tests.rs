@@ -72,7 +72,11 @@ fn of(nodes: Vec<NodeStatus>) -> Verdict {
     let row = |node| kat_server::member::status::Row { node, extra: Extra::default() };
     let rows = nodes.into_iter().map(row).collect();
     let survey = Survey { cluster: String::new(), now: now(), is_compatible: false, rows };
-    Verdict::of(survey, Setup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
+    kat_node::judge(survey, Setup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
+}
+
+fn cluster(status: &Verdict) -> String {
+    super::cluster(status, usize::MAX)
 }
 
 /// The same voter with other facts.
@@ -86,12 +90,12 @@ fn with(id: &str, change: impl FnOnce(&mut NodeFacts)) -> NodeStatus {
 fn the_table_shows_a_voter_that_is_down() {
     let text = cluster(&of(vec![voter("b"), down(voter("c")), voter("a")]));
     let expected = "\
-Cluster  home (uid 7f3c..)   DEGRADED: 2 of 3 voters up, tolerates 0 more failures
+Cluster  home (uid 7f3c..)   DEGRADED: 2 of 3 voters up, tolerates 0 more failures (asked node-a)
 KAT Leader   node-a  (for 3d 4h)      Raft leader  node-b  (term 14)
-NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB     CERT  VERSION  ADDRESS
-node-a*  voter  up       88231 (0)  2.1ms     39MiB  61d   1.0.0    10.0.0.a:2380
-node-b   voter  up       88231 (0)  2.1ms     39MiB  61d   1.0.0    10.0.0.b:2380
-node-c   voter  DOWN 4m  88010 (?)  -         -      61d   1.0.0    10.0.0.c:2380
+NAME     ROLE   STATE    LOG (LAG)  SYNC p99  DB               CERT  VERSION  ADDRESS
+node-a*  voter  up       88231 (0)  2.1ms     39MiB of 1.8GiB  61d   1.0.0    10.0.0.a:2380
+node-b   voter  up       88231 (0)  2.1ms     39MiB of 1.8GiB  61d   1.0.0    10.0.0.b:2380
+node-c   voter  DOWN 4m  88010 (?)  -         -                61d   1.0.0    10.0.0.c:2380
 Backups  node-a 12m ago, node-b 12m ago, node-c 12m ago
 !  node-c does not answer at https://10.0.0.c:2380: connection refused. Start it there: \
                     systemctl start kat-agent, or kat-agent run
@@ -140,11 +144,11 @@ fn each_problem_has_a_line_with_a_remedy() {
     let alarm = |facts: &mut NodeFacts| {
         facts.alarms = vec![Alarm { kind: "NOSPACE".to_owned(), member: "c".to_owned() }];
         facts.large_prefixes = vec![LargePrefix { prefix: "big/".to_owned(), bytes: 15_000_000 }];
+        facts.store_bytes = 1_999_000_000;
         facts.history = Some(LargePrefix { prefix: String::new(), bytes: 0 });
         facts.applied_index += 1;
     };
-    let words =
-        ["node-c has reached its quota", "Delete keys (big/ has 14MiB), then: etcdctl compact"];
+    let words = ["NOSPACE", "live keys fill it, big/ has 14MiB", "storeQuotaMiB: 3813"];
     check(two(with("c", alarm)), Health::Critical, &words);
     let large = |facts: &mut NodeFacts| facts.store_bytes = 1_700_000_000;
     check(
@@ -327,4 +331,32 @@ fn a_name_neither_forges_a_line_nor_controls_the_terminal() {
     let text = cluster(&of(nodes));
     assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
     assert!(!text.lines().any(|line| line.starts_with("OK")), "{text}");
+}
+
+#[test]
+fn a_problem_of_several_members_is_stated_once() {
+    let nodes = [("a", 120.0), ("b", 130.0), ("c", 140.0)].map(|(id, millis)| {
+        with(id, |it| (it.store_bytes, it.sync_p99_millis) = (1_700_000_000, Some(millis)))
+    });
+    let [full, slow] = &of(nodes.to_vec()).problems[..] else { panic!("there are not two") };
+    assert!(full.text.starts_with("the store of node-a, node-b, node-c has 1.5GiB"), "{full:?}");
+    let text =
+        "the disk of each of node-a, node-b, node-c is slow: syncs take up to 120/130/140 ms";
+    assert!(slow.text.starts_with(text), "{slow:?}");
+}
+
+#[test]
+fn a_terminal_gets_whole_words_and_the_commands_on_one_line() {
+    let mut status = of(vec![with("a", |it| it.store_bytes = 1_700_000_000), voter("b")]);
+    status.endpoints = vec![("http://a:1".to_owned(), "a".to_owned())];
+    let credentials = [("ETCDCTL_CACERT".to_owned(), "my $(ca)".to_owned())];
+    fix::direct(&mut status, &credentials, &Global::default());
+    let commands = "   (export ETCDCTL_ENDPOINTS=http://a:1 ETCDCTL_CACERT='my $(ca)' \
+                    ETCDCTL_COMMAND_TIMEOUT=5m; etcdctl compact --physical 88102)";
+    for width in [40, 80] {
+        let whole = super::cluster(&status, width);
+        let text = Vec::from_iter(whole.lines().map(|it| wrap::line(it, width))).join("\n");
+        assert!(text.split_whitespace().eq(whole.split_whitespace()), "{text}");
+        assert_eq!(Vec::from_iter(text.lines().filter(|it| it.len() > width)), [commands]);
+    }
 }

@@ -1,0 +1,38 @@
+//! Directs the etcdctl commands at the end of a fix to the cluster that the status describes.
+//!
+//! etcdctl would otherwise use its default endpoint, which may be of another cluster. It refuses a
+//! flag beside its variable, so the commands get variables, in a subshell.
+
+use crate::env;
+use crate::global::Global;
+use kat_node::Verdict;
+use kat_server::errors::quoted;
+
+/// Rewrites the fixes. `credentials` are the variables for the endpoints, if any were named.
+pub(super) fn direct(verdict: &mut Verdict, credentials: &[(String, String)], global: &Global) {
+    let urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
+    let mut up = verdict.nodes.iter().filter(|row| row.is_up());
+    let names_all = up.all(|row| verdict.endpoints.iter().any(|(_, id)| *id == row.member));
+    let directed = |fix: &str| {
+        let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
+        // Other text is a name, or the advice of an earlier release.
+        commands.chars().all(|it| it.is_ascii_alphanumeric() || " -;".contains(it)).then_some(())?;
+        let mut variables = match urls.is_empty() {
+            true => env::variables(commands.contains("--cluster"), global).ok()?,
+            false => vec![("ETCDCTL_ENDPOINTS", urls.clone())],
+        };
+        variables.extend(credentials.iter().map(|(name, value)| (&**name, value.clone())));
+        if commands.contains("compact") || commands.contains("defrag") {
+            variables.push(("ETCDCTL_COMMAND_TIMEOUT", "5m".to_owned()));
+        }
+        let set = variables.iter().map(|(name, it)| format!(" {name}={}", quoted(it.as_ref())));
+        // The URLs that the members advertise may be out of this machine's reach.
+        let commands = if names_all { &commands.replace(" --cluster", "") } else { commands };
+        Some(format!("{words}(export{}; {commands})", String::from_iter(set)))
+    };
+    for problem in &mut verdict.problems {
+        if let Some(fix) = directed(&problem.fix) {
+            problem.fix = fix;
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Fits the text of the status into the width of a terminal.
+
+use unicode_width::UnicodeWidthStr as _;
+
+const INDENT: &str = "   ";
+
+/// Breaks a line between words. Commands at its end get one line, so that they can be copied.
+pub(super) fn line(text: &str, width: usize) -> String {
+    if text.width() <= width {
+        return text.to_owned();
+    }
+    let commands = text.find(": (export ");
+    let (words, commands) = text.split_at(commands.map_or(text.len(), |at| at + 2));
+    let mut lines: Vec<String> = Vec::new();
+    for word in words.split_inclusive(' ') {
+        match lines.last_mut() {
+            None => lines.push(word.to_owned()),
+            Some(last) if word == " " || last.width() + word.trim_end().width() <= width => {
+                last.push_str(word);
+            }
+            Some(_) => lines.push([INDENT, word].concat()),
+        }
+    }
+    lines.extend((!commands.is_empty()).then(|| [INDENT, commands].concat()));
+    Vec::from_iter(lines.iter().map(|line| line.trim_end())).join("\n")
+}

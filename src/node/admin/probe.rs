@@ -1,0 +1,78 @@
+//! [`Probe`]: the member at an endpoint, and whether it serves linearizable reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tonic::{Code, Status};
+
+use super::connection::Connection;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::kat::query::{QueryRequest, QueryResponse};
+use kat_server::member::status::{APPLY_WITHIN, Asked};
+
+/// An endpoint that answers.
+pub(crate) struct Probe {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) asked: Asked,
+    /// Whether its member serves queries; stock etcd and kat 0.2 do not.
+    pub(crate) has_queries: bool,
+}
+
+impl Probe {
+    /// Asks an endpoint, through etcd's API if its member does not describe itself.
+    pub(super) async fn of(connection: Arc<Connection>, limit: Duration) -> Result<Probe, Status> {
+        let answer = match query(&connection, "ping", Bytes::from_static(b"null"), limit).await {
+            Err(why) if why.code() != Code::Unimplemented => return Err(why),
+            answer => answer.ok(),
+        };
+        let mut asked = match answer.as_ref().and_then(|it| serde_json::from_slice(it).ok()) {
+            Some(asked) => asked,
+            None => {
+                let status = status(&connection, limit).await?;
+                let header = status.header.unwrap_or_default();
+                Asked {
+                    name: MemberId(header.member_id).to_string(),
+                    member: MemberId(header.member_id).to_string(),
+                    cluster: ClusterId(header.cluster_id).to_string(),
+                    is_current: matches!(read(&connection, status.is_learner).await, Some(Ok(()))),
+                    ..Asked::default()
+                }
+            }
+        };
+        asked.url = Some(connection.url.clone());
+        Ok(Probe { connection, asked, has_queries: answer.is_some() })
+    }
+}
+
+/// Asks a query on one connection.
+pub(crate) async fn query(
+    connection: &Connection,
+    name: &str,
+    arguments: Bytes,
+    limit: Duration,
+) -> Result<Bytes, Status> {
+    let request = QueryRequest { name: name.to_owned(), arguments };
+    let response: QueryResponse = connection.call("/kat.query.Query/Ask", request, limit).await?;
+    Ok(response.answer)
+}
+
+/// Calls etcd's `Status`.
+pub(crate) async fn status(
+    connection: &Connection,
+    limit: Duration,
+) -> Result<pb::StatusResponse, Status> {
+    connection.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}, limit).await
+}
+
+/// Tries a linearizable read, which a learner does not serve.
+pub(crate) async fn read(connection: &Connection, is_learner: bool) -> Option<Result<(), Status>> {
+    if is_learner {
+        return None;
+    }
+    let request = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    let read =
+        connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request, APPLY_WITHIN);
+    Some(read.await.map(drop))
+}

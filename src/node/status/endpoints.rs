@@ -1,0 +1,53 @@
+//! Checks that each endpoint which the operator has named serves clients of this cluster.
+//!
+//! The members check one another on their peer ports, which shows nothing about the client ports.
+
+use serde::Deserialize;
+
+use super::verdict::Verdict;
+use crate::admin::{Probe, Refusals, cause};
+use crate::context::facts::{Health, Problem, Role};
+use kat_server::member::status::{Asked, Row, reason};
+
+/// Adds the endpoints to a verdict that was taken through `first`.
+pub(super) fn check(verdict: &mut Verdict, first: &Asked, probes: &[Probe], refusals: &Refusals) {
+    let (mut foreign, mut failed) = (Vec::new(), Vec::new());
+    let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();
+    for Probe { connection, asked, .. } in probes {
+        let url = connection.url.clone();
+        let is_same = |row: &&Row| {
+            let started = row.extra.notes.details.get("started");
+            let started = started.and_then(|it| Deserialize::deserialize(it).ok());
+            let listed = Asked { member: row.member.clone(), started, ..first.clone() };
+            row.member == asked.member && !listed.contradicts(asked)
+        };
+        match verdict.nodes.iter().find(is_same) {
+            None => foreign.push(url),
+            Some(row) if asked.is_current || row.role == Role::Learner && row.fault.is_none() => {
+                verdict.endpoints.push((url, row.member.clone()));
+            }
+            Some(row) if is_reported(row) || !verdict.has_quorum => {}
+            Some(_) => failed.push(format!("{url} (a linearizable read fails)")),
+        }
+    }
+    if verdict.endpoints.is_empty() {
+        verdict.endpoints.extend(first.url.clone().map(|url| (url, first.member.clone())));
+    }
+    for (url, why) in refusals {
+        if !verdict.nodes.iter().any(|it| is_reported(it) && it.extra.client_urls.contains(url)) {
+            failed.push(format!("{url} ({})", reason(&cause(why))));
+        }
+    }
+    if !foreign.is_empty() {
+        let (urls, name) = (foreign.join(", "), &verdict.seen_by);
+        let text = format!("the endpoints are of different clusters: {name} has no peer at {urls}");
+        let fix = "clients that use them all see different data: run this command for each \
+                   endpoint alone, and give the clients those of one cluster";
+        verdict.add(vec![Problem::new(Health::Critical, text, fix)]);
+    }
+    if !failed.is_empty() {
+        let text = format!("no client is served at {}", failed.join(", "));
+        let fix = "check the URL, the firewall, the certificate and the log of the member there";
+        verdict.add(vec![Problem::new(Health::Degraded, text, fix)]);
+    }
+}

@@ -1,0 +1,100 @@
+//! The problem of a store that is full or nearly full, for all members at once.
+//!
+//! The invariant: an operator who follows the fix word for word gets a healthy cluster, and loses
+//! no live key. So the fix is the cheapest one that suffices for every member, ends with its
+//! commands, and names no key.
+
+use super::setup::Setup;
+use super::verdict::Verdict;
+use crate::context::facts::{Health, NodeFacts, Problem};
+use kat_proto::units::size;
+use kat_server::member::status::{Cause, WARNING_PERCENT};
+
+const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
+const DISARM: &str = "etcdctl alarm disarm";
+
+/// Describes the stores above the warning, and an alarm `NOSPACE` that no disk explains.
+pub(super) fn problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
+    let is_full = |it: &&NodeFacts| percent(it).map_or(has_alarm, |it| it > WARNING_PERCENT);
+    let full: Vec<_> = status.facts().filter(is_full).collect();
+    let Some(worst) = full.iter().max_by_key(|it| (cause(it), it.history.is_some(), percent(it)))
+    else {
+        let text = format!("{ALARM}, though the members that answer have space");
+        return has_alarm
+            .then(|| Problem::new(Health::Critical, text, format!("clear it: {DISARM}")));
+    };
+    let names = Vec::from_iter(full.iter().map(|it| &*it.name)).join(", ");
+    let [used, quota] = [worst.store_bytes, worst.quota_bytes].map(|it| size(it.unsigned_abs()));
+    let share = percent(worst).map(|it| format!(", {it}% of its quota of {quota}"));
+    let (share, fix) = (share.unwrap_or_default(), fix(status, worst, has_alarm));
+    let text = format!("the store of {names} has {used}{share}{}", contents(worst));
+    Some(match has_alarm {
+        true => Problem::new(Health::Critical, format!("{ALARM}: {text}"), fix),
+        false => Problem::new(Health::Degraded, text, fix),
+    })
+}
+
+/// The size in percent of the quota; `None` for etcd before 3.6, which reports no quota.
+fn percent(facts: &NodeFacts) -> Option<i64> {
+    facts.store_bytes.saturating_mul(100).checked_div(facts.quota_bytes)
+}
+
+/// A size that a member does not report counts as history, whose remedy loses no key.
+fn cause(facts: &NodeFacts) -> Cause {
+    let or_total = |bytes| if bytes > 0 { bytes } else { facts.store_bytes.unsigned_abs() };
+    let (in_use, quota) = (or_total(facts.snapshot_bytes), facts.quota_bytes.unsigned_abs());
+    Cause::of(in_use, facts.history.as_ref().map_or(in_use, |it| it.bytes), or_total(quota))
+}
+
+fn contents(facts: &NodeFacts) -> String {
+    match (cause(facts), &facts.history) {
+        (Cause::Freed, _) => format!("; only {} are in use", size(facts.snapshot_bytes)),
+        (_, None) => String::new(),
+        (Cause::History, Some(history)) => {
+            let mostly = if history.prefix.is_empty() { "" } else { ", mostly of " };
+            format!("; {} are history{mostly}{}", size(history.bytes), history.prefix)
+        }
+        (Cause::Live, Some(_)) => {
+            let large = facts.large_prefixes.iter();
+            let parts = large.map(|it| format!(", {} has {}", it.prefix, size(it.bytes)));
+            format!("; live keys fill it{}", String::from_iter(parts))
+        }
+    }
+}
+
+fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
+    let largest = status.facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
+    let (mib, has_nodes) = ((2 * largest).div_ceil(1 << 20), status.setup == Setup::Nodes);
+    let raise = match has_nodes {
+        true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
+        false => format!(
+            "restart one member at a time with --quota-backend-bytes={} (embedded: quota_bytes)",
+            mib << 20
+        ),
+    };
+    let revision = status.facts().map(|it| it.revision).max().unwrap_or(0);
+    let compact = format!("etcdctl compact --physical {revision}");
+    // A node gives freed space back, and clears its alarm, by itself.
+    let defrag = (!has_nodes).then_some("etcdctl defrag --cluster");
+    let disarm = (!has_nodes && has_alarm).then_some(DISARM);
+    let setting = status.setup.advice("storeCompactionHours", "--auto-compaction-retention");
+    let (words, commands) = match cause(worst) {
+        Cause::Freed if has_nodes => ("wait: the nodes free the rest".to_owned(), [None; 2]),
+        Cause::Freed => ("free the rest".to_owned(), [None, defrag]),
+        Cause::History if worst.history.is_none() => (
+            format!("if it stays full after a compaction, {raise}. First compact the history"),
+            [Some(&*compact), defrag],
+        ),
+        Cause::History => (
+            format!("compact the history, which keeps all keys ({setting} limits it)"),
+            [Some(&*compact), defrag],
+        ),
+        Cause::Live => {
+            let choice = "if you know keys that no client needs, remove them and ask again";
+            let then = if disarm.is_some() { ", and then" } else { "" };
+            (format!("{choice}. Otherwise, with room on the disks, {raise}{then}"), [None; 2])
+        }
+    };
+    let commands: Vec<_> = commands.into_iter().flatten().chain(disarm).collect();
+    if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
+}

@@ -1,0 +1,52 @@
+//! States a problem once if several members have it.
+//!
+//! Members of any release send their problems as sentences. Those with the same fix are one problem
+//! if they differ only in a member's name and in figures.
+
+use crate::context::facts::Problem;
+use kat_server::member::status::Row;
+
+const PUNCTUATION: [char; 3] = [',', ':', ';'];
+
+/// Merges problems, as in "each of a, b uses 90MiB/95MiB of memory".
+pub(super) fn alike(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem> {
+    let mut groups: Vec<(Problem, Vec<String>)> = Vec::new();
+    'next: for problem in problems {
+        for (merged, texts) in &mut groups {
+            if (merged.health, &merged.fix) != (problem.health, &problem.fix) {
+                continue;
+            } else if texts.contains(&problem.text) {
+                continue 'next;
+            }
+            texts.push(problem.text.clone());
+            if let Some(text) = sentence(texts, rows) {
+                merged.text = text;
+                continue 'next;
+            }
+            texts.pop();
+        }
+        groups.push((problem.clone(), vec![problem.text]));
+    }
+    groups.into_iter().map(|(merged, _)| merged).collect()
+}
+
+fn sentence(texts: &[String], rows: &[Row]) -> Option<String> {
+    let texts: Vec<Vec<_>> = texts.iter().map(|text| text.split(' ').collect()).collect();
+    let (mut merged, mut names) = (Vec::new(), 0);
+    for at in 0..texts.iter().map(Vec::len).max()? {
+        let words = texts.iter().map(|text| Some(text.get(at)?.trim_end_matches(PUNCTUATION)));
+        let words: Vec<_> = words.collect::<Option<_>>()?;
+        let word = if words.iter().all(|word| *word == words[0]) {
+            words[0].to_owned()
+        } else if words.iter().all(|word| rows.iter().any(|row| row.name() == *word)) {
+            names += 1;
+            format!("each of {}", words.join(", "))
+        } else if words.iter().all(|word| word.starts_with(|it: char| it.is_ascii_digit())) {
+            words.join("/")
+        } else {
+            return None;
+        };
+        merged.push(word + &texts[0][at][words[0].len()..]);
+    }
+    (names == 1).then(|| merged.join(" "))
+}

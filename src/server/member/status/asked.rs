@@ -1,0 +1,58 @@
+//! [`Asked`]: the member that answers a command, and whether its view is that of the cluster.
+
+use std::fmt;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::checks;
+use super::observer::Observer;
+use crate::log::printable;
+
+/// The answer to the query `ping`. Members of 0.3.0 answer with `null`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Asked {
+    /// The name of the member, or its id if the name is unknown.
+    pub name: String,
+    /// Its id.
+    pub member: String,
+    /// The id of its cluster.
+    pub cluster: String,
+    /// The time of its start, which tells it from a member of another cluster with the same ids.
+    pub started: Option<Timestamp>,
+    /// Whether a linearizable read has just succeeded.
+    pub is_current: bool,
+    /// The endpoint, which the command adds; `None` for the node of this machine.
+    pub url: Option<String>,
+}
+
+impl Asked {
+    pub(super) async fn of(observer: &Observer) -> Asked {
+        let (own, members) = (observer.replica.identity(), observer.replica.reader().members());
+        let listed = members.into_iter().find(|it| it.id == own.member.0 && !it.name.is_empty());
+        Asked {
+            name: listed.map_or(own.member.to_string(), |it| it.name),
+            member: own.member.to_string(),
+            cluster: own.cluster.to_string(),
+            started: Some(observer.started),
+            is_current: checks::read(observer).await,
+            url: None,
+        }
+    }
+
+    /// Whether two answers cannot come from one cluster.
+    pub fn contradicts(&self, other: &Asked) -> bool {
+        let is_other_process = self.started.zip(other.started).is_some_and(|(a, b)| a != b);
+        self.cluster != other.cluster || self.member == other.member && is_other_process
+    }
+}
+
+impl fmt::Display for Asked {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = self.url.as_ref().map(|url| format!(" at {url}")).unwrap_or_default();
+        let doubt =
+            if self.is_current { "" } else { ", which confirms no quorum and may be STALE" };
+        formatter.write_str(&printable(&format!("{}{at}{doubt}", self.name)))
+    }
+}
