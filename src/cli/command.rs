@@ -97,7 +97,7 @@ enum Command {
     /// Print the environment variables for etcdctl
     Env(EnvArgs),
     /// Run as a drop-in etcd server; `kat-agent etcd --help` lists its flags
-    #[command(disable_help_flag = true, before_help = etcd::EXAMPLES)]
+    #[command(disable_help_flag = true, before_help = etcd::EXAMPLES, after_help = etcd::VARIABLES)]
     Etcd {
         /// etcd's own flags
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

@@ -1,6 +1,6 @@
 //! `kat-agent dashboard`: serves the status page of any cluster on this machine.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use clap::Args;
 use serde_json::json;
@@ -18,12 +18,14 @@ const EXAMPLES: &str = "Examples:
 It runs until Ctrl-C. The page shows names of keys, and never a value.
 ";
 
+const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2382);
+
 /// `kat-agent dashboard ...`
 #[derive(Args, Debug)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct DashboardArgs {
-    /// The loopback address of the page
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2382")]
+    /// The address of the page: `localhost` or a loopback address, a port, or both
+    #[arg(long, value_name = "ADDRESS", default_value_t = LISTEN, value_parser = address)]
     listen: SocketAddr,
     #[command(flatten)]
     endpoints: EndpointArgs,
@@ -43,4 +45,39 @@ pub(crate) fn run(args: &DashboardArgs, global: &Global) -> Result<(), Failure> 
         let stop = Stop::listen(SecondSignal::Exits)?;
         serve_dashboard(target, args.listen, stop.token.clone(), on_ready).await
     })?
+}
+
+/// Parses `--listen`. A missing host or port is that of [`LISTEN`].
+fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    let (ip, port) = (LISTEN.ip().to_string(), LISTEN.port());
+    let text = text.trim().to_lowercase();
+    let text = text.trim_start_matches("http://").trim_end_matches('/');
+    let text = match text.split_at(text.find(':').unwrap_or(text.len())) {
+        ("localhost", rest) => format!("{ip}{rest}"),
+        _ => text.to_owned(),
+    };
+    let only_port = format!("{ip}:{}", text.strip_prefix(':').unwrap_or(&text));
+    let forms = [format!("{text}:{port}"), format!("[{text}]:{port}"), only_port, text];
+    let found = forms.iter().find_map(|form| form.parse().ok());
+    found.ok_or("write localhost:PORT, 127.0.0.1:PORT or [::1]:PORT")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_may_be_localhost_and_may_lack_a_part() {
+        for (texts, expected) in [
+            ("localhost 127.0.0.1", Some("127.0.0.1:2382")),
+            ("LocalHost:80 :80 80 http://localhost:80/", Some("127.0.0.1:80")),
+            ("::1 [::1] [::1]:2382", Some("[::1]:2382")),
+            ("localhost1 localhost.example:80 localhost:65536 https://localhost :", None),
+        ] {
+            for text in texts.split(' ') {
+                let found = address(text).ok().map(|address| address.to_string());
+                assert_eq!(found.as_deref(), expected, "{text}");
+            }
+        }
+    }
 }

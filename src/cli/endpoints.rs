@@ -1,20 +1,19 @@
 //! [`EndpointArgs`]: etcdctl's flags and variables, for the commands that ask any kind of member.
 //!
-//! As in etcdctl, each flag has a variable `ETCDCTL_*`, an empty variable is unset, and a variable
-//! that contradicts its flag is an error. `kat-agent env` also sets the variables on a node, whose
-//! commands use the admin socket. So without a flag, the variables count only where the data
-//! directory holds no node.
+//! As in etcdctl, each of its flags has a variable `ETCDCTL_*`, an empty variable is unset, and a
+//! variable that contradicts its flag is an error. `kat-agent env` also sets the variables on a
+//! node, whose commands use the admin socket. So without a flag, the variables count only where the
+//! data directory holds no node.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use crate::global::{Global, environment};
+use crate::password;
 use kat_node::admin::{Login, Remote, Target};
 use kat_node::place_of;
 use kat_proto::endpoint::Endpoint;
@@ -36,11 +35,9 @@ const DISCOVERY_SRV: &str = "ETCDCTL_DISCOVERY_SRV";
 pub(crate) const WITHOUT_NODE: &str =
     "for a member of `kat-agent etcd`, an embedded one or stock etcd, add --endpoints URL";
 
-/// The byte of Ctrl-C.
-const INTERRUPT: u8 = 3;
-
 /// The flags that name members by their client URLs.
 #[derive(Args, Clone, Default)]
+#[command(next_help_heading = "Connection")]
 pub(crate) struct EndpointArgs {
     /// Client URLs of members, in place of the local node; or ETCDCTL_ENDPOINTS
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
@@ -60,6 +57,9 @@ pub(crate) struct EndpointArgs {
     /// The password of that user
     #[arg(long, value_name = "PASSWORD")]
     password: Option<String>,
+    /// A file whose first line is that password, `-` for standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["password", "auth_jwt_token"])]
+    password_file: Option<PathBuf>,
     /// A token, in place of a user
     #[arg(long, value_name = "TOKEN")]
     auth_jwt_token: Option<String>,
@@ -126,6 +126,18 @@ impl EndpointArgs {
         Ok(Some(self.values(&environment)?.connect()?))
     }
 
+    /// Returns the members for a command that never asks the node and has no default endpoint.
+    /// A flag overrides its variable: earlier releases of that command read no variables.
+    pub(crate) fn named_members(&self) -> Result<Remote, Report> {
+        let mut environment = environment();
+        for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
+            environment.remove(&variable(name));
+        }
+        let mut values = self.values(&environment)?;
+        values.0.entry("endpoints").or_default();
+        values.connect()
+    }
+
     fn flags(&self) -> [(&'static str, Option<String>); 11] {
         [
             ("endpoints", (!self.endpoints.is_empty()).then(|| self.endpoints.join(","))),
@@ -161,7 +173,8 @@ impl EndpointArgs {
     ) -> bool {
         let flags = self.flags();
         let is_set = |name: &str| environment.get(&variable(name)).is_some_and(|it| !it.is_empty());
-        flags.iter().any(|(_, value)| value.is_some())
+        self.password_file.is_some()
+            || flags.iter().any(|(_, value)| value.is_some())
             || flags.iter().any(|(name, _)| is_set(name)) && !means_node()
     }
 
@@ -188,6 +201,13 @@ impl EndpointArgs {
         if has_domain && !values.contains_key("endpoints") {
             let what = format!("{DISCOVERY_SRV} is not supported");
             return Err(Report::usage(what, "name a member of that cluster with --endpoints"));
+        }
+        if let Some(file) = &self.password_file {
+            if !values.contains_key("user") {
+                return Err(Report::usage("--password-file has no user", "add --user NAME"));
+            }
+            values.remove("auth-jwt-token");
+            values.insert("password", password::first_line(file)?);
         }
         Ok(Values(values))
     }
@@ -241,7 +261,7 @@ impl Values {
         Ok(Remote::new(
             urls,
             tls,
-            self.login(ask_password)?,
+            self.login(password::ask)?,
             has_certificate,
             dial.saturating_add(command),
         ))
@@ -275,7 +295,9 @@ impl Values {
                 Some(path) if is_secure => format!("unixs:{path}"),
                 _ => url,
             };
-            if let Err(why) = Endpoint::parse(&url) {
+            // A URL may leave its port to its scheme.
+            let is_url = endpoint.contains("://") && Endpoint::parse_or_port(&url, 80).is_ok();
+            if let (Err(why), false) = (Endpoint::parse(&url), is_url) {
                 return Err(
                     Report::usage(format!("{endpoint:?} is not an endpoint"), fix).because(why)
                 );
@@ -297,46 +319,6 @@ impl Values {
         };
         Ok(Login::Password { user, password })
     }
-}
-
-/// Reads a password from standard input, without echo on a terminal.
-fn ask_password() -> Result<String, Report> {
-    let stdin = io::stdin();
-    let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
-    if let Some(before) = &before {
-        // Ctrl-C ends the line: as a signal it would leave the terminal without echo.
-        let mut silent = before.clone();
-        silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-        silent.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
-        tcsetattr(&stdin, OptionalActions::Flush, &silent).ok();
-        eprint!("Password: ");
-    }
-    let line = read_line(&stdin);
-    if let Some(before) = &before {
-        tcsetattr(&stdin, OptionalActions::Now, before).ok();
-        eprintln!();
-    }
-    if line.last() == Some(&INTERRUPT) {
-        return Err(Kind::INTERRUPTED.report("the login was interrupted", "run the command again"));
-    }
-    let password = String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']).to_owned();
-    let fix = "set ETCDCTL_PASSWORD, or write the password to standard input";
-    if password.is_empty() {
-        Err(Report::usage("--user has no password", fix))
-    } else {
-        Ok(password)
-    }
-}
-
-fn read_line(stdin: &io::Stdin) -> Vec<u8> {
-    let mut line = Vec::new();
-    for byte in stdin.lock().take(4096).bytes().map_while(Result::ok) {
-        line.push(byte);
-        if [b'\n', INTERRUPT].contains(&byte) {
-            break;
-        }
-    }
-    line
 }
 
 #[cfg(test)]
@@ -380,6 +362,7 @@ mod tests {
     #[test]
     fn endpoints_get_their_scheme_as_in_etcdctl() {
         for (line, expected) in [
+            ("--endpoints https://a", "https://a"),
             ("--user a:b", "http://127.0.0.1:2379"),
             ("--endpoints a:1,HTTPS://b:2/ --endpoints c:3,", "http://a:1 https://b:2 http://c:3"),
             ("ETCDCTL_CACERT=ca --endpoints a:1,http://b:2", "https://a:1 http://b:2"),
@@ -399,6 +382,8 @@ mod tests {
             ("--endpoints ftp://a:1", "ftp://a:1"),
             ("--endpoints ,", "no endpoint"),
             ("ETCDCTL_DISCOVERY_SRV=a.test ETCDCTL_USER=a:b", "ETCDCTL_DISCOVERY_SRV"),
+            ("--password-file p", "no user"),
+            ("--user a --password-file /dev/null", "no password"),
             ("--cert=", "--cert is empty"),
             ("--cert a.crt", "--key"),
             ("ETCDCTL_DIAL_TIMEOUT=soon", "--dial-timeout"),

@@ -16,6 +16,25 @@ pub(crate) const EXAMPLES: &str = "Examples:
   kat-agent etcd --version                  print the version as etcd does
 ";
 
+pub(crate) const VARIABLES: &str = "Variables:
+
+  ETCD_*
+    The flag of that name, such as ETCD_DATA_DIR for --data-dir.
+  KAT_REPAIR 'store'
+    Damage that the member repairs by itself: off, store or replace.
+  KAT_PREFIX_QUOTAS ''
+    Quotas of prefixes, such as /registry/events/=500MiB,auto.
+  KAT_MEMORY_LIMIT 'auto'
+    A size such as 512MiB, auto for the limit of the cgroup, or off.
+  KAT_ARCHIVE ''
+    Archive of all changes: s3://BUCKET/PREFIX, a directory, local or off.
+  KAT_ARCHIVE_KEY_FILE ''
+    File with the age key of the archive, or none for no encryption.
+  KAT_ARCHIVE_CREDENTIALS ''
+    File with the bucket's credentials, or metadata; by default AWS_* variables.
+  KAT_ARCHIVE_RETENTION_DAYS '7'
+    Days that can be restored.";
+
 /// Parses etcd's arguments, and serves until the process is asked to stop.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     if is_proxy(arguments) {
@@ -40,7 +59,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         Err(error) => return refuse(&error),
     };
     if flags.wants_help {
-        print(format_args!("{EXAMPLES}\n{}", etcd_help().trim_end()));
+        print(format_args!("{EXAMPLES}\n{}\n{VARIABLES}", etcd_help()));
         return ExitCode::SUCCESS;
     }
     if flags.is_on("version") {
@@ -89,4 +108,16 @@ fn end_by_signal(signal: i32) -> ExitCode {
     // This returns only if the signal is blocked.
     signal_hook::low_level::emulate_default_handler(signal).ok();
     ExitCode::from(u8::try_from(128 + signal).unwrap_or(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_server::config::MemberSettings;
+
+    #[test]
+    fn the_help_names_every_variable_of_a_member() {
+        let named = VARIABLES.split_whitespace().filter(|word| word.starts_with("KAT_"));
+        assert_eq!(named.collect::<Vec<_>>(), MemberSettings::VARIABLES);
+    }
 }

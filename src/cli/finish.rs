@@ -1,6 +1,5 @@
 //! `kat-agent migrate finish`: asks a member to end the compatible phase of its cluster.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -8,21 +7,17 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
+use crate::endpoints::EndpointArgs;
 use crate::global::{Global, block_on};
 use kat_core::refusals;
-use kat_node::admin::{Connection, Login, Remote, cause, lacks_quorum};
-use kat_node::read_secret;
+use kat_node::admin::{Connection, cause, lacks_quorum};
 use kat_proto::ids::ClusterId;
 use kat_proto::kat::migration::{FinishRequest, FinishResponse};
 use kat_server::errors::{Failure, Kind, Report};
-use kat_server::migration::TlsFiles;
-use kat_wire::net::channel::connect_to;
 
 const FINISH: &str = "/kat.migration.Migration/Finish";
 
-/// The time for an endpoint to answer at all, and for the call in which all members read their
-/// stores.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// The time for the call in which all members read their stores.
 const FINISH_WITHIN: Duration = Duration::from_secs(200);
 
 /// How long the call is repeated while the cluster elects a leader or changes its members.
@@ -31,27 +26,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 pub(crate) struct FinishArgs {
-    /// Client URLs of members; the first that runs kat is used
-    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
-    endpoints: Vec<String>,
     /// The id of the cluster, in hexadecimal; without it the command prints the id
     #[arg(long, value_name = "ID")]
     confirm: Option<String>,
-    /// A user with the root role, if authentication is on
-    #[arg(long, value_name = "NAME", requires = "password_file")]
-    user: Option<String>,
-    /// A file with the password of that user; - for standard input
-    #[arg(long, value_name = "FILE", requires = "user")]
-    password_file: Option<PathBuf>,
-    /// The CA of the members
-    #[arg(long, value_name = "FILE")]
-    cacert: Option<PathBuf>,
-    /// A client certificate
-    #[arg(long, value_name = "FILE", requires = "key")]
-    cert: Option<PathBuf>,
-    /// The key of that certificate
-    #[arg(long, value_name = "FILE", requires = "cert")]
-    key: Option<PathBuf>,
+    #[command(flatten)]
+    endpoints: EndpointArgs,
 }
 
 /// Finishes the migration, and prints whether it was finished before.
@@ -68,27 +47,16 @@ pub(crate) fn run(args: &FinishArgs, global: &Global) -> Result<(), Failure> {
 
 /// Finishes the migration through the first endpoint that runs kat. Returns the earlier phase.
 async fn finish(args: &FinishArgs) -> Result<FinishResponse, Report> {
-    let login = match args.user.clone().zip(args.password_file.as_deref()) {
-        Some((user, file)) => Login::Password { user, password: read_password(file)? },
-        None => Login::None,
-    };
-    let (authority, certificate) = (args.cacert.clone(), args.cert.clone());
-    let files = TlsFiles { authority, certificate, key: args.key.clone() };
-    let is_secure = args.cacert.is_some() || args.cert.is_some();
-    let needs_tls = is_secure || args.endpoints.iter().any(|it| it.starts_with("https"));
-    let tls = needs_tls.then(|| files.load()).transpose()?;
-    let endpoints = args.endpoints.iter().map(|endpoint| endpoint.trim());
-    let urls = endpoints.clone().map(|endpoint| match is_secure && !endpoint.contains("://") {
-        true => format!("https://{endpoint}"),
-        false => endpoint.to_owned(),
-    });
-    let remote = Remote::new(urls.collect(), tls, login, args.cert.is_some(), ANSWER_WITHIN);
-    let mut failure = Report::usage("there is no endpoint", "name a member with --endpoints");
-    for (endpoint, member) in endpoints.zip(&remote.connections) {
-        connect_to(&member.url, None).map_err(|why| {
-            Report::usage(format!("{endpoint:?} is not a URL: {why}"), "correct --endpoints")
+    // Scripts expect the exit code 2 from this command for unusable TLS files.
+    let remote =
+        args.endpoints.named_members().map_err(|why| match why.is(Kind::CERTIFICATES) {
+            true => Report { why: why.why, ..Report::usage(why.what, why.fix) },
+            false => why,
         })?;
-        match phase(member).await {
+    let mut failure = Report::usage("there is no endpoint", "name a member with --endpoints");
+    for member in &remote.connections {
+        let endpoint = &member.url;
+        match phase(member, remote.timeout).await {
             Ok(before) => {
                 check_confirmed(ClusterId(before.cluster_id), args.confirm.as_deref(), endpoint)?;
                 let is_transient = |why: &Status| why.code() == Code::Unavailable;
@@ -103,20 +71,6 @@ async fn finish(args: &FinishArgs) -> Result<FinishResponse, Report> {
     Err(failure)
 }
 
-fn read_password(file: &Path) -> Result<String, Report> {
-    let text = read_secret(file).map_err(|why| {
-        let what = format!("cannot read the password from {}: {why}", file.display());
-        Report::usage(what, "correct --password-file")
-    })?;
-    // Spaces may be a part of the password.
-    let password = text.split(['\r', '\n']).next().unwrap_or_default().to_owned();
-    if password.is_empty() {
-        let what = format!("the first line of {} has no password", file.display());
-        return Err(Report::usage(what, "correct --password-file"));
-    }
-    Ok(password)
-}
-
 fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> Result<(), Report> {
     let parse = |id: &str| u64::from_str_radix(id.trim().trim_start_matches("0x"), 16);
     let what = match given {
@@ -129,11 +83,11 @@ fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> R
 }
 
 /// Logs in, and returns the phase of a member. One that cannot check the login is passed over.
-async fn phase(member: &Connection) -> Result<FinishResponse, Status> {
-    let login = timeout(ANSWER_WITHIN, Box::pin(retry(|| member.log_in(), lacks_quorum))).await;
+async fn phase(member: &Connection, limit: Duration) -> Result<FinishResponse, Status> {
+    let login = timeout(limit, Box::pin(retry(|| member.log_in(), lacks_quorum))).await;
     login.map_err(|_elapsed| Status::deadline_exceeded("timed out"))??;
     // No cluster has the id 0, so this call changes nothing.
-    member.call(FINISH, FinishRequest { cluster_id: 0 }, ANSWER_WITHIN).await
+    member.call(FINISH, FinishRequest { cluster_id: 0 }, limit).await
 }
 
 /// Repeats a call for a while if its error is transient.
@@ -160,9 +114,10 @@ fn report(endpoint: &str, why: &Status) -> Report {
                 .report(what, fix)
                 .because(format!("{endpoint} runs stock etcd"));
         }
-        _ if is(refusals::AUTH_FAILED) => {
-            (Kind::IDENTITY, "check --user, and the first line of --password-file; spaces count")
-        }
+        _ if is(refusals::AUTH_FAILED) => (
+            Kind::IDENTITY,
+            "check --user, and the password or the first line of --password-file; spaces count",
+        ),
         Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
             (Kind::DENIED, "name a user with the root role: --user and --password-file, or --cert")
         }
@@ -211,18 +166,5 @@ mod tests {
             let report = check_confirmed(ClusterId(0xab), confirmed, "a:2379").unwrap_err();
             assert!(report.fix.ends_with(&format!("--confirm {}", ClusterId(0xab))), "{report:?}");
         }
-    }
-
-    #[test]
-    fn the_password_is_the_first_line_of_its_file() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let read = |text: &str| {
-            std::fs::write(&file, text).unwrap();
-            read_password(file.path()).ok()
-        };
-        for text in ["a b ", "a b \n", "\u{feff}a b \r\n  \r\n"] {
-            assert_eq!(read(text).as_deref(), Some("a b "), "{text:?}");
-        }
-        assert_eq!(read("\n"), None);
     }
 }

@@ -16,6 +16,7 @@ use kat_server::member::status::Asked;
 
 /// The flags of every command.
 #[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// The cluster configuration file, `-` for standard input
     #[arg(long, short, global = true, value_name = "FILE", env = "KAT_CONFIG")]
@@ -25,6 +26,7 @@ pub(crate) struct Global {
     data_dir: Option<String>,
     /// The format of results and errors
     #[arg(long, short, global = true, value_enum, default_value = "text", env = "KAT_OUTPUT")]
+    #[arg(visible_short_alias = 'w', visible_alias = "write-out")]
     output: Format,
     /// The same as --output json
     #[arg(long, global = true)]
@@ -42,6 +44,7 @@ pub(crate) struct Global {
 pub(crate) enum Format {
     /// Human-readable text
     #[default]
+    #[value(aliases = ["simple", "table"])]
     Text,
     /// Machine-readable JSON
     Json,

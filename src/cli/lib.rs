@@ -6,7 +6,8 @@
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
 //! - `endpoints.rs` has etcdctl's flags, for the commands that ask any kind of member.
 //! - `source.rs` has the flags that name an archive, and chooses whether a member reads it.
-//! - `confirm.rs` prompts for the cluster name; `progress.rs` reports progress.
+//! - `confirm.rs` prompts for the cluster name; `password.rs` reads a password.
+//! - `progress.rs` reports progress, and `table.rs` aligns columns.
 //! - `rotate_ca.rs` is `cert rotate-ca`, and `finish.rs` is `migrate finish`.
 //! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
 //! - `reference.rs` is a test that generates the reference tables of the manual.
@@ -37,6 +38,7 @@ mod join;
 mod member;
 mod migrate;
 mod node_args;
+mod password;
 mod progress;
 mod reconnect;
 mod recover;

@@ -27,6 +27,8 @@ const BACK_EXAMPLES: &str = "Examples:
 
 const FINISH_EXAMPLES: &str = "Examples:
   kat-agent migrate finish --endpoints 127.0.0.1:2379 --confirm cdf818194e3a8c32
+
+The first endpoint that runs kat is used.
 ";
 
 /// `kat-agent migrate ...`
@@ -51,7 +53,7 @@ enum Command {
     },
     /// End the migration once all members run kat; there is no way back after it
     #[command(before_help = FINISH_EXAMPLES)]
-    Finish(FinishArgs),
+    Finish(Box<FinishArgs>),
 }
 
 #[derive(Args, Debug)]

@@ -6,12 +6,15 @@ use std::path::PathBuf;
 use clap::Args;
 
 use crate::global::{Global, block_on, print};
+use crate::password;
 use kat_node::{OnReady, Ready, RemoteStore, with_external_store};
-use kat_proto::small_file::{self, SECRET_BYTES_MAX};
 use kat_server::config::{Inputs, Override, Purpose};
-use kat_server::errors::{Failure, Report, quoted};
+use kat_server::errors::{Failure, quoted};
 use kat_server::migration::TlsFiles;
 use kat_server::process::allow_restart;
+
+/// The heading of the flags of a node without a member.
+pub(crate) const EXTERNAL: &str = "External store";
 
 /// What a node is, for `init`, `join` and `run`.
 #[derive(Args, Debug)]
@@ -34,24 +37,27 @@ pub(crate) struct NodeArgs {
     description: Description,
     /// Use the external store at these URLs instead of the embedded one
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "KAT_ENDPOINTS")]
+    #[arg(help_heading = EXTERNAL)]
     pub(crate) endpoints: Vec<String>,
     /// The CA certificates that verify that store; by default those of the system
-    #[arg(long, value_name = "FILE", requires = "endpoints")]
+    #[arg(long, value_name = "FILE", requires = "endpoints", help_heading = EXTERNAL)]
     cacert: Option<PathBuf>,
     /// The client certificate for that store
     #[arg(long, value_name = "FILE", requires = "key", requires = "endpoints")]
+    #[arg(help_heading = EXTERNAL)]
     cert: Option<PathBuf>,
     /// The private key of the client certificate
-    #[arg(long, value_name = "FILE", requires = "cert")]
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = EXTERNAL)]
     key: Option<PathBuf>,
     /// The user, if that store has authentication enabled
     #[arg(long, value_name = "NAME", requires = "password_file", requires = "endpoints")]
+    #[arg(help_heading = EXTERNAL)]
     user: Option<String>,
-    /// The file with the password, of at most 64KiB
-    #[arg(long, value_name = "FILE", requires = "user")]
+    /// The file with the password, `-` for standard input
+    #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL)]
     password_file: Option<PathBuf>,
     /// Accept plaintext over a network
-    #[arg(long)]
+    #[arg(long, help_heading = EXTERNAL)]
     insecure_plaintext: bool,
 }
 
@@ -91,16 +97,8 @@ impl NodeArgs {
 
     /// Runs a node with the external store at the endpoints.
     pub(crate) fn run_external(&self, purpose: Purpose, inputs: Inputs) -> Result<(), Failure> {
-        let user = match (&self.user, &self.password_file) {
-            (Some(user), Some(file)) => {
-                let password = small_file::read_text(file, SECRET_BYTES_MAX).map_err(|why| {
-                    let what = format!("cannot read {}: {why}", file.display());
-                    Report::usage(what, "correct --password-file")
-                })?;
-                Some((user.clone(), password.trim_end_matches(['\r', '\n']).to_owned()))
-            }
-            _ => None,
-        };
+        let password = self.password_file.as_deref().map(password::read).transpose()?;
+        let user = self.user.clone().zip(password);
         let endpoints = self.endpoints.clone();
         let remote = RemoteStore { endpoints, user, allow_plaintext: self.insecure_plaintext };
         let (authority, certificate) = (self.cacert.clone(), self.cert.clone());

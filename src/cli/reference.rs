@@ -7,10 +7,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, Args as _, Command, CommandFactory as _};
+use clap::{Arg, Command, CommandFactory as _};
 
 use crate::command::CommandLine;
-use crate::endpoints::EndpointArgs;
+use crate::node_args::EXTERNAL;
 use kat_server::config::field_rows;
 use kat_server::dropin::{flag_rows as etcd_flag_rows, gate_rows as etcd_gate_rows};
 
@@ -53,10 +53,10 @@ fn argument(argument: &Arg) -> [String; 2] {
     [format!("`{}`", name.join(" ")), text]
 }
 
-fn connection_flags() -> Vec<[String; 2]> {
-    let mut command = EndpointArgs::augment_args(Command::new("any").disable_help_flag(true));
-    command.build();
-    command.get_arguments().filter(|it| !it.is_hide_set()).map(argument).collect()
+/// The table of the flags that a command has under a heading.
+fn shared(command: &Command, heading: &str) -> String {
+    let flags = command.get_arguments().filter(|it| it.get_help_heading() == Some(heading));
+    table(["argument", "meaning"], flags.map(argument))
 }
 
 fn arguments(command: &Command, is_global: bool) -> String {
@@ -64,15 +64,15 @@ fn arguments(command: &Command, is_global: bool) -> String {
         let is_builtin = ["help", "version"].contains(&argument.get_id().as_str());
         argument.is_global_set() == is_global && !argument.is_hide_set() && !is_builtin
     };
-    let mut rows: Vec<_> = command.get_arguments().filter(is_listed).map(argument).collect();
-    let shared = connection_flags();
-    if shared.iter().all(|row| rows.contains(row)) {
-        rows.retain(|row| !shared.contains(row));
-        rows.push(
-            ["`--endpoints URLS` …", "The [connection flags](#connection-flags)"]
-                .map(str::to_owned),
-        );
-    }
+    let row = |flag: &Arg| match flag.get_help_heading().filter(|_| !is_global) {
+        Some(heading) => {
+            let name = format!("{} flags", heading.to_lowercase());
+            ["`--endpoints` …".to_owned(), format!("The [{name}](#{})", name.replace(' ', "-"))]
+        }
+        None => argument(flag),
+    };
+    let mut rows: Vec<_> = command.get_arguments().filter(is_listed).map(row).collect();
+    rows.dedup();
     if rows.is_empty() {
         String::new()
     } else {
@@ -128,10 +128,11 @@ fn the_page_of_commands_equals_the_code() {
     let mut root = CommandLine::command();
     root.build();
     let (global, all) = (arguments(&root, true), commands(&root, ""));
-    let connection = ("connection", table(["argument", "meaning"], connection_flags()));
+    let connection = ("connection", shared(root.find_subcommand("status").unwrap(), "Connection"));
+    let external = ("external", shared(root.find_subcommand("run").unwrap(), EXTERNAL));
     check(
         "docs/cli.md",
-        &[("global", global), connection, ("commands", all), ("errors", error_codes())],
+        &[("global", global), connection, external, ("commands", all), ("errors", error_codes())],
     );
 }
 

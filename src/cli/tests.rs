@@ -68,6 +68,34 @@ fn the_help_of_every_command_begins_with_examples() {
 }
 
 #[test]
+fn all_commands_that_connect_take_the_same_flags_under_one_heading() {
+    const FLAGS: &str = "endpoints cacert cert key user password password-file auth-jwt-token \
+                         insecure-skip-tls-verify insecure-transport dial-timeout command-timeout";
+    let mut root = CommandLine::command();
+    root.build();
+    let (mut open, mut connecting) = (vec![&root], 0);
+    while let Some(command) = open.pop() {
+        open.extend(command.get_subcommands());
+        // The endpoints of a node are its store, not a member to ask.
+        let is_node = ["init", "run"].contains(&command.get_name());
+        if is_node || command.get_arguments().all(|it| it.get_long() != Some("endpoints")) {
+            continue;
+        }
+        let name = command.get_bin_name().unwrap();
+        let flags =
+            command.get_arguments().filter(|it| it.get_help_heading() == Some("Connection"));
+        let flags: Vec<_> = flags.map(|it| it.get_long().unwrap_or("a positional")).collect();
+        assert_eq!(flags.join(" "), FLAGS, "{name}");
+        for format in ["-w json", "-wjson", "--write-out=json", "-w table", "-w simple"] {
+            let line = format!("{} {format} --help", name.split_once(' ').unwrap().1);
+            assert_eq!(refused(&line), None, "{line}");
+        }
+        connecting += 1;
+    }
+    assert!(connecting >= 10, "{connecting}");
+}
+
+#[test]
 fn commands_are_found_across_lines_and_told_from_prose() {
     let text = "kat-agent runs.\n/x/kat-agent' init --config c\n\
                 kat-agent run \\\n  --json   again\n\

@@ -169,7 +169,9 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
     });
     let reasons = reasons.collect::<Vec<_>>().join("\n");
     let report = if any(is_unidentified) {
-        Kind::IDENTITY.report("the login has failed", "check --user and its password")
+        let fix =
+            "check --user and its password, or the first line of --password-file; spaces count";
+        Kind::IDENTITY.report("the login has failed", fix)
     } else if any(is_denied) {
         let fix = "name a user with the root role: --user, or --cert and --key";
         Kind::DENIED.report("this command needs the permissions of an administrator", fix)

@@ -126,7 +126,7 @@ fn a_file_without_an_end_is_refused_with_its_limit() {
         ("config validate /dev/zero", "1MiB"),
         ("etcd --config-file /dev/zero", "1MiB"),
         ("etcd --auth-token jwt,sign-method=HS256,priv-key=/dev/zero", "1MiB"),
-        ("run --endpoints http://127.0.0.1:1 --user u --password-file /dev/zero", "64 KiB"),
+        ("run --endpoints http://127.0.0.1:1 --user u --password-file /dev/zero", "64KiB"),
     ] {
         let (exit, said) = agent(&folder, arguments);
         assert!(exit != Some(0) && said.contains("larger than") && said.contains(limit), "{said}");

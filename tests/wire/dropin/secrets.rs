@@ -70,6 +70,16 @@ fn a_password_file_is_read_however_it_is_saved_or_its_flaw_is_named() {
         agent.log()
     };
     let windows = format!("\u{feff}{SECRET}\r\n");
+    fs::write(server.path("password"), &windows).unwrap();
+    for (words, exit) in [("du", 0), ("top", 0), ("migrate finish", 12)] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
+        confine(&mut command, &server.path("")).current_dir(server.path(""));
+        command.args(words.split(' ')).args(["--password-file=password", "-w", "json"]);
+        command.envs([("ETCDCTL_USER", "root"), ("ETCDCTL_PASSWORD", "overridden")]);
+        let output = command.env("ETCDCTL_ENDPOINTS", server.endpoint()).output().unwrap();
+        let json = if exit == 0 { &output.stdout } else { &output.stderr };
+        assert!(output.status.code() == Some(exit) && json.starts_with(b"{"), "{output:?}");
+    }
     let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     // Only a user that has logged in learns that the store has no cluster.
     let logged_in = "that store has no";

@@ -1,0 +1,90 @@
+//! Reads a password from a file, from standard input, or at a prompt.
+
+use std::io::{self, IsTerminal as _, Read as _};
+use std::path::Path;
+
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+
+use kat_node::read_secret;
+use kat_server::errors::{Kind, Report};
+
+/// The byte of Ctrl-C.
+const INTERRUPT: u8 = 3;
+
+/// Returns the text of `--password-file`, without its last line ends.
+pub(crate) fn read(file: &Path) -> Result<String, Report> {
+    if file == Path::new("-") && io::stdin().is_terminal() {
+        return ask();
+    }
+    let text = read_secret(file).map_err(|why| {
+        let what = format!("cannot read the password from {}: {why}", file.display());
+        Report::usage(what, "correct --password-file")
+    })?;
+    Ok(text.trim_end_matches('\n').to_owned())
+}
+
+/// Returns the first line of `--password-file`. Spaces may be a part of the password.
+pub(crate) fn first_line(file: &Path) -> Result<String, Report> {
+    read(file)?.lines().next().filter(|line| !line.is_empty()).map(str::to_owned).ok_or_else(|| {
+        let what = format!("the first line of {} has no password", file.display());
+        Report::usage(what, "correct --password-file")
+    })
+}
+
+/// Reads a password from standard input, without echo on a terminal.
+pub(crate) fn ask() -> Result<String, Report> {
+    let stdin = io::stdin();
+    let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    if let Some(before) = &before {
+        // Ctrl-C ends the line: as a signal it would leave the terminal without echo.
+        let mut silent = before.clone();
+        silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+        silent.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
+        tcsetattr(&stdin, OptionalActions::Flush, &silent).ok();
+        eprint!("Password: ");
+    }
+    let line = read_line(&stdin);
+    if let Some(before) = &before {
+        tcsetattr(&stdin, OptionalActions::Now, before).ok();
+        eprintln!();
+    }
+    if line.last() == Some(&INTERRUPT) {
+        return Err(Kind::INTERRUPTED.report("the login was interrupted", "run the command again"));
+    }
+    let password = String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']).to_owned();
+    let fix = "add --password-file, set ETCDCTL_PASSWORD, or write the password to standard input";
+    if password.is_empty() {
+        Err(Report::usage("--user has no password", fix))
+    } else {
+        Ok(password)
+    }
+}
+
+fn read_line(stdin: &io::Stdin) -> Vec<u8> {
+    let mut line = Vec::new();
+    for byte in stdin.lock().take(4096).bytes().map_while(Result::ok) {
+        line.push(byte);
+        if [b'\n', INTERRUPT].contains(&byte) {
+            break;
+        }
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_password_is_the_first_line_of_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            first_line(file.path()).ok()
+        };
+        for text in ["a b ", "a b \n", "\u{feff}a b \r\n  \r\n"] {
+            assert_eq!(read(text).as_deref(), Some("a b "), "{text:?}");
+        }
+        assert_eq!(read("\n"), None);
+    }
+}
