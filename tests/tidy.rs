@@ -93,6 +93,7 @@ const WRAPPERS: &[(&str, &[&str])] = &[
     ("zstd", &["src/archive/codec.rs"]),
     ("object_store", &["src/archive/bucket/", "src/archive/credentials.rs"]),
     ("clap", &["src/cli/"]),
+    ("termina", &["src/cli/top/"]),
     ("etcd_client", &["src/wire/state/"]),
     (
         "tonic",

@@ -1,29 +1,70 @@
 //! Aligns rows of text in columns.
 
+use unicode_width::UnicodeWidthChar as _;
+
 use kat_server::log::printable;
 
 /// A wider cell shifts only the rest of its own row.
-const WIDTH_MAX: usize = 100;
+pub(crate) const WIDTH_MAX: usize = 100;
+/// The spaces between two columns.
+pub(crate) const GAP: usize = 2;
 
 /// Returns the headings and the rows, one line each, with control characters escaped.
 pub(crate) fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> String {
-    let escaped = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell).into_owned()));
-    let lines: Vec<_> = std::iter::once(headings.map(str::to_owned)).chain(escaped).collect();
-    let width = |at: usize| {
-        let widths = lines.iter().map(|row| row[at].chars().count());
+    let escaped = rows.iter().map(|row| row.iter().map(|cell| printable(cell).into()).collect());
+    align(&[headings.map(str::to_owned).into()].into_iter().chain(escaped).collect::<Vec<_>>())
+}
+
+/// Aligns one or more lines with the same number of printable cells.
+pub(crate) fn align(lines: &[Vec<String>]) -> String {
+    let widest = |at: usize| {
+        let widths = lines.iter().map(|row| width(&row[at]));
         widths.filter(|width| *width <= WIDTH_MAX).max().unwrap_or(0)
     };
-    let widths: [usize; N] = std::array::from_fn(width);
-    let line = |row: &[String; N]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-        format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
+    let widths: Vec<_> = (0..lines[0].len()).map(widest).collect();
+    let pad = |(cell, widest): (&String, &usize)| {
+        format!("{cell}{}", " ".repeat(widest.saturating_sub(width(cell)) + GAP))
     };
-    lines.iter().map(line).collect()
+    let line = |row: &Vec<String>| row.iter().zip(&widths).map(pad).collect::<String>();
+    lines.iter().map(|row| format!("{}\n", line(row).trim_end())).collect()
+}
+
+/// The columns that a text takes in a terminal.
+pub(crate) fn width(text: &str) -> usize {
+    text.chars().map(|letter| letter.width().unwrap_or(0)).sum()
+}
+
+/// Replaces the middle of a wider text with dots. It keeps more of the end, where keys and
+/// addresses differ.
+pub(crate) fn shorten(text: &str, columns: usize) -> String {
+    if width(text) <= columns {
+        return text.to_owned();
+    }
+    let within = |room: usize| {
+        let mut used = 0;
+        move |letter: &char| {
+            used += letter.width().unwrap_or(0);
+            used <= room
+        }
+    };
+    let room = columns.saturating_sub(2);
+    let head: String = text.chars().take_while(within(room / 3)).collect();
+    let tail = text.chars().rev().take_while(within(room - width(&head)));
+    let tail = &text[text.len() - tail.map(char::len_utf8).sum::<usize>()..];
+    format!("{head}{}{tail}", ".".repeat(columns - room))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_take_two_columns() {
+        let rows = [["注文".to_owned(), "1".to_owned()]];
+        assert_eq!(table(["KEY", "N"], &rows), "KEY   N\n注文  1\n");
+        let short = [0, 1, 8, 11, 12].map(|columns| shorten("/a/注文注文/", columns));
+        assert_eq!(short, ["", ".", "/a..文/", "/a/..注文/", "/a/注文注文/"]);
+    }
 
     #[test]
     fn a_very_wide_cell_pads_no_other_row() {

@@ -10,7 +10,7 @@
 //! | power cuts | `power.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
-//! | `kat-agent top` | `top.rs` |
+//! | `kat-agent top` | `top.rs`; its keys and its screen: `terminal.rs` |
 //! | the archive, `history`, `undo` | `archiving/` |
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
@@ -58,6 +58,7 @@ mod simulator;
 mod skip;
 mod slow;
 mod state;
+mod terminal;
 mod tls;
 mod top;
 mod wait;

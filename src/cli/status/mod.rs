@@ -5,6 +5,6 @@
 
 mod command;
 mod fix;
-mod wrap;
+pub(crate) mod wrap;
 
 pub(crate) use command::{StatusArgs, run};

@@ -1,0 +1,112 @@
+//! The flags of `kat-agent top`, and the loop that asks a member and redraws.
+
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use tokio::task::JoinSet;
+
+use super::columns::Answer;
+use super::screen::{KEYS, Mode, Screen, VIEWS};
+use super::terminal::{self, Terminal};
+use crate::endpoints::EndpointArgs;
+use crate::global::{Format, Global, block_on};
+use kat_node::admin::Target;
+use kat_server::errors::{Failure, Report};
+use kat_server::member::top::{Arguments, MEMBER_TIMEOUT};
+
+const EXAMPLES: &str = "Examples:
+  kat-agent top                      the prefixes that cause the most work, until q
+  kat-agent top --by client --once   the clients, printed once
+  kat-agent top --by watch -o json   the watches as JSON
+
+Rates are means of the last minute, over all members. WORK is a row's estimated share of all work,
+from the keys and bytes that its calls touch; the last seconds count most.
+";
+
+/// The time between two queries, and the longest wait before a signal or an answer is handled.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_millis(50);
+/// How long the member that merges the table may take, besides waiting for the other members.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The rows that the operator can scroll, sort and filter.
+const SCREEN_ROWS: usize = 1000;
+
+/// `kat-agent top ...`
+#[derive(Args, Debug)]
+#[command(before_help = EXAMPLES, after_help = KEYS)]
+pub(crate) struct TopArgs {
+    /// What the rows are
+    #[arg(long, value_name = "ROWS", default_value = "prefix")]
+    #[arg(value_parser = VIEWS.map(|(_, name)| name))]
+    by: String,
+    /// Print the table once; the default without a terminal, and for JSON
+    #[arg(long)]
+    once: bool,
+    /// The most rows; by default 20 if they are printed once, or else 1000
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    limit: Option<u16>,
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+/// Prints the table once, or shows it until the operator quits.
+pub(crate) fn run(args: &TopArgs, global: &Global) -> Result<(), Failure> {
+    let view = VIEWS.iter().position(|(_, name)| *name == args.by).expect("clap has checked it");
+    let target = args.endpoints.target(global)?;
+    let width = io::stdout().is_terminal().then(|| terminal::size().0);
+    let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+    let is_once = args.once || is_dumb || width.is_none() || global.format() == Format::Json;
+    let limit = args.limit.map(usize::from).or((!is_once).then_some(SCREEN_ROWS));
+    block_on(async {
+        let answer = ask(target.clone(), view, limit).await?;
+        if is_once {
+            global.show(&answer, answer.text(width));
+            return Ok(());
+        }
+        interact(Screen::new(view, answer), &target, limit).map_err(|why| {
+            Report::system(format!("cannot use the terminal: {why}"), "add --once").into()
+        })
+    })?
+}
+
+async fn ask(target: Target, view: usize, limit: Option<usize>) -> Result<Answer, Failure> {
+    let arguments = Arguments { by: VIEWS[view].0, limit };
+    let (top, asked) = target.ask_named("top", &arguments, MEMBER_TIMEOUT + MERGE_TIMEOUT).await?;
+    Ok(Answer { top, asked })
+}
+
+/// Handles keys on this thread, while queries run on the threads of the runtime. An error replaces
+/// the table, because the member may only be restarting.
+fn interact(mut screen: Screen, target: &Target, limit: Option<usize>) -> io::Result<()> {
+    let mut terminal = Terminal::open()?;
+    let (mut query, mut asked_at, mut drawn) = (JoinSet::new(), Instant::now(), None);
+    let start = Instant::now();
+    while screen.mode != Mode::Quit {
+        let view = screen.view;
+        if let Some(key) = terminal.key(POLL_EVERY)? {
+            screen.on_key(key);
+            drawn = None;
+        }
+        if screen.view != view || screen.is_paused && screen.answer.is_some() {
+            query = JoinSet::new();
+        } else if let Some(answer) = query.try_join_next() {
+            let answer: Result<_, Failure> = answer?;
+            (screen.answer, drawn) = (Some(answer.map_err(|failure| failure.to_string())), None);
+        }
+        let is_due =
+            screen.answer.is_none() || !screen.is_paused && ASK_EVERY <= asked_at.elapsed();
+        if is_due && query.is_empty() {
+            query.spawn(ask(target.clone(), screen.view, limit));
+            asked_at = Instant::now();
+        }
+        screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + ASK_EVERY < asked_at.elapsed();
+        // A frame in each second also repairs the screen after a stop, or after foreign output.
+        let frame @ ((width, height), _) = (terminal::size(), start.elapsed().as_secs());
+        if drawn.replace(frame) != Some(frame) {
+            terminal.draw(&screen.lines(width, height))?;
+        }
+    }
+    Ok(())
+}

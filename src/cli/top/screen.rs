@@ -1,0 +1,207 @@
+//! [`Screen`]: the state of the interactive view, its keys, and its lines for a terminal's size.
+
+use termina::event::{KeyCode, KeyEvent, Modifiers};
+
+use super::columns::{self, Answer, Column, WORK};
+use super::terminal::Line;
+use crate::status::wrap;
+use crate::table::shorten;
+use kat_server::log::printable;
+use kat_server::member::top::{By, Row};
+
+pub(super) const KEYS: &str = "Keys:
+  q, F10, Ctrl-C         quit
+  1 to 4, Tab, Right     change the view; back with Shift-Tab, Left
+  /, F3, F4              filter by words; !WORD excludes; Esc clears
+  s, >, F6               sort by the next figure; back with <
+  Down, j, PgDn, End, G  select a later row
+  Up, k, PgUp, Home, g   select an earlier row
+  p, Space               pause, or continue
+  ?, h, F1               show the keys";
+
+const HINTS: &str = "q quit  Tab view  / filter  s sort  p pause  ? help";
+
+/// The views, with their names for `--by`.
+pub(super) const VIEWS: [(By, &str); 4] =
+    [(By::Prefix, "prefix"), (By::Client, "client"), (By::Key, "key"), (By::Watch, "watch")];
+
+/// The state of the interactive view.
+#[derive(Default)]
+pub(super) struct Screen {
+    /// An index of [`VIEWS`].
+    pub(super) view: usize,
+    /// The last answer for this view, or its error.
+    pub(super) answer: Option<Result<Answer, String>>,
+    /// Whether the next answer is overdue.
+    pub(super) is_late: bool,
+    pub(super) is_paused: bool,
+    pub(super) mode: Mode,
+    filter: String,
+    /// The steps from WORK to the figure that orders the rows.
+    sort: isize,
+    selected: usize,
+    /// The first visible row, and the room for rows.
+    first: usize,
+    page: usize,
+}
+
+/// The meaning of the next key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    #[default]
+    Table,
+    Filter,
+    Help,
+    Quit,
+}
+
+impl Screen {
+    pub(super) fn new(view: usize, answer: Answer) -> Screen {
+        Screen { view, answer: Some(Ok(answer)), ..Screen::default() }
+    }
+
+    pub(super) fn on_key(&mut self, key: KeyEvent) {
+        use KeyCode::{Char, Function};
+        let code = match (key.code, key.modifiers.contains(Modifiers::CONTROL)) {
+            (Char('h'), true) => KeyCode::Backspace,
+            (Char('j'), true) => KeyCode::Enter,
+            (Char('f'), true) => KeyCode::PageDown,
+            (Char('b'), true) => KeyCode::PageUp,
+            (Char('u'), true) => return self.filter.clear(),
+            (_, true) => return,
+            (code, false) => code,
+        };
+        let is_typing = self.mode == Mode::Filter;
+        match code {
+            Char(letter) if is_typing => self.filter.push(letter),
+            KeyCode::Backspace if is_typing => drop(self.filter.pop()),
+            Char('q' | 'Q') | Function(10) => self.mode = Mode::Quit,
+            _ if self.mode == Mode::Help || code == KeyCode::Enter => self.mode = Mode::Table,
+            KeyCode::Escape => (self.mode, self.filter) = (Mode::Table, String::new()),
+            Char('/' | '\\') | Function(3 | 4) => (self.mode, self.selected) = (Mode::Filter, 0),
+            Char('?' | 'h') | Function(1) => self.mode = Mode::Help,
+            Char('p' | ' ' | 'Z') => self.is_paused = !self.is_paused,
+            Char(digit @ '1'..='4') => self.show(digit as usize - '1' as usize),
+            KeyCode::Tab | KeyCode::Right => self.show((self.view + 1) % VIEWS.len()),
+            KeyCode::BackTab | KeyCode::Left => {
+                self.show((self.view + VIEWS.len() - 1) % VIEWS.len())
+            }
+            Char('s' | '>') | Function(6) => (self.sort, self.selected) = (self.sort + 1, 0),
+            Char('<') => (self.sort, self.selected) = (self.sort - 1, 0),
+            Char('j') | KeyCode::Down => self.selected = self.selected.saturating_add(1),
+            Char('k') | KeyCode::Up => self.selected = self.selected.saturating_sub(1),
+            KeyCode::PageDown => self.selected = self.selected.saturating_add(self.page),
+            KeyCode::PageUp => self.selected = self.selected.saturating_sub(self.page),
+            Char('g') | KeyCode::Home => self.selected = 0,
+            Char('G') | KeyCode::End => self.selected = usize::MAX,
+            _ => {}
+        }
+    }
+
+    /// Returns `height` lines of at most `width` columns. In a low terminal, rows come first.
+    pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<Line> {
+        let has_footer = height > 4 || self.mode == Mode::Filter;
+        let room = height - usize::from(has_footer);
+        let text = |text: &str| {
+            text.lines().flat_map(|line| wrapped(line, width)).map(|it| (it, false)).collect()
+        };
+        let answer = self.answer.take();
+        let mut lines = match &answer {
+            _ if self.mode == Mode::Help => text(KEYS),
+            None => text("Waiting for an answer"),
+            Some(Err(failure)) => text(failure),
+            Some(Ok(answer)) => self.table(answer, width, room),
+        };
+        self.answer = answer;
+        lines.resize(room, Line::default());
+        lines.extend(has_footer.then(|| (self.footer(width), false)));
+        lines.into_iter().map(|(text, mark)| (shorten(&printable(&text), width), mark)).collect()
+    }
+
+    fn show(&mut self, view: usize) {
+        if view != self.view {
+            let filter = std::mem::take(&mut self.filter);
+            *self = Screen { view, filter, ..Screen::default() };
+        }
+    }
+
+    fn table(&mut self, answer: &Answer, width: usize, height: usize) -> Vec<Line> {
+        let order = self.order();
+        let mut rows: Vec<_> = answer.top.rows.iter().filter(|row| self.matches(row)).collect();
+        rows.sort_by(|first, second| order.value(second).total_cmp(&order.value(first)));
+        self.selected = self.selected.min(rows.len().saturating_sub(1));
+
+        let mut above = wrapped(&answer.source(), width);
+        if height < 6 * above.len() {
+            above = Vec::from_iter((height > 3).then(|| answer.source()));
+        }
+        above.extend((height > 6).then(|| self.tabs(rows.len(), width)));
+        let mut below = answer.notes();
+        below.truncate(height.saturating_sub(4) / 3);
+        if let Some(row) = rows.get(self.selected).filter(|_| height > 15) {
+            below.push(format!("> {}", columns::operation(row)));
+            below.push(format!("> by {} at {}", row.client, row.members.join(", ")));
+        }
+        self.page = (height - above.len() - below.len()).saturating_sub(1).max(1);
+        let first = self.first.min(self.selected).min(rows.len().saturating_sub(self.page));
+        self.first = first.max((self.selected + 1).saturating_sub(self.page));
+
+        let visible = &rows[self.first..rows.len().min(self.first + self.page)];
+        let table = columns::table(VIEWS[self.view].0, visible, order, Some(width));
+        let marked =
+            |(at, line): (usize, &str)| (line.into(), self.first + at == self.selected + 1);
+        let mut lines: Vec<_> = above.into_iter().map(|line| (line, false)).collect();
+        lines.extend(table.lines().enumerate().map(marked).skip(usize::from(height < 2)));
+        lines.resize(height - below.len(), Line::default());
+        lines.extend(below.into_iter().map(|line| (line, false)));
+        lines
+    }
+
+    fn order(&self) -> &'static Column {
+        let figures = || columns::of(VIEWS[self.view].0).iter().filter(|it| it.is_figure());
+        // WORK is the last figure of every view.
+        let at = (self.sort - 1).rem_euclid(figures().count().cast_signed());
+        figures().nth(at.cast_unsigned()).unwrap_or(&WORK)
+    }
+
+    fn matches(&self, row: &Row) -> bool {
+        let names = || [columns::operation(row), row.client.clone(), row.members.join(",")];
+        let has = |word: &str| names().iter().any(|name| name.to_lowercase().contains(word));
+        self.filter.to_lowercase().split_whitespace().all(|word| match word.strip_prefix('!') {
+            Some(word) => word.is_empty() || !has(word),
+            None => has(word),
+        })
+    }
+
+    fn tabs(&self, rows: usize, width: usize) -> String {
+        let tab = |at: usize| match at == self.view {
+            true => format!("[{} {}]", at + 1, VIEWS[at].1),
+            false if width < 64 => String::new(),
+            false => format!(" {} {} ", at + 1, VIEWS[at].1),
+        };
+        let (tabs, row) =
+            (String::from_iter((0..VIEWS.len()).map(tab)), rows.min(self.selected + 1));
+        format!("{tabs}  by {}, row {row} of {rows}", self.order().heading)
+    }
+
+    fn footer(&self, width: usize) -> String {
+        let (filter, is_typing) = (&self.filter, self.mode == Mode::Filter);
+        let states = [
+            self.is_paused.then(|| "PAUSED  ".to_owned()),
+            self.is_late.then(|| "NO ANSWER YET  ".to_owned()),
+            is_typing.then(|| format!("Filter: {filter}_  ")),
+            (!is_typing && !filter.is_empty()).then(|| format!("Filter: {filter}  ")),
+        ];
+        let mut line: String = states.into_iter().flatten().collect();
+        for hint in if is_typing { "Enter keep  Esc clear" } else { HINTS }.split_inclusive("  ") {
+            if line.len() + hint.trim_end().len() <= width {
+                line += hint;
+            }
+        }
+        line.trim_end().to_owned()
+    }
+}
+
+fn wrapped(line: &str, width: usize) -> Vec<String> {
+    wrap::line(&printable(line), width).lines().map(str::to_owned).collect()
+}

@@ -1,0 +1,129 @@
+//! [`Terminal`]: draws on the alternate screen, reads keys, and restores the terminal at an exit, a
+//! panic or a signal.
+//!
+//! Keys come from the controlling terminal if standard input is redirected. A process in the
+//! background, as under `timeout`, only draws: the kernel would stop it if it read or set modes.
+
+use std::io::{self, Write as _, stdout};
+use std::time::Duration;
+
+use rustix::process::{getpgrp, getsid};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
+use signal_hook::consts::{SIGALRM, SIGCONT, SIGHUP, SIGTSTP, SIGUSR1, SIGUSR2, TERM_SIGNALS};
+use signal_hook::iterator::Signals;
+use signal_hook::low_level::{emulate_default_handler, exit};
+use termina::event::KeyEvent;
+use termina::{Event, PlatformTerminal, Terminal as _};
+
+use kat_server::process::take_over_signals;
+
+/// Selects the alternate screen, hides the cursor, and turns line wrapping off: a terminal may
+/// draw a character wider than Unicode says.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[m\r\n\x1b[?7h\x1b[?25h\x1b[?1049l";
+
+/// The terminal of standard output.
+pub(super) struct Terminal {
+    signals: Signals,
+    keyboard: Option<PlatformTerminal>,
+    is_raw: bool,
+    /// Whether the alternate screen is on. Leaving it twice would move the cursor of the shell.
+    is_entered: bool,
+}
+
+/// A line without control characters, and whether it is highlighted.
+pub(super) type Line = (String, bool);
+
+/// Returns the columns and the lines of the terminal. A serial line reports none.
+pub(super) fn size() -> (usize, usize) {
+    let size = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
+}
+
+impl Terminal {
+    pub(super) fn open() -> io::Result<Terminal> {
+        let others = [SIGHUP, SIGALRM, SIGUSR1, SIGUSR2, SIGTSTP, SIGCONT];
+        let signals = Signals::new(TERM_SIGNALS.iter().chain(&others))?;
+        take_over_signals();
+        Ok(Terminal { signals, keyboard: None, is_raw: false, is_entered: false })
+    }
+
+    /// Draws lines from the top of the screen.
+    pub(super) fn draw(&mut self, lines: &[Line]) -> io::Result<()> {
+        if !std::mem::replace(&mut self.is_entered, true) {
+            write(ENTER)?;
+        }
+        let line = |((text, is_highlighted), at): (&Line, usize)| {
+            let style = if *is_highlighted { "\x1b[7m" } else { "" };
+            format!("\x1b[{at}H\x1b[K{style}{text}\x1b[m")
+        };
+        write(&lines.iter().zip(1..).map(line).collect::<String>())
+    }
+
+    /// Handles signals, which may end the process, and waits up to `limit` for a key.
+    pub(super) fn key(&mut self, limit: Duration) -> io::Result<Option<KeyEvent>> {
+        self.signals.pending().try_for_each(|signal| self.on_signal(signal))?;
+        if !self.is_raw && is_foreground() {
+            self.is_raw = self.make_raw().is_ok();
+        }
+        let Some(keyboard) = self.keyboard.as_ref().filter(|_| self.is_raw) else {
+            std::thread::sleep(limit);
+            return Ok(None);
+        };
+        let event = keyboard.poll(|_| true, Some(limit))?.then(|| keyboard.read(|_| true));
+        Ok(if let Some(Event::Key(key)) = event.transpose()? { Some(key) } else { None })
+    }
+
+    fn on_signal(&mut self, signal: i32) -> io::Result<()> {
+        self.restore();
+        match signal {
+            // No shell would continue the first process group of a session, as under `ssh -t`.
+            SIGTSTP if getsid(None) != Ok(getpgrp()) => emulate_default_handler(signal),
+            SIGTSTP | SIGCONT => Ok(()),
+            // The first process of a container cannot end by a signal.
+            _ if std::process::id() == 1 => exit(128 + signal),
+            _ => emulate_default_handler(signal),
+        }
+    }
+
+    fn make_raw(&mut self) -> io::Result<()> {
+        let keyboard = match &mut self.keyboard {
+            Some(keyboard) => keyboard,
+            None => {
+                let keyboard = self.keyboard.insert(PlatformTerminal::new()?);
+                keyboard.set_panic_hook(|output| drop(output.write_all(LEAVE.as_bytes())));
+                keyboard
+            }
+        };
+        keyboard.enter_raw_mode()?;
+        // Ctrl-C and Ctrl-Z stay signals, so that they also reach a script that runs the command.
+        let mut modes = tcgetattr(stdout())?;
+        modes.local_modes.insert(LocalModes::ISIG);
+        Ok(tcsetattr(stdout(), OptionalActions::Now, &modes)?)
+    }
+
+    /// Ignores errors: they mean that the terminal is closed.
+    fn restore(&mut self) {
+        if std::mem::take(&mut self.is_entered) {
+            write(LEAVE).ok();
+        }
+        if let Some(keyboard) = self.keyboard.as_mut().filter(|_| is_foreground()) {
+            keyboard.enter_cooked_mode().ok();
+        }
+        self.is_raw = false;
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.restore();
+    }
+}
+
+fn is_foreground() -> bool {
+    tcgetpgrp(stdout()).ok().is_none_or(|group| group == getpgrp())
+}
+
+fn write(text: &str) -> io::Result<()> {
+    stdout().write_all(text.as_bytes()).and_then(|()| stdout().flush())
+}
