@@ -84,7 +84,7 @@ impl Screen {
             Char(digit @ '1'..='4') => self.show(digit as usize - '1' as usize),
             KeyCode::Tab | KeyCode::Right => self.show((self.view + 1) % VIEWS.len()),
             KeyCode::BackTab | KeyCode::Left => {
-                self.show((self.view + VIEWS.len() - 1) % VIEWS.len())
+                self.show((self.view + VIEWS.len() - 1) % VIEWS.len());
             }
             Char('s' | '>') | Function(6) => (self.sort, self.selected) = (self.sort + 1, 0),
             Char('<') => (self.sort, self.selected) = (self.sort - 1, 0),
