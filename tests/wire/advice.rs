@@ -4,10 +4,13 @@
 use std::net::TcpListener;
 
 use etcd_client::{CompactionOptions, GetOptions};
+use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, found_on};
+use crate::network::Network;
 use crate::process::{Folder, free_ports, peer};
 use crate::server::{Program, Server, connect};
+use crate::skip::skip;
 use crate::wait::{block_on, until};
 
 /// Runs a command: its exit code, and its output.
@@ -105,4 +108,28 @@ fn the_check_fails_for_an_endpoint_that_serves_no_client_of_the_cluster() {
         let text = format!("no client is served at {}", both[0]);
         expect("status --check --command-timeout=1s", &both, 20, &text);
     }
+}
+
+#[test]
+fn commands_prefer_a_current_member_and_mark_a_stale_one() {
+    let Ok(network) = Network::new(3).inspect_err(|why| skip(why)) else { return };
+    let builders = network.hosts().iter().map(|host| Server::builder(Program::Kat).host(host));
+    let mut cluster = Cluster::found(Program::Kat, &found_on(builders.collect(), &[]));
+    let (cut, mut all) =
+        ((cluster.leader() + 1) % 3, Vec::from_iter(cluster.iter().map(Server::endpoint)));
+    all.rotate_left(cut);
+    for other in (0..3).filter(|other| *other != cut) {
+        network.lose(cut, other);
+        network.lose(other, cut);
+    }
+    until("the others take a write", || {
+        block_on(async { connect(&all[1]).await.put("/new/a", "", None).await.ok() })
+    });
+    for words in ["du", "history /new/a", "top"] {
+        assert!(expect(words, &all[..1], 0, "STALE").contains(&format!("Asked m{cut} at")));
+        let text = expect(&format!("{words} --json"), &all[..2], 0, r#""isCurrent":true"#);
+        let json: Value = serde_json::from_str(&text).unwrap();
+        assert!(json["asked"]["url"] == *all[1] && text.contains("/new/"), "{text}");
+    }
+    expect("status --check", &all, 20, &format!("(asked m{})", (cut + 1) % 3));
 }

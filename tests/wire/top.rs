@@ -254,7 +254,7 @@ fn the_peer_port_names_prefixes_and_clients_only_to_members() {
         }
     });
     until("the warning of the quota names the prefix, and the client of the other member", || {
-        let texts = ["(/hidden/ has", "m1 gets most from 127.0.0.3"];
+        let texts = [", /hidden/ has", "m1 gets most from 127.0.0.3"];
         Some(status()).filter(|status| texts.iter().all(|text| status.contains(text)))
     });
     let ask = |what: &str, secret: &str| {

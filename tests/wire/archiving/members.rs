@@ -30,13 +30,13 @@ fn a_deletion_is_traced_to_its_user_and_undone_after_a_compaction() {
     let run = |line: &str| operator.run(&format!("{line} --user root:pw {}", at(&member)));
     let history = run("history /app/ --prefix --since 2h --client alice");
     assert!(
-        history.lines().count() == 2 && history.contains("delete /app/, 3 keys  alice 127.0.0.1"),
+        history.lines().count() == 3 && history.contains("delete /app/, 3 keys  alice 127.0.0.1"),
         "{history}"
     );
     let plan = run("undo --revision 5");
     assert!(
-        plan.ends_with(
-            "2 keys come back; 1 was changed since and is skipped. Repeat with --confirm\n"
+        plan.contains(
+            "2 keys come back; 1 was changed since and is skipped. Repeat with --confirm\nAsked"
         ),
         "{plan}"
     );

@@ -105,10 +105,11 @@ fn an_unfinished_replacement_fails_the_check_and_the_advice_works_with_unchanged
     fs::write(data(&cluster[2]).join("member.new"), "").unwrap();
     assert!(refused(&mut cluster[2], 1).contains("member_admitted"));
     assert_eq!(command(&cluster[0], &["status", "--check"]).0, 20);
-    let (_, status) = command(&cluster[0], &["status", "--json"]);
-    let advice = status.split("for good: etcdctl member remove ").nth(1).unwrap();
-    let successor = u64::from_str_radix(advice.split('"').next().unwrap(), 16).unwrap();
-    block_on(async { connect(&all[0]).await.member_remove(successor).await.unwrap() });
+    let (_, status) = command(&cluster[0], &["status"]);
+    let advice = status.split("for good: ").nth(1).unwrap();
+    let id = advice.split(')').next().unwrap().rsplit(' ').next().unwrap();
+    let successor = u64::from_str_radix(id, 16).unwrap();
+    crate::advice::paste(advice);
     until("the cluster takes a member", || {
         block_on(async {
             connect(&all[0]).await.member_add([cluster[2].url(PEER)], None).await.ok()
