@@ -27,7 +27,6 @@ fn run(words: &str, endpoints: &[String]) -> (i32, String) {
 fn expect(words: &str, endpoints: &[String], exit: i32, part: &str) -> String {
     until(part, || {
         let (code, text) = run(words, endpoints);
-        println!("{code}: {text}");
         (code == exit && text.contains(part)).then_some(text)
     })
 }
