@@ -227,10 +227,11 @@ fn an_unused_stream_ends_at_its_deadline() {
         for server in [&etcd, &kat] {
             let mut request = head(PIECES);
             request.headers_mut().insert("grpc-timeout", "300m".parse().unwrap());
-            // etcd sends one of two errors.
+            // etcd sends one of three errors.
             let end = call_on(&raw(server).await, request, Bytes::new(), false).await;
             let ends = ["broke off: CANCEL", "200 OK application/grpc 4 context deadline exceeded"];
-            assert!(ends.contains(&&*end), "{end}");
+            let is_cancelled = std::ptr::eq(server, &etcd) && end.ends_with("1 context canceled");
+            assert!(ends.contains(&&*end) || is_cancelled, "{end}");
         }
     });
 }

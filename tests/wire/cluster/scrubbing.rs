@@ -278,17 +278,16 @@ fn a_restart_keeps_only_the_record_of_the_same_member() {
     let mut cluster = Cluster::start(Program::Kat, 1, &[]);
     scrub(&cluster[0], 0);
     let path = cluster[0].path("data/member/scrub.json");
-    for (is_foreign, damaged) in [(false, 1), (true, 0)] {
+    for is_foreign in [false, true] {
         cluster[0].terminate();
         let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        record["outcome"]["findings"] = json!([{"kind": "damagedStore", "text": "a bad block"}]);
-        record["outcome"]["began"] = jiff::Timestamp::now().to_string().into();
         if is_foreign {
             record["owner"][1] = 7.into();
         }
         fs::write(&path, record.to_string()).unwrap();
         cluster[0].start_again();
-        assert_eq!(metric(&cluster[0], "kat_scrub_damaged"), Some(damaged));
+        let ended = metric(&cluster[0], "kat_scrub_last_end_timestamp_seconds").unwrap();
+        assert_eq!(ended == 0, is_foreign);
     }
 }
 
