@@ -220,6 +220,25 @@ fn auto_blames_updates_only_if_no_compaction_frees_their_history() {
 }
 
 #[test]
+fn auto_stops_several_hot_keys_and_the_runner_up_of_the_leases_before_the_alarm() {
+    let loads: [fn(usize) -> String; 3] = [
+        |at| format!("/registry/configmaps/ns{}/{}", at % 3, ["a", "b", "c"][at / 3 % 3]),
+        |at| format!("/{}/state", ["a", "b", "c", "d", "e", "f"][at % 6]),
+        |at| format!("/registry/{}/a/{}", if at % 9 < 5 { "leases" } else { "events" }, at % 18),
+    ];
+    for key in loads {
+        let mut fixture = fixture("auto");
+        let is_stopped = (0..2000).any(|round| {
+            let taken =
+                (0..9).map(|at| key(9 * round + at)).filter(|it| write(&mut fixture, it, 300));
+            taken.filter(|key| !key.contains("leases")).count() == 0
+        });
+        assert!(is_stopped && percent(&fixture) < 100, "{:?}", closed(&fixture));
+        assert!(write(&mut fixture, "/registry/pods/a/1", 10));
+    }
+}
+
+#[test]
 fn quotas_outlast_a_snapshot() {
     let (mut fixture, mut newer) = (fixture("/a/=1KB"), fixture(""));
     assert_eq!(fill(&mut newer, "/a/", 2), 2);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::group::{Child, GROUP_BYTES_MAX, child};
+use super::group::{Child, GROUP_BYTES_MAX, child, is_vital};
 use super::sizes::Sums;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{Held, Tree};
@@ -26,6 +26,8 @@ pub(super) struct Census {
     /// The groups one level below each prefix.
     children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
     sums: BTreeMap<Vec<u8>, Sums>,
+    /// The prefixes that are never closed. The census ends at them.
+    vital: Vec<Vec<u8>>,
 }
 
 impl Census {
@@ -53,12 +55,13 @@ impl Census {
                     false => Sums::of_prefix(tree, prefix),
                 };
                 self.sums.insert(prefix.to_vec(), sums);
+                self.vital.extend(is_vital(tree, prefix).then(|| prefix.to_vec()));
                 // A name is told from its parent only if that spares other keys.
                 if !is_last || parent.is_empty() || sums != self.sums[parent] {
                     self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
                 }
             }
-            if is_last {
+            if is_last || self.vital.iter().any(|it| it == prefix) {
                 return;
             }
             parent = prefix;
@@ -80,7 +83,14 @@ impl Census {
         closed: &[&[u8]],
         can_wait: bool,
     ) -> &[u8] {
-        let growth = |prefix: &[u8]| self.growth(earlier, prefix, measure);
+        // Closed and vital prefixes count for the whole store, but against no other prefix.
+        let gross = |prefix: &[u8]| self.growth(earlier, prefix, measure);
+        let known = closed.iter().copied().filter(|it| self.sums.contains_key(*it));
+        let others: Vec<_> = known.chain(self.vital.iter().map(Vec::as_slice)).collect();
+        let growth = |prefix: &[u8]| {
+            let below = others.iter().filter(|it| !prefix.is_empty() && it.starts_with(prefix));
+            gross(prefix).saturating_sub(below.map(|it| gross(it)).sum())
+        };
         let mut parent: &[u8] = &[];
         while let Some(children) = self.children.get(parent)
             && let Some(top) = children.iter().max_by_key(|it| growth(it))

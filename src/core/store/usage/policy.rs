@@ -84,10 +84,15 @@ impl Policy {
                 self.live.close(tree, prefix, &now);
             }
             let since = self.all.advance(&now, Sums::bytes, quota / 100).filter(|_| self.is_frozen);
-            if let Some(prefix) =
-                since.and_then(|it| self.culprit(tree, &it, &now, Sums::bytes, can_wait))
+            while let Some(since) = &since
+                && let Some(prefix) = self.culprit(tree, since, &now, Sums::bytes, can_wait)
             {
                 self.all.close(tree, prefix, &now);
+                if can_wait {
+                    break;
+                }
+                // No room is left to judge each further prefix by its later growth.
+                self.reviewed.1 = Arc::clone(since);
             }
             self.reviewed = (size, now);
         }
