@@ -5,14 +5,26 @@
 
 use crate::env;
 use crate::global::Global;
-use kat_node::Verdict;
+use kat_node::{Role, Verdict};
 use kat_server::errors::quoted;
+use kat_server::member::status::Row;
 
 /// Rewrites the fixes. `credentials` are the variables for the endpoints, if any were named.
 pub(super) fn direct(verdict: &mut Verdict, credentials: &[(String, String)], global: &Global) {
-    let urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
-    let mut up = verdict.nodes.iter().filter(|row| row.is_up());
-    let names_all = up.all(|row| verdict.endpoints.iter().any(|(_, id)| *id == row.member));
+    let named = |row: &Row| verdict.endpoints.iter().find(|(_, id)| *id == row.member);
+    let serves = |row: &&Row| row.is_up() && row.role != Role::Learner;
+    // `--cluster` would wait for a member that is down, and fail at a learner.
+    let names_all = !verdict.endpoints.is_empty()
+        && (verdict.nodes.iter().any(|row| !serves(&row))
+            || verdict.nodes.iter().all(|row| named(row).is_some()));
+    let urls = verdict.nodes.iter().filter(serves).filter_map(|row| {
+        let advertised = row.extra.client_urls.first().filter(|_| names_all);
+        named(row).map(|(url, _)| url).or(advertised).map(String::as_str)
+    });
+    let mut urls = Vec::from_iter(urls).join(",");
+    if urls.is_empty() {
+        urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
+    }
     let directed = |fix: &str| {
         let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
         // Other text is a name, or the advice of an earlier release.

@@ -6,7 +6,7 @@
 
 use super::setup::Setup;
 use super::verdict::Verdict;
-use crate::context::facts::{Health, NodeFacts, Problem};
+use crate::context::facts::{Health, NodeFacts, Problem, Role};
 use kat_proto::units::size;
 use kat_server::member::status::{Cause, WARNING_PERCENT};
 
@@ -94,6 +94,11 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
             let then = if disarm.is_some() { ", and then" } else { "" };
             (format!("{choice}. Otherwise, with room on the disks, {raise}{then}"), [None; 2])
         }
+    };
+    let has_learner = status.nodes.iter().any(|row| row.is_up() && row.role == Role::Learner);
+    let words = match commands[1].is_some() && has_learner {
+        true => format!("a learner frees no space until you promote it. On the voters, {words}"),
+        false => words,
     };
     let commands: Vec<_> = commands.into_iter().flatten().chain(disarm).collect();
     if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
