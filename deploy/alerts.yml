@@ -235,7 +235,8 @@ groups:
 
       - alert: KatMemory
         expr: |
-          process_resident_memory_bytes > 0.8 * (kat_memory_limit_bytes > 0)
+          (kat_memory_used_bytes or process_resident_memory_bytes)
+            > 0.8 * (kat_memory_limit_bytes > 0)
           or kat_memory_index_bytes > 0.5 * (kat_memory_limit_bytes > 0)
         for: 5m
         labels: {severity: warning}

@@ -103,9 +103,10 @@
 //! | the replacement of a member | `upkeep/replacement.rs`, `upkeep/succession.rs` |
 //! | an exit code | `proto/report.rs`; of a crash: `server/process/panic.rs` |
 //! | `du`, and quotas for prefixes | `core/store/usage/` |
-//! | what `top` counts | `wire/api/load/` |
+//! | what `top` counts | `wire/api/load/`, `core/replica/fair/meter.rs` |
+//! | the estimate and the price of a request | `core/store/cost/` |
 //! | fairness between connections | `core/replica/fair/`, `core/replica/proposals/admission.rs` |
-//! | sizes under a memory limit | `core/budget.rs`, `wire/api/memory/` |
+//! | sizes under a memory limit | `core/budget.rs`, `wire/api/memory/` (`pool.rs`) |
 //! | damaged and lost files | `core/engine/segments/`, `server/member/` (`guard`, `salvage`) |
 //! | a command or its help | `cli/`, `node/commands/` |
 //! | a field of `cluster.kat` | `server/config/fields.rs` |

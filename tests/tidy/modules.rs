@@ -47,7 +47,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "options",
             "access",
             "client",
-            "certificates",
+            "blocking certificates",
             "methods",
             "tokens",
         ],

@@ -9,6 +9,7 @@ mod descriptors;
 mod fairness;
 mod frames;
 mod limit;
+mod peak;
 mod readers;
 mod unauthorized;
 mod work;

@@ -56,6 +56,10 @@ fn row<'a>(top: &'a Value, key: &str, op: &str) -> &'a Value {
 }
 
 async fn client_at(server: &Server, from: Ipv4Addr) -> KvClient<Channel> {
+    KvClient::new(channel_at(server, from).await)
+}
+
+async fn channel_at(server: &Server, from: Ipv4Addr) -> Channel {
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, server.port(CLIENT)));
     let connector = tower::service_fn(move |_: http::Uri| async move {
         let socket = TcpSocket::new_v4()?;
@@ -65,7 +69,7 @@ async fn client_at(server: &Server, from: Ipv4Addr) -> KvClient<Channel> {
         Ok::<_, std::io::Error>(TokioIo::new(stream))
     });
     let endpoint = Endpoint::from_shared(format!("http://{to}")).unwrap();
-    KvClient::new(endpoint.connect_with_connector(connector).await.unwrap())
+    endpoint.connect_with_connector(connector).await.unwrap()
 }
 
 fn put(key: &str, bytes: usize) -> pb::PutRequest {
@@ -109,14 +113,21 @@ fn the_greedy_client_and_its_prefix_come_first_under_each_load() {
     let sorted = pb::RangeRequest { sort_order, sort_target, limit: 1, ..list() };
     let filtered = pb::RangeRequest { min_create_revision: i64::MAX, ..list() };
     let compares = txn(vec![all_values], [put("/result/x", 1)].into_iter());
-    // But for the small puts, the greedy client makes fewer calls than the polite one.
+    let update = pb::Compare {
+        key: "/pods/x".into(),
+        target: 2,
+        result: 3,
+        target_union: Some(TargetUnion::ModRevision(-1)),
+        ..<_>::default()
+    };
     let loads = [
         (Op::RequestPut(put("/small/x", 256)), 512, "put /small/"),
-        (Op::RequestPut(put("/large/x", 512 << 10)), 4, "put /large/"),
-        (Op::RequestRange(list()), 8, "list /data/"),
-        (Op::RequestRange(filtered), 8, "list /data/"),
-        (Op::RequestRange(sorted), 8, "list /data/"),
-        (Op::RequestTxn(compares), 8, "txn /data/"),
+        (Op::RequestPut(put("/large/x", 512 << 10)), 32, "put /large/"),
+        (Op::RequestTxn(txn(vec![update], [put("/pods/x", 4000)].into_iter())), 512, "put /pods/"),
+        (Op::RequestRange(list()), 128, "list /data/"),
+        (Op::RequestRange(filtered), 128, "list /data/"),
+        (Op::RequestRange(sorted), 128, "list /data/"),
+        (Op::RequestTxn(compares), 128, "txn /data/"),
     ];
     let mut server = Server::kat();
     block_on(async {
@@ -145,6 +156,99 @@ fn the_greedy_client_and_its_prefix_come_first_under_each_load() {
             assert!(first["calls"] == count && first["estimate"] == false, "{top}");
             assert!(first["p99Ms"].as_f64().unwrap() > 0.0, "{top}");
         }
+    }
+}
+
+/// Makes a few calls of one kind.
+async fn call_kind(channel: &Channel, kind: u8) {
+    let (client, read) = (KvClient::new(channel.clone()), Op::RequestRange);
+    let blobs = pb::RangeRequest { key: "/blobs/".into(), range_end: "/blobs0".into(), ..list() };
+    let get = pb::RangeRequest { key: "/data/1".into(), ..Default::default() };
+    let compare = |result: CompareResult| {
+        let (key, range_end, result) = (blobs.key.clone(), blobs.range_end.clone(), result as i32);
+        let all = pb::Compare { key, range_end, result, target: 3, target_union: None };
+        Op::RequestTxn(txn(vec![all], [put("/result/x", 1)].into_iter()))
+    };
+    let (request, rounds, at_once) = match kind {
+        0 => (read(get), 100, 1),
+        1 => (read(get), 1, 100),
+        2 => (Op::RequestPut(put("/small/x", 10)), 30, 1),
+        3 => (
+            read(pb::RangeRequest {
+                sort_order: 1,
+                sort_target: 4,
+                limit: 1,
+                keys_only: true,
+                ..blobs
+            }),
+            20,
+            1,
+        ),
+        4 => (read(blobs), 1, 1),
+        5 => (compare(CompareResult::NotEqual), 20, 1),
+        // This compare ends at its first key.
+        6 => (compare(CompareResult::Equal), 10, 1),
+        _ => {
+            // A watcher of deletions replays all puts before it finds one.
+            let pb::RangeRequest { key, range_end, .. } = list();
+            let create = pb::WatchCreateRequest {
+                key,
+                range_end,
+                start_revision: 1,
+                filters: vec![0],
+                ..Default::default()
+            };
+            let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+            let requests = futures::stream::iter(vec![pb::WatchRequest { request_union }; 40]);
+            let mut client = pb::watch_client::WatchClient::new(channel.clone());
+            let mut responses = client.watch(requests).await.unwrap().into_inner();
+            for _ in 0..80 {
+                responses.message().await.unwrap();
+            }
+            return;
+        }
+    };
+    for _ in 0..rounds {
+        flood(&client.clone().max_decoding_message_size(usize::MAX), &request, at_once).await;
+    }
+}
+
+/// The invariant is a factor of two. This test allows three, and an absolute error, because the
+/// kernel counts a process in ticks and `top` weighs older rounds less.
+#[test]
+fn a_client_that_causes_much_more_processor_time_ranks_above_the_other() {
+    let mut server = Server::kat();
+    block_on(async {
+        let client = client_at(&server, POLITE).await;
+        let small = (0..KEYS).map(|at| put(&format!("/data/{at}"), 64));
+        let all = small.chain((0..40).map(|at| put(&format!("/blobs/{at}"), 500_000)));
+        try_join_all(all.map(|put| send(client.clone(), Op::RequestPut(put)))).await.unwrap();
+        connect(&server.endpoint()).await.delete("/data/0", None).await.unwrap();
+    });
+    server.terminate();
+    server.start_again();
+    let ticks = || {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", server.id())).unwrap();
+        let fields = stat.rsplit(')').next().unwrap().split_whitespace();
+        fields.skip(11).take(2).map(|field| field.parse::<u64>().unwrap()).sum::<u64>()
+    };
+    let (address, mut spent) = (|kind: u8| Ipv4Addr::new(127, 0, 1, kind), [0; 8]);
+    block_on(async {
+        for kind in (0..8).cycle().take(8 * 5) {
+            let before = ticks();
+            call_kind(&channel_at(&server, address(kind)).await, kind).await;
+            spent[usize::from(kind)] += ticks() - before;
+        }
+    });
+    let [_, top] = [(); 2].map(|()| json(&server, "client"));
+    let rows = top["rows"].as_array().unwrap();
+    assert!(rows.iter().all(|row| row["op"] != "Ask"), "top lists itself: {top}");
+    let kind =
+        |row: &Value| row["address"].as_str()?.strip_prefix("127.0.1.")?.parse::<usize>().ok();
+    let ranked: Vec<_> = rows.iter().filter_map(kind).map(|kind| spent[kind]).collect();
+    assert_eq!(ranked.len(), 8, "{top}");
+    for (place, ticks) in ranked.iter().enumerate() {
+        assert!(ranked[place..].iter().all(|lower| *lower <= 3 * (ticks + 4)), "{ranked:?}: {top}");
     }
 }
 

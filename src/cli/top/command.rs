@@ -20,8 +20,8 @@ const EXAMPLES: &str = "Examples:
   kat-agent top --by client --once   the clients, printed once
   kat-agent top --by watch -o json   the watches as JSON
 
-Rates are means of the last minute, over all members. WORK is a row's estimated share of all work,
-from the keys and bytes that its calls touch; the last seconds count most.
+Rates are means of the last minute, over all members. WORK is a row's share of the processor time
+that all calls have caused; the last seconds count most.
 ";
 
 /// The time between two queries, and the longest wait before a signal or an answer is handled.

@@ -269,9 +269,9 @@ impl Rocks {
         (0u8..).zip(self.options.families).map(|(number, _)| self.family(Family(number))).collect()
     }
 
-    fn take(&self, batch: &Batch, options: &WriteOptions, mark: Option<Mark>) {
+    fn take(&self, batch: Batch, options: &WriteOptions, mark: Option<Mark>) {
         let families = self.all_families();
-        let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 64);
+        let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);
         if let Some(mark) = mark {
             rows.put_log_data(mark.encode());
         }
@@ -283,6 +283,8 @@ impl Rocks {
                 Change::DeleteRange(from, to) => rows.delete_range_cf(family, from, to),
             }
         }
+        // Freed before the memtable makes a third copy.
+        drop(batch);
         self.survive(self.db.write_opt(rows, options));
     }
 
@@ -356,16 +358,16 @@ impl Engine for Rocks {
     fn write(&self, batch: Batch) {
         if self.options.wal {
             let mark = self.mark.lock();
-            self.take(&batch, &self.buffered, Some(*mark));
+            self.take(batch, &self.buffered, Some(*mark));
         } else {
-            self.take(&batch, &self.buffered, None);
+            self.take(batch, &self.buffered, None);
         }
     }
 
     fn write_synced(&self, batch: Batch) {
         assert!(self.options.wal, "an engine without a write-ahead log is flushed");
         let mut mark = self.mark.lock();
-        self.take(&batch, &self.synced, Some(*mark));
+        self.take(batch, &self.synced, Some(*mark));
         mark.synced = self.db.latest_sequence_number();
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::compactor::Compactor;
 use super::counters::Operations;
 use super::failure::Failure;
+use super::fair::Meter;
 use super::inbox::Input;
 use super::options::Options;
 use super::received::Restored;
@@ -15,8 +16,8 @@ use super::shared::Shared;
 use crate::budget;
 use crate::consensus::Committed;
 use crate::store::{
-    Answer, Applied, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark,
-    heaviest_command, key_text,
+    Answer, Applied, Cost, LeaseChange, Reduced, Reply, Store, TokenChange, group_of, has_mark,
+    key_text,
 };
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
@@ -42,6 +43,10 @@ pub struct Applier {
     slow_after: Duration,
     shared: Arc<Shared>,
     compactor: Compactor,
+    /// The connection that asked for the last compaction.
+    purge_meter: Meter,
+    /// The work of each command of the last entry.
+    costs: Vec<Cost>,
     /// Bytes and number of the entries since the last flush.
     unflushed: usize,
     unflushed_entries: u64,
@@ -69,6 +74,8 @@ impl Applier {
             slow_after: options.slow_apply,
             shared,
             compactor,
+            purge_meter: Meter::default(),
+            costs: Vec::new(),
             unflushed: 0,
             unflushed_entries: 0,
             flush_after: options.retention.cut_after,
@@ -107,7 +114,7 @@ impl Applier {
         let format = self.shared.reader.format();
         for entry in entries {
             if entry.index > self.shared.progress.applied() {
-                self.apply(&entry);
+                self.shared.write_meter.clone().run(|| self.apply(&entry));
             }
             self.unflushed += weight(&entry);
             self.unflushed_entries += 1;
@@ -122,7 +129,7 @@ impl Applier {
     /// A slice of background compaction, if one is due. Returns how long to wait for the next,
     /// if there is one.
     pub fn maybe_purge(&mut self) -> Option<Duration> {
-        if self.compactor.maybe_purge(&mut self.store, &self.shared) {
+        if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
         }
         let settling = std::mem::take(&mut *self.shared.settling.lock());
@@ -163,7 +170,8 @@ impl Applier {
     fn apply(&mut self, entry: &Committed) {
         let shared = &self.shared;
         let began = shared.now();
-        let applied = shared.journal.apply(&mut self.store, entry);
+        self.costs.clear();
+        let applied = shared.journal.apply(&mut self.store, entry, &mut self.costs);
         let now = shared.now();
         let took = now.saturating_sub(began);
         shared.counters.applies.observe(took.as_secs_f64());
@@ -215,6 +223,8 @@ impl Applier {
             shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
         }
         if !applied.answers.is_empty() {
+            self.charge(&applied.answers);
+            let shared = &self.shared;
             let ours = applied.answers.into_iter().filter_map(|Answer { id, outcome, .. }| {
                 Some((shared.own_count(id)?, outcome.map_err(Failure::Rejected)))
             });
@@ -222,10 +232,29 @@ impl Applier {
         }
     }
 
+    /// Charges the work since the last entry to the callers of this one.
+    fn charge(&mut self, answers: &[Answer]) {
+        let shared = &self.shared;
+        if answers.iter().any(is_compaction) {
+            self.purge_meter = Meter::default();
+        }
+        let nanos = shared.write_meter.divide(&self.costs, shared.reader.member_count());
+        let all = answers.iter().zip(&self.costs);
+        let ours = all.filter_map(|work| Some((shared.own_count(work.0.id)?, work)));
+        shared.pending.charge(ours, |meter, (answer, cost)| {
+            meter.add(nanos(*cost), cost.keys());
+            if is_compaction(answer) {
+                self.purge_meter = meter.connection().unwrap_or_default();
+            }
+        });
+    }
+
     fn tell_slow(&self, entry: &Committed, applied: &Applied, took: Duration) {
         let (count, bytes) = (applied.answers.len(), entry.data.len());
         let first = applied.answers.first().map_or("", |answer| answer.operation);
-        let (key, user) = heaviest_command(&entry.data).unwrap_or_default();
+        let heaviest = (0..self.costs.len()).max_by_key(|place| self.costs[*place].price());
+        let named = heaviest.and_then(|place| self.shared.reader.key_and_user(&entry.data, place));
+        let (key, user) = named.unwrap_or_default();
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{:?}", self.slow_after),
@@ -259,19 +288,17 @@ impl Applier {
                 _ => {}
             }
         }
-        let (mut puts, mut gone, mut bytes) = (0, 0_u64, 0);
-        for event in applied.changes.iter().flat_map(|changes| &changes.events) {
-            if event.deleted {
-                gone += 1;
-            } else {
-                puts += 1;
-                bytes += event.kv.key.len() + event.kv.value.len();
-            }
+        let (mut puts, mut bytes) = (0, 0);
+        let events = applied.changes.iter().flat_map(|changes| &changes.events);
+        for event in events.filter(|event| !event.deleted) {
+            puts += 1;
+            bytes += event.kv.key.len() + event.kv.value.len();
         }
         counters.puts.inc_by(puts);
         counters.put_bytes.inc_by(bytes as u64);
         // Keys that no command deleted went with their leases.
-        let with_leases = gone.saturating_sub(deleted);
+        let written: u64 = self.costs.iter().map(|cost| cost.writes as u64).sum();
+        let with_leases = written.saturating_sub(puts + deleted);
         counters.deletes.inc_by(with_leases);
         counters.txns.inc_by(u64::from(with_leases > 1));
         for change in &applied.leases {
@@ -288,6 +315,10 @@ impl Applier {
             }
         }
     }
+}
+
+fn is_compaction(answer: &Answer) -> bool {
+    matches!(answer.outcome, Ok(Reply::Compact(_)))
 }
 
 /// What a txn did, as etcd counts it: a txn is one that did more than one thing.

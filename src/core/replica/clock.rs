@@ -68,6 +68,12 @@ impl Timings {
     }
 }
 
+/// The processor time of this thread, in nanoseconds: for the load only.
+pub(super) fn thread_nanos() -> u64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
+}
+
 /// The time of day, in seconds since 1970: for metrics only.
 pub(super) fn unix_seconds() -> i64 {
     clock_gettime(ClockId::Realtime).tv_sec

@@ -16,7 +16,7 @@ pub(super) fn replay(
     mut position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), Damaged> {
     log.replay(position.0, &mut |entry| {
-        journal.apply(store, &entry);
+        journal.apply(store, &entry, &mut Vec::new());
         position = (entry.index, entry.term);
     })?;
     Ok(position)

@@ -19,7 +19,7 @@ use super::clock::Clock;
 use super::fair::Flow;
 use crate::budget;
 use crate::consensus::Committed;
-use crate::store::{Applied, Changes, Hold, KeyRange, LeaseChange, Reader, Reply, Store};
+use crate::store::{Applied, Changes, Cost, Hold, KeyRange, LeaseChange, Reader, Reply, Store};
 use kat_proto::ids;
 use kat_proto::kat::archive::Revision;
 use kat_proto::kat::log::Stamp;
@@ -92,9 +92,15 @@ impl Journal {
     }
 
     /// Has the store apply an entry, and keeps its revisions.
-    pub(super) fn apply(&self, store: &mut Store, entry: &Committed) -> Applied {
+    pub(super) fn apply(
+        &self,
+        store: &mut Store,
+        entry: &Committed,
+        costs: &mut Vec<Cost>,
+    ) -> Applied {
         let mut authors = Vec::new();
-        let applied = store.apply_stamped(entry.index, entry.term, &entry.data, &mut authors);
+        let applied =
+            store.apply_stamped(entry.index, entry.term, &entry.data, &mut authors, costs);
         if !self.is_off.load(Ordering::Relaxed) {
             self.record(entry.index.0, &applied, authors);
         }
@@ -230,7 +236,7 @@ impl Inner {
     /// Adds a revision, and returns whether its keys fit.
     fn push(&mut self, changes: &Changes, author: Option<Revision>, bytes_max: usize) -> bool {
         let bytes: usize = changes.events.iter().map(|event| weight_of(&event.kv)).sum();
-        let fits = self.bytes + bytes <= bytes_max;
+        let fits = self.bytes + bytes <= bytes_max && !changes.events.is_empty();
         let revision = match fits {
             true => revision(changes, author),
             false => Revision { revision: changes.revision.0, ..author.unwrap_or_default() },

@@ -91,7 +91,7 @@ pub use self::clock::{Clock, SystemClock, Timings};
 pub use self::counters::Counters;
 pub use self::driver::{Driver, Outbox};
 pub use self::failure::{Failure, Outcome, Unavailable};
-pub use self::fair::{Flow, Lane, Ticket};
+pub use self::fair::{Flow, Lane, Meter, Ticket};
 #[cfg(any(test, feature = "testing"))]
 pub use self::in_memory::{found_in_memory, join_in_memory, start_in_memory};
 pub use self::inbox::{Inbox, Input, Proposal};
@@ -115,7 +115,7 @@ pub use self::scrub::Scrubbed;
 pub use self::snapshots::import_etcd;
 pub use self::stall::Part;
 pub use self::status::Status;
-pub use self::watchers::{Holder, WatchOptions, WatchStream, Watchers};
+pub use self::watchers::{Holder, Outgoing, WatchOptions, WatchStream, Watchers};
 pub use self::workers::LOADER;
 pub use crate::consensus::GENERATION_ROW;
 pub use crate::consensus::{

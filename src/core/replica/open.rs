@@ -359,6 +359,7 @@ pub(super) fn open_with_limits(
         inbox: inbox.clone(),
         committed: Queue::new(),
         admission: Admission::new(),
+        write_meter: <_>::default(),
         pending: Pending::new(),
         progress: Progress::new(place.0, place.1),
         read_groups: ReadGroups::default(),

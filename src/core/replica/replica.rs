@@ -10,6 +10,7 @@ use tokio::task::yield_now;
 
 use super::counters::Counters;
 use super::failure::{Failure, Outcome, Unavailable};
+use super::fair::Meter;
 use super::inbox::Input;
 use super::journal::Journal;
 use super::leases::lessor::Remaining;
@@ -202,6 +203,7 @@ impl Replica {
         if shared.only_member.holds(shared.progress.applied()) {
             return Ok(());
         }
+        Meter::add_round_trip();
         self.await_read_index().await
     }
 
@@ -230,6 +232,7 @@ impl Replica {
         let runtime = Handle::current();
         let (outcome, sender) = shared.read_groups.join(runtime.id());
         if let Some(sender) = sender {
+            Meter::add_round_trip();
             let (replica, id) = (self.clone(), runtime.id());
             runtime.spawn(async move {
                 // The reads that have arrived on this thread join meanwhile.
@@ -406,6 +409,7 @@ impl Replica {
         if shared.only_member.holds(shared.progress.applied()) {
             return Ok(());
         }
+        Meter::add_round_trip();
         let has_answer = self.read_index().await.is_ok();
         let leads = shared.lessor.leads() && shared.status.lock().term == term;
         if has_answer && leads { Ok(()) } else { Err(Unavailable::LeaderChanged) }

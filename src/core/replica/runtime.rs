@@ -31,6 +31,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::applier::{Applier, weight};
 use super::clock::Clock;
 use super::driver::{Driver, Outbox};
+use super::fair::Meter;
 use super::flusher::{FLUSH_EVERY, Flusher};
 use super::inbox::{Inbox, Input};
 use super::open::{Engines, Parts, Unusable, open_with_limits};
@@ -162,7 +163,10 @@ pub fn start_with_limits(
     let of_flusher = shared.clone();
     Ok(Running {
         driver: spawn("kat-driver", &shared, move || for_driver.drive()),
-        writer: spawn("kat-writer", &shared, move || for_writer.write(&writer)),
+        writer: spawn("kat-writer", &shared, move || {
+            Meter::dedicate_thread();
+            for_writer.shared.write_meter.run(|| for_writer.write(&writer));
+        }),
         applier: spawn("kat-applier", &shared, move || for_applier.apply(&to_flusher)),
         flusher: spawn("kat-flusher", &shared, move || flush(flusher, &of_flusher, &for_flusher)),
         flushes,
@@ -272,6 +276,7 @@ impl Threads {
             }
             while !waiting.is_empty() && self.shared.crash.reason().is_none() {
                 let persisted = Input::Persisted(writer.turn(&mut waiting));
+                Meter::settle();
                 let inputs = |inbox: &Inbox| {
                     let mut inputs = vec![persisted];
                     inputs.extend(inbox.take_behind_write());

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use super::clock::{Clock, Timings};
 use super::counters::Counters;
 use super::crash::Crash;
+use super::fair::Meter;
 use super::history::OwnHistory;
 use super::inbox::Inbox;
 use super::journal::Journal;
@@ -53,6 +54,8 @@ pub(super) struct Shared {
     pub(super) committed: Queue<Committed>,
     pub(super) admission: Admission,
     pub(super) pending: Pending,
+    /// The work of the log and the applier that no command has been charged for yet.
+    pub(super) write_meter: Meter,
     pub(super) progress: Progress,
     pub(super) read_groups: ReadGroups,
     pub(super) lessor: Lessor,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::command::{AccountChange, Caller, Reply, Request, operation, read_entry};
 use super::compaction::Jobs;
+use super::cost::prices::Cost;
 use super::outcome::{Answer, Applied, LeaseChange, Purged};
 use super::read::range::header;
 use super::reader::Reader;
@@ -85,22 +86,26 @@ impl Store {
     /// Carries out an entry: one engine batch. `data` is empty for the entry
     /// with which a raft leader begins.
     pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> Applied {
-        self.apply_stamped(index, term, data, &mut Vec::new())
+        self.apply_stamped(index, term, data, &mut Vec::new(), &mut Vec::new())
     }
 
-    /// Does the same, and adds time and author of each revision whose command has a stamp.
+    /// Does the same, and adds time and author of each revision whose command has a stamp, and
+    /// the work that each answer has taken.
     pub(crate) fn apply_stamped(
         &mut self,
         index: LogIndex,
         term: Term,
         data: &Bytes,
         authors: &mut Vec<Revision>,
+        costs: &mut Vec<Cost>,
     ) -> Applied {
         let before = self.shared.state.read().published;
         assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
         let mut work = Work::default();
         if is_etcd_entry(data) {
+            let done = Cost::done();
             self.apply_etcd(index, data, &mut work);
+            costs.push(Cost::done_since(done));
             if work.applied.membership.is_some() {
                 self.note_update(data);
             }
@@ -114,12 +119,13 @@ impl Store {
             let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));
             let stamped = stamp.zip(request.as_ref());
             let author = stamped.map(|(it, (caller, request))| stamp::author(it, caller, request));
-            let known = work.applied.changes.len();
+            let (known, done) = (work.applied.changes.len(), Cost::done());
             let outcome = match request {
                 Some((caller, request)) => self.carry_out(index, &caller, request, &mut work),
                 None => Err(Rejection::Malformed),
             };
             work.applied.answers.push(Answer { id, operation, outcome });
+            costs.push(Cost::done_since(done));
             if let Some(author) = author {
                 let made = work.applied.changes[known..].iter();
                 authors
@@ -282,11 +288,11 @@ impl Store {
 
     /// Ends a lease, and its keys with it, in one revision; whether there was one.
     fn end_lease(&self, id: LeaseId, work: &mut Work) -> bool {
-        let keys: Option<Vec<_>> =
-            self.shared.state.read().leases.keys(id).map(|keys| keys.iter().cloned().collect());
-        let Some(keys) = keys else { return false };
+        if !self.shared.state.read().leases.exists(id) {
+            return false;
+        }
         let mut write = Write::begin(&self.shared, work);
-        write.delete_keys(&keys);
+        write.delete_lease_keys(id);
         write.end();
         self.shared.state.write().leases.end(id, &mut work.batch);
         work.applied.leases.push(LeaseChange::Ended(id));

@@ -33,7 +33,8 @@ pub struct Event {
 pub struct Changes {
     /// The revision.
     pub revision: Revision,
-    /// At least one event.
+    /// At least one event; none for a lease that ends with more keys than a memory limit allows
+    /// events for. The history has them.
     pub events: Vec<Event>,
 }
 

@@ -20,6 +20,10 @@ use kat_proto::ids::{LeaseId, Term};
 /// Seconds; more would overflow clocks.
 pub(super) const TTL_MAX: i64 = 9_000_000_000;
 
+/// The memory of a lease with its clock, and that of an attached key besides its bytes.
+const LEASE_BYTES: usize = 256;
+const ATTACHED_BYTES: usize = 64;
+
 /// The bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`], and the rest.
 const SECONDS_BITS: u32 = 34;
 const TERM_MASK: u64 = (1 << (63 - SECONDS_BITS)) - 1;
@@ -61,7 +65,11 @@ impl Checkpoint {
 
 /// All leases.
 #[derive(Default)]
-pub(super) struct Leases(BTreeMap<LeaseId, Lease>);
+pub(super) struct Leases {
+    by_id: BTreeMap<LeaseId, Lease>,
+    /// The memory of the keys of all leases.
+    attached_bytes: usize,
+}
 
 struct Lease {
     ttl: i64,
@@ -86,39 +94,44 @@ impl Leases {
         let (Some(id), Some((ttl, remaining))) = (number(key), pair(row)) else {
             return Err(Damaged(format!("bad row of a lease: {key:?}")));
         };
-        self.0.insert(LeaseId(id), Lease::new(ttl, remaining));
+        self.by_id.insert(LeaseId(id), Lease::new(ttl, remaining));
         Ok(())
     }
 
     /// Whether there is such a lease.
     pub(super) fn exists(&self, id: LeaseId) -> bool {
-        self.0.contains_key(&id)
+        self.by_id.contains_key(&id)
     }
 
     /// How many there are.
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.by_id.len()
+    }
+
+    /// Estimates their memory, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        LEASE_BYTES * self.len() + self.attached_bytes
     }
 
     /// Id, TTL, remaining TTL as recorded.
     pub(super) fn all(&self) -> Vec<(LeaseId, i64, i64)> {
-        self.0.iter().map(|(id, lease)| (*id, lease.ttl, lease.remaining)).collect()
+        self.by_id.iter().map(|(id, lease)| (*id, lease.ttl, lease.remaining)).collect()
     }
 
     /// The keys of a lease, if there is one.
     pub(super) fn keys(&self, id: LeaseId) -> Option<&BTreeSet<Bytes>> {
-        self.0.get(&id).map(|lease| &lease.keys)
+        self.by_id.get(&id).map(|lease| &lease.keys)
     }
 
     /// How many keys a lease has, and their bytes.
     pub(super) fn size(&self, id: LeaseId) -> (usize, usize) {
-        self.0.get(&id).map_or((0, 0), |lease| (lease.keys.len(), lease.key_bytes))
+        self.by_id.get(&id).map_or((0, 0), |lease| (lease.keys.len(), lease.key_bytes))
     }
 
     /// Adds the next keys of a lease to those that were read before, at most so many. Returns
     /// the TTL of the lease, if there is one.
     pub(super) fn read_on(&self, id: LeaseId, keys: &mut Vec<Bytes>, max: usize) -> Option<i64> {
-        let lease = self.0.get(&id)?;
+        let lease = self.by_id.get(&id)?;
         let from = keys.last().cloned().map_or(Bound::Unbounded, Bound::Excluded);
         keys.extend(lease.keys.range((from, Bound::Unbounded)).take(max).cloned());
         Some(lease.ttl)
@@ -144,7 +157,7 @@ impl Leases {
         }
         let lease = Lease::new(request.ttl, 0);
         lease.write(id, batch);
-        self.0.insert(id, lease);
+        self.by_id.insert(id, lease);
         Ok(id)
     }
 
@@ -155,7 +168,7 @@ impl Leases {
         batch: &mut Batch,
     ) -> Option<i64> {
         let id = LeaseId(checkpoint.id);
-        let lease = self.0.get_mut(&id)?;
+        let lease = self.by_id.get_mut(&id)?;
         lease.remaining = match Checkpoint::decode(checkpoint.remaining_ttl) {
             Some(_) => checkpoint.remaining_ttl,
             None => checkpoint.remaining_ttl.clamp(0, lease.ttl),
@@ -166,7 +179,7 @@ impl Leases {
 
     /// Ends a lease, whose keys are gone by now.
     pub(super) fn end(&mut self, id: LeaseId, batch: &mut Batch) {
-        let lease = self.0.remove(&id);
+        let lease = self.by_id.remove(&id);
         assert!(lease.is_none_or(|lease| lease.keys.is_empty()), "its keys went before it");
         batch.delete(LEASES, &id.0.to_be_bytes());
     }
@@ -176,15 +189,17 @@ impl Leases {
         if from == to {
             return;
         }
-        if let Some(lease) = self.0.get_mut(&LeaseId(from))
+        if let Some(lease) = self.by_id.get_mut(&LeaseId(from))
             && lease.keys.remove(key)
         {
             lease.key_bytes -= key.len();
+            self.attached_bytes -= ATTACHED_BYTES + key.len();
         }
-        if let Some(lease) = self.0.get_mut(&LeaseId(to))
+        if let Some(lease) = self.by_id.get_mut(&LeaseId(to))
             && lease.keys.insert(Bytes::copy_from_slice(key))
         {
             lease.key_bytes += key.len();
+            self.attached_bytes += ATTACHED_BYTES + key.len();
         }
     }
 }

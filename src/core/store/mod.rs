@@ -46,7 +46,6 @@ mod stamp;
 // Applying an entry.
 mod apply;
 mod gate;
-mod heaviest;
 mod txn;
 mod work;
 mod write;
@@ -62,6 +61,9 @@ mod view;
 mod events;
 mod read;
 mod reader;
+
+// The work and the memory of requests.
+mod cost;
 
 // The space that prefixes take, and their quotas.
 mod usage;
@@ -83,15 +85,19 @@ pub mod stock;
 #[cfg(test)]
 mod tests;
 
+pub use self::cost::estimate::{Estimate, Heaviest, Operation};
+pub use self::cost::prices::Cost;
+pub use self::cost::weight::Weight;
 pub use self::events::{Changes, Event, History, Previous};
 pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
 pub use self::read::digest::{Digest, Mark};
 pub(crate) use self::read::digest::{has_mark, mark_request};
+pub(crate) use self::read::event_rows::EventFilter;
+pub use self::read::event_rows::EventRows;
 pub(crate) use self::read::history::Hold;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
-pub use self::read::weight::Weight;
 pub use self::snapshot::cut::{Cut, WriteSnapshot};
 pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, Imported};
@@ -109,7 +115,6 @@ pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };
 pub use gate::cost;
-pub(crate) use heaviest::heaviest_command;
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;
 pub(crate) use open::Inspected;

@@ -8,6 +8,7 @@ use arc_swap::Guard;
 use bytes::Bytes;
 
 use super::command::{Caller, Request};
+use super::cost::prices::Cost;
 use super::events::History;
 use super::gate;
 use super::index::keyspace::SLICE_KEYS_MAX;
@@ -17,7 +18,6 @@ use super::permissions::Access;
 use super::read::range;
 use super::read::range_rows::RangeRows;
 use super::read::range_stream::RangeStream;
-use super::read::weight::Weight;
 use super::read::{hash, history};
 use super::rejection::Rejection;
 use super::schema::{META, format_number, meta, signed};
@@ -103,6 +103,7 @@ impl Reader {
         let revision = published.revision;
         if let Some(body) = state.keyspace.in_memory(&request.key, revision) {
             drop(state);
+            Cost::count(|done| done.looks += 1);
             return range::single(body, request, revision);
         }
         let view = shared.pin(published, revision);
@@ -142,10 +143,23 @@ impl Reader {
     /// # Errors
     /// A revision that is compacted, or in the future.
     pub fn range_rows(&self, request: &pb::RangeRequest) -> Result<Option<RangeRows>, Rejection> {
-        if !range::is_list(request)? {
-            return Ok(None);
-        }
-        Ok(Some(RangeRows::new(&self.view(request.revision)?, request)))
+        range::is_list(request)?.then(|| self.listing(request)).transpose()
+    }
+
+    /// Whether a range is a list, with or without values.
+    #[doc(hidden)]
+    pub fn has_listing(&self, request: &pb::RangeRequest) -> bool {
+        range::is_natural(request) && !request.count_only
+    }
+
+    /// Measures such a list.
+    ///
+    /// # Errors
+    /// A revision that is compacted, or in the future.
+    #[doc(hidden)]
+    pub fn listing(&self, request: &pb::RangeRequest) -> Result<RangeRows, Rejection> {
+        let view = self.view(request.revision)?;
+        Ok(Cost::uncounted(|| RangeRows::new(&view, request)))
     }
 
     /// The same in pieces; `bytes_target` is about what a piece should take.
@@ -221,12 +235,6 @@ impl Reader {
         self.shared().state.read().leases.all()
     }
 
-    /// Weighs the keys of a lease; there are none if it does not exist.
-    pub fn weigh_lease(&self, id: LeaseId) -> Weight {
-        let (keys, bytes) = self.shared().state.read().leases.size(id);
-        Weight { keys, bytes, looks: keys }
-    }
-
     /// How many keys each of some leases has. The caller waits for the applier once for all.
     pub fn count_lease_keys(&self, ids: &[LeaseId]) -> Vec<usize> {
         let shared = self.shared();
@@ -254,6 +262,15 @@ impl Reader {
     /// All members, by id.
     pub fn members(&self) -> Vec<pb::Member> {
         self.shared().state.read().members.all().cloned().collect()
+    }
+
+    /// The first and the last key of the revisions without events, in the last entry with any.
+    pub(crate) fn eventless(&self) -> Option<(Bytes, Bytes)> {
+        self.shared().eventless.lock().clone()
+    }
+
+    pub(crate) fn member_count(&self) -> u64 {
+        self.shared().state.read().members.all().count() as u64
     }
 
     /// The members that have a vote, by id.
@@ -436,6 +453,16 @@ impl Reader {
         range: &KeyRange,
         from: Revision,
         bytes_max: usize,
+    ) -> Result<History, Rejection> {
+        self.history_within(range, from, (bytes_max, usize::MAX))
+    }
+
+    /// The same, which ends before a revision whose events take more memory than the second bound.
+    pub(crate) fn history_within(
+        &self,
+        range: &KeyRange,
+        from: Revision,
+        bytes_max: (usize, usize),
     ) -> Result<History, Rejection> {
         history::history(&self.shared(), range, from, bytes_max)
     }

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use super::body;
 use super::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
 use super::key_range::KeyRange;
-use super::read::cursor::{Cursor, UNKNOWN_BYTES};
+use super::read::cursor::Cursor;
 use super::read::range::{self, answer, header};
 use super::rejection::Rejection;
-use super::view::{Published, Source};
+use super::view::{Published, Source, parts};
 use super::write::Write;
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -32,8 +32,6 @@ const FOUND_BYTES_MAX: usize = i32::MAX as usize;
 /// Keys that a compare looks at first. The slices then grow, so a compare that fails early reads
 /// little.
 const FIRST_SLICE_KEYS: usize = 4;
-/// Bytes of values that a compare fetches at once. A call to the engine for each is slower.
-const COMPARED_BYTES_MAX: usize = 256 << 10;
 
 /// A txn whose way is decided.
 pub(super) struct Decided<'a> {
@@ -236,9 +234,7 @@ fn satisfies(source: Source<'_>, compare: &Compare) -> bool {
             return !is_missing || test.holds(source, None);
         }
         (is_missing, keys) = (false, SLICE_KEYS_MAX.min(4 * keys));
-        let longest = picks.iter().map(|pick| pick.row_len().unwrap_or(UNKNOWN_BYTES)).max();
-        let at_once = COMPARED_BYTES_MAX.div_ceil(longest.unwrap_or(1).max(1));
-        for part in picks.chunks_mut(at_once) {
+        for part in parts(&mut picks) {
             if bodies {
                 source.fetch(part);
             }

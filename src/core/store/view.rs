@@ -25,6 +25,7 @@ use parking_lot::{Mutex, RwLock};
 use super::alarm::Alarms;
 use super::auth::Accounts;
 use super::body;
+use super::cost::prices::Cost;
 use super::index::keyspace::{Keyspace, Pick};
 use super::key_range::KeyRange;
 use super::lease::Leases;
@@ -40,9 +41,23 @@ use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 use kat_proto::mvccpb::KeyValue;
 
-/// Rows fetched from the engine at once: bodies may be large, and a piece of a
-/// range that is full leaves the rest where it is.
-pub(super) const FETCH_MAX: usize = 128;
+/// Rows and bytes that are fetched at once. The engine has a copy of them meanwhile.
+const FETCH_MAX: usize = 128;
+const FETCH_BYTES_MAX: usize = 256 << 10;
+
+/// Splits keys into the parts whose rows are fetched together.
+pub(super) fn parts(mut picks: &mut [Pick]) -> impl Iterator<Item = &mut [Pick]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |pick: &&Pick| {
+            let is_in = bytes < FETCH_BYTES_MAX;
+            bytes += pick.row_len();
+            is_in
+        };
+        let count = picks.iter().take(FETCH_MAX).take_while(fits).count();
+        picks.split_off_mut(..count).filter(|part| !part.is_empty())
+    })
+}
 
 /// Asked between the slices of a long read, while it holds no lock: whether the
 /// caller still waits for the answer. It may block, so that other reads have their
@@ -71,6 +86,8 @@ pub(super) struct Shared {
     pub(super) state: RwLock<State>,
     pub(super) hashes: Mutex<Kept>,
     pub(super) pins: Mutex<Pins>,
+    /// Of the last entry that has kept no events for some keys: the first and the last of them.
+    pub(super) eventless: Mutex<Option<(Bytes, Bytes)>>,
 }
 
 /// The store that readers look at: a snapshot puts another one in its place. What was
@@ -128,6 +145,7 @@ impl Shared {
             state: RwLock::new(state),
             hashes: Mutex::new(Kept::default()),
             pins: Mutex::new(Pins::default()),
+            eventless: Mutex::default(),
         }
     }
 
@@ -138,10 +156,10 @@ impl Shared {
         View { shared: Arc::clone(self), published, at, pace: None }
     }
 
-    /// Whether rows that only lists still need should make room for new ones.
-    pub(super) fn is_space_short(&self) -> bool {
+    /// Whether the rows take more than so many percent of the quota.
+    pub(super) fn exceeds(&self, percent: i64) -> bool {
         let quota = self.quota.load(Ordering::Relaxed);
-        quota > 0 && self.state.read().in_use() > quota / 2
+        quota > 0 && self.state.read().in_use() > quota / 100 * percent
     }
 
     /// Counts a step of the applier, which is the only writer of the number.
@@ -270,14 +288,15 @@ impl Source<'_> {
 
     /// One key.
     pub(super) fn pick(&self, key: &[u8]) -> Option<Pick> {
+        Cost::count(|done| done.looks += 1);
         self.shared.state.read().keyspace.pick(key, self.at)
     }
 
     /// How many keys live in a range; `None` if that takes a walk, because the
-    /// revision is history.
+    /// revision is history or a very large entry is being applied.
     pub(super) fn count(&self, range: &KeyRange) -> Option<i64> {
         let state = self.shared.state.read();
-        if self.at < state.published.revision {
+        if self.at < state.published.revision || state.keyspace.lacks_flips {
             return None;
         }
         Some(if range.is_empty() { 0 } else { state.keyspace.count(range, self.at) })
@@ -299,6 +318,10 @@ impl Source<'_> {
 
     /// Fetches the bodies that were not in memory.
     pub(super) fn fetch(&self, picks: &mut [Pick]) {
+        parts(picks).for_each(|part| self.fetch_part(part));
+    }
+
+    fn fetch_part(&self, picks: &mut [Pick]) {
         let mut absent = Vec::new();
         for (place, pick) in picks.iter_mut().enumerate().filter(|(_, pick)| pick.body.is_none()) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {
@@ -306,15 +329,18 @@ impl Source<'_> {
                 Err(_) => absent.push((place, pick.version.key())),
             }
         }
-        for part in absent.chunks(FETCH_MAX) {
-            self.step();
-            let keys: Vec<&[u8]> = part.iter().map(|(_, key)| &**key).collect();
-            let bodies = self.shared.engine.get_many(REVISIONS, &keys);
-            for ((place, _), body) in part.iter().zip(bodies) {
-                let version = picks[*place].version;
-                picks[*place].body =
-                    Some(body.unwrap_or_else(|| panic!("the row of {version:?} is missing")));
-            }
+        if absent.is_empty() {
+            return;
+        }
+        self.step();
+        let keys: Vec<&[u8]> = absent.iter().map(|(_, key)| &**key).collect();
+        for ((place, _), body) in absent.iter().zip(self.shared.engine.get_many(REVISIONS, &keys)) {
+            let version = picks[*place].version;
+            let body = body.unwrap_or_else(|| panic!("the row of {version:?} is missing"));
+            Cost::count(|it| {
+                (it.reads, it.read_bytes) = (it.reads + 1, it.read_bytes + body.len());
+            });
+            picks[*place].body = Some(body);
         }
     }
 }

@@ -13,7 +13,11 @@ use crate::engine::Batch;
 #[derive(Default)]
 pub(super) struct Work {
     pub(super) batch: Batch,
-    /// The rows of `revisions` in the batch, ascending.
+    /// The rows of puts in the batch, ascending.
     pub(super) unwritten: Vec<(Version, Bytes)>,
     pub(super) applied: Applied,
+    /// The memory for the keys of the leases that have ended, with their events.
+    pub(super) lease_bytes: usize,
+    /// The first and the last key whose event was not kept.
+    pub(super) eventless: Option<(Bytes, Bytes)>,
 }

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::body;
+use super::cost::prices::Cost;
 use super::events::{Changes, Event, Previous};
 use super::index::keyspace::{SLICE_KEYS_MAX, Wants};
 use super::key_range::KeyRange;
@@ -15,8 +16,9 @@ use super::read::range::header;
 use super::schema::{REVISIONS, Version, signed};
 use super::view::{Shared, Source};
 use super::work::Work;
+use crate::budget;
 use kat_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse};
-use kat_proto::ids::Revision;
+use kat_proto::ids::{LeaseId, Revision};
 use kat_proto::mvccpb::KeyValue;
 
 /// The changes of one transaction.
@@ -24,6 +26,8 @@ pub(super) struct Write<'a> {
     shared: &'a Shared,
     work: &'a mut Work,
     begin: i64,
+    /// The number of changes.
+    count: u32,
     events: Vec<Event>,
 }
 
@@ -31,13 +35,13 @@ impl<'a> Write<'a> {
     /// A transaction that has changed nothing yet.
     pub(super) fn begin(shared: &'a Shared, work: &'a mut Work) -> Write<'a> {
         let begin = shared.state.read().keyspace.revision;
-        Write { shared, work, begin, events: Vec::new() }
+        Write { shared, work, begin, count: 0, events: Vec::new() }
     }
 
     /// The revision before the transaction if it has changed nothing so far,
     /// else the transaction's.
     pub(super) fn revision(&self) -> i64 {
-        self.begin + i64::from(!self.events.is_empty())
+        self.begin + i64::from(self.count > 0)
     }
 
     /// The state with all changes so far.
@@ -45,8 +49,9 @@ impl<'a> Write<'a> {
         self.shared.tip(self.work)
     }
 
-    fn next(&self, deleted: bool) -> Version {
-        let sub = u32::try_from(self.events.len()).expect("memory holds fewer events");
+    fn next(&mut self, deleted: bool) -> Version {
+        let sub = self.count;
+        self.count = sub.checked_add(1).expect("memory holds fewer keys");
         Version { main: self.begin + 1, sub, deleted }
     }
 
@@ -100,10 +105,23 @@ impl<'a> Write<'a> {
         response
     }
 
-    /// Deletes the keys of a lease, in order.
-    pub(super) fn delete_keys(&mut self, keys: &[Bytes]) {
-        for part in keys.chunks(SLICE_KEYS_MAX) {
-            self.delete(part.iter().map(|key| (key.clone(), None)));
+    /// Deletes the keys of a lease, in order. An expiry cannot be refused, so under a memory limit
+    /// a very large lease keeps no events, which take most of the memory.
+    pub(super) fn delete_lease_keys(&mut self, id: LeaseId) {
+        let (count, bytes) = self.shared.state.read().leases.size(id);
+        self.work.lease_bytes += Cost::of_deleting(count, bytes).applier_bytes;
+        let keeps_events = budget::limit().is_none_or(|it| self.work.lease_bytes as u64 <= it / 8);
+        for _ in 0..count.div_ceil(SLICE_KEYS_MAX) {
+            let mut keys = Vec::new();
+            self.shared.state.read().leases.read_on(id, &mut keys, SLICE_KEYS_MAX);
+            self.delete(keys.iter().map(|key| (key.clone(), None)));
+            if !keeps_events {
+                keys.extend(self.work.eventless.take().into_iter().flat_map(<[_; 2]>::from));
+                self.work.eventless = keys.iter().min().cloned().zip(keys.iter().max().cloned());
+                self.shared.eventless.lock().clone_from(&self.work.eventless);
+                self.events.clear();
+                self.shared.state.write().keyspace.drop_flips();
+            }
         }
     }
 
@@ -118,7 +136,6 @@ impl<'a> Write<'a> {
             state.leases.attach(&key, lease, 0);
             let body = body::encode(&mut KeyValue::default(), &key);
             self.work.batch.put(REVISIONS, &version.key(), &body);
-            self.work.unwritten.push((version, body));
             let previous = match (previous, fetched) {
                 (Previous::Unknown, Some(body)) => Previous::Known(body),
                 (previous, _) => previous,
@@ -131,7 +148,7 @@ impl<'a> Write<'a> {
     /// Ends the transaction: the revision of the keyspace.
     pub(super) fn end(self) -> i64 {
         let revision = self.revision();
-        if !self.events.is_empty() {
+        if self.count > 0 {
             self.shared.state.write().keyspace.revision = revision;
             let changes = Changes { revision: Revision(revision), events: self.events };
             self.work.applied.changes.push(changes);

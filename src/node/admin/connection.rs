@@ -102,9 +102,10 @@ impl Connection {
         };
         let mut login = Request::new(AuthenticateRequest { name, password });
         // Without a raft leader the member refuses at once, and does not wait for one.
-        login
-            .metadata_mut()
-            .insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
+        // The login of a command is left out of `top`.
+        for name in ["hasleader", "kat-command"] {
+            login.metadata_mut().insert(name, tonic::metadata::MetadataValue::from_static("true"));
+        }
         match self.send("/etcdserverpb.Auth/Authenticate", login).await {
             Ok(AuthenticateResponse { token, .. }) => {
                 *self.token.lock() = Some(token.clone());

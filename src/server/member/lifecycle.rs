@@ -141,7 +141,7 @@ impl Lifecycle {
         tasks.spawn(compaction::run(replica.clone(), upkeep.history, upkeep.data_dir.clone()));
         tasks.spawn(du::serve(transport.queries(), replica));
         tasks.spawn(closed_prefixes::serve(observer, replica.reader(), api.load()));
-        memory::add_to_status(observer, replica.clone());
+        memory::add_to_status(observer, api, replica.clone());
         tasks.spawn(memory::run(replica.clone()));
         tasks.spawn(replica.pulse(Part::Listeners));
         tasks.spawn(versions::run(replica.clone(), transport.clone()));

@@ -1,10 +1,10 @@
 //! Sets the memory limit of the process, and warns when a member comes near it.
 //!
 //! Caches and queues follow the limit (`core/budget.rs`). The index does not: it holds every key.
-//! The memory in use is the resident size of the process. A cgroup's own count includes the page
-//! cache, which the kernel frees when it must.
+//! The memory in use is the anonymous memory of the process. Its resident size includes the pages
+//! of the program, and a cgroup's own count the page cache: the kernel frees both when it must.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,14 +17,19 @@ use crate::process::Cgroups;
 use kat_core::budget;
 use kat_core::replica::Replica;
 use kat_proto::units::size;
+use kat_wire::api::Api;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A warning is logged again only after so many checks without it: memory comes and goes with load.
 const QUIET_CHECKS: u32 = 150;
 
+/// How fast a load may take memory: 2 MiB in a millisecond.
+const GROWTH_BYTES_MAX: u64 = 2 << 20;
+
 /// The last setting of a member in this process that was not the default.
 static SETTING: Mutex<MemoryLimit> = Mutex::new(MemoryLimit::Auto);
 static CGROUPS: LazyLock<Cgroups> = LazyLock::new(Cgroups::own);
+static ON_PRESSURE: OnceLock<fn(bool)> = OnceLock::new();
 
 /// The memory of a member's process, in bytes.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -60,15 +65,50 @@ fn read_limit() {
         MemoryLimit::Auto => CGROUPS.memory_limit(),
         MemoryLimit::Bytes(bytes) => Some(CGROUPS.memory_limit().unwrap_or(bytes).min(bytes)),
     });
+    if let (Some(_), Some(&notify)) = (budget::limit(), ON_PRESSURE.get()) {
+        static STARTED: Once = Once::new();
+        let thread = std::thread::Builder::new().name("kat-memory".to_owned());
+        STARTED.call_once(|| drop(thread.spawn(move || watch_pressure(notify))));
+    }
+}
+
+/// Names the function that learns whether the process uses more than two thirds of its limit. The
+/// allocator keeps freed memory for a while, which is faster, and can double the peak of a load.
+pub fn on_memory_pressure(notify: fn(bool)) {
+    ON_PRESSURE.get_or_init(|| notify);
+}
+
+/// Reads the resident size more often the nearer it is to the threshold.
+fn watch_pressure(notify: fn(bool)) {
+    let mut was_high = false;
+    loop {
+        let threshold = budget::limit().unwrap_or(u64::MAX) / 3 * 2;
+        let left = threshold.saturating_sub(status_bytes("VmRSS:").unwrap_or(0));
+        if std::mem::replace(&mut was_high, left == 0) || left == 0 {
+            notify(left == 0);
+        }
+        let millis = if left == 0 { 1000 } else { (left / GROWTH_BYTES_MAX).clamp(10, 1000) };
+        std::thread::sleep(Duration::from_millis(millis));
+    }
+}
+
+/// Returns a size of this process.
+fn status_bytes(name: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 /// Returns the memory in use, as the status shows it.
-pub(super) fn used_bytes(replica: &Replica) -> u64 {
-    Memory::of(replica).used_bytes
+pub(super) fn used_bytes() -> u64 {
+    // Some sandboxes report only the resident size.
+    status_bytes("RssAnon:").or_else(|| status_bytes("VmRSS:")).unwrap_or(0)
 }
 
-/// Adds the memory and its warnings to the status.
-pub(super) fn add_to_status(observer: &Observer, replica: Replica) {
+/// Adds the memory and its warnings to the status and the metrics.
+pub(super) fn add_to_status(observer: &Observer, api: &Api, replica: Replica) {
+    let help = "Memory of the process that the kernel cannot drop.";
+    api.add_gauges(move || vec![("kat_memory_used_bytes", help, used_bytes().cast_signed())]);
     observer.add(move |notes| Memory::of(&replica).note(notes));
 }
 
@@ -103,11 +143,8 @@ pub(super) async fn run(replica: Replica) {
 
 impl Memory {
     fn of(replica: &Replica) -> Memory {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
         Memory {
-            used_bytes: kib.unwrap_or(0) << 10,
+            used_bytes: used_bytes(),
             limit_bytes: budget::limit(),
             index_bytes: replica.reader().index_bytes(),
         }

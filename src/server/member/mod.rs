@@ -77,7 +77,7 @@ pub(super) use marker::{SNAP, WAL};
 pub use member::{
     Member, create, create_from, engines, etcd_limits, randomize_boot, replica_options, transport,
 };
-pub use memory::limit_memory;
+pub use memory::{limit_memory, on_memory_pressure};
 pub use monitor::{alarm_name, watch_health};
 pub use origin::{NamedMembers, Origin};
 pub use queries::ForAll;

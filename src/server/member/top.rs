@@ -95,7 +95,7 @@ pub struct Row {
     pub events_per_second: f64,
     /// The time within which 99 of 100 responses began.
     pub p99_ms: Option<f64>,
-    /// The estimated share of all work; recent work counts more.
+    /// The share of the processor time of all calls; recent work counts more.
     pub work_percent: f64,
     /// Whether the counts and rates may be too low.
     pub estimate: bool,

@@ -11,7 +11,6 @@ use tonic::Status;
 pub use crate::api::gateway::{Example, examples, take_json};
 use crate::api::grpc::request::{self, MessageReader};
 use crate::api::methods::METHODS;
-use crate::api::services::outline::Outline;
 use crate::api::services::txn_size;
 use crate::api::services::validate;
 use crate::api::status;
@@ -156,7 +155,7 @@ fn account<M: Message + Default>(message: Bytes, change: fn(M) -> Change) -> Tak
 fn txn(message: Bytes) -> Taken {
     txn_size::txn(&message, OPS_MAX)?;
     let wish = |txn| {
-        if Outline::of(&txn).only_reads { Wish::Txn(txn) } else { Wish::Write(Request::Txn(txn)) }
+        if only_reads(&txn) { Wish::Txn(txn) } else { Wish::Write(Request::Txn(txn)) }
     };
     checked(message, |txn| validate::txn(txn, OPS_MAX), wish)
 }
@@ -168,6 +167,13 @@ fn watch(request: pb::WatchRequest) -> Wish {
             Wish::Nothing
         }
     }
+}
+
+fn only_reads(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+        Some(pb::request_op::Request::RequestTxn(nested)) => only_reads(nested),
+        other => matches!(other, Some(pb::request_op::Request::RequestRange(_))),
+    })
 }
 
 #[cfg(test)]

@@ -4,15 +4,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::api::blocking::run_blocking;
 use crate::api::client::{Audience, Credentials};
 use crate::api::memory::budget::{Budget, Share};
+use crate::api::memory::pool::Pool;
 use crate::api::metrics::registry::Metrics;
 use crate::api::options::{Options, TokenKind};
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
-use crate::net::blocking::run_blocking;
 use crate::transport::Transport;
-use kat_core::replica::{self, Failure, Flow, Holder, Replica, Ticket, Unavailable, WatchOptions};
+use kat_core::replica::{
+    self, Failure, Flow, Holder, Meter, Replica, Ticket, Unavailable, WatchOptions,
+};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -36,6 +39,8 @@ pub(crate) struct Member {
     pub(crate) metrics: Metrics,
     /// The memory for large responses.
     pub(crate) budget: Budget,
+    /// The memory that clients hold, under a memory limit.
+    pub(crate) pool: Option<Arc<Pool>>,
     /// The widest audience among the listeners for clients.
     pub(crate) audience: Mutex<Audience>,
 }
@@ -89,6 +94,11 @@ impl Member {
         if !self.reader().is_auth_on() {
             return Ok(Caller::default());
         }
+        // Boxed, like the other rare steps below, so that the usual call does not carry its state.
+        Box::pin(self.user(credentials)).await
+    }
+
+    async fn user(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let Some(token) = credentials.token() else {
             let Some(name) = credentials.common_name() else { return Ok(Caller::default()) };
             let auth_revision = self.reader().auth_revision();
@@ -241,18 +251,29 @@ impl Member {
         &self,
         credentials: &Credentials,
         request: Request,
-        share: Option<Share>,
-    ) -> Result<(Reply, Option<Share>), Status> {
-        if share.is_none() {
-            return Ok((self.propose_as(credentials, request).await?, None));
+        share: &mut Option<Share>,
+    ) -> Result<Reply, Status> {
+        match share {
+            None => self.propose_as(credentials, request).await,
+            Some(_) => Box::pin(self.propose_in_task(credentials, request, share)).await,
         }
+    }
+
+    async fn propose_in_task(
+        &self,
+        credentials: &Credentials,
+        request: Request,
+        share: &mut Option<Share>,
+    ) -> Result<Reply, Status> {
         let caller = self.proposer(credentials, &request).await?;
         let (begin, replica) = (Begin::of(self), self.replica.clone());
         let turn = self.await_turn(&caller, &request, &begin).await?;
-        let work = async move { (replica.propose_in_turn(&caller, request, turn).await, share) };
-        let done = tokio::spawn(Flow::current().scope(work)).await;
-        let (reply, share) = done.map_err(|error| Status::internal(error.to_string()))?;
-        Ok((reply.map_err(|failure| self.explain(failure, &begin))?, share))
+        let held = share.take();
+        let work = async move { (replica.propose_in_turn(&caller, request, turn).await, held) };
+        let done = tokio::spawn(Meter::current().scope(Flow::current().scope(work))).await;
+        let (reply, held) = done.map_err(|error| Status::internal(error.to_string()))?;
+        *share = held;
+        reply.map_err(|failure| self.explain(failure, &begin))
     }
 
     /// The error of a proposal that began then. If it has timed out, the error says whether
@@ -323,6 +344,14 @@ impl Member {
         if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
             return Ok(());
         }
+        Box::pin(self.raise_no_space(credentials, request)).await
+    }
+
+    async fn raise_no_space(
+        &self,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<(), Status> {
         let caller = self.proposer(credentials, request).await?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
             Box::pin(self.check_prefix_quotas(&caller, request)).await?;

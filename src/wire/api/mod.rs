@@ -27,6 +27,7 @@
 //! - The store, not the API, decides what a request does to the data.
 
 mod access;
+mod blocking;
 mod certificates;
 mod client;
 #[cfg(any(test, fuzzing))]

@@ -40,7 +40,7 @@ fn in_cgroup(file: &str, bytes: u64) -> Option<Server> {
     Some(builder.start_by(command.arg(inner.get_program()).args(inner.get_args())))
 }
 
-fn limited(limit: &str) -> Server {
+pub(super) fn limited(limit: &str) -> Server {
     let builder = Server::builder(Program::Kat).print_log_on_failure();
     builder.variables(&[("KAT_MEMORY_LIMIT", limit)]).start()
 }
@@ -97,7 +97,7 @@ fn the_limit_of_a_cgroup_is_found_and_followed() {
         let Some(mut server) = in_cgroup(file, 300 * MIB) else { return };
         assert_eq!(metric(&server, "kat_memory_limit_bytes"), 300 * MIB, "{file}");
         // A container that is resized, here to less than the program takes.
-        fs::write(server.path("cgroup").join(file), format!("{}\n", 8 * MIB)).unwrap();
+        fs::write(server.path("cgroup").join(file), format!("{}\n", 2 * MIB)).unwrap();
         server.wait_for("memory_high");
     }
 }
@@ -226,9 +226,12 @@ fn a_deletion_that_cannot_fit_names_the_most_keys() {
         let client = client(&server).await;
         let error = send(client.clone(), delete("l".to_owned())).await.unwrap_err();
         let most = error.message().split("at most ").nth(1).and_then(|it| it.split(' ').next());
-        for end in [format!("k{:0>8}", most.unwrap_or_else(|| panic!("{error}"))), "l".to_owned()] {
-            send(client.clone(), delete(end)).await.unwrap();
-        }
+        let most = most.unwrap_or_else(|| panic!("{error}"));
+        assert!(most.len() >= 4, "{error}");
+        send(client.clone(), delete(format!("k{most:0>8}"))).await.unwrap();
+        // A list of keys is read while it is sent, like one with values.
+        let keys = pb::RangeRequest { keys_only: true, revision: 501, ..everything() };
+        assert_eq!(client.clone().range(keys).await.unwrap().get_ref().kvs.len(), 50_000);
     });
 }
 

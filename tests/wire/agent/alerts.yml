@@ -179,7 +179,8 @@ tests:
           - {labels: '{alertname="KatDegraded"}', value: 1}
           - {labels: '{alertname="KatToleratesNoFailure"}', value: 1}
 
-  # One member uses most of its memory, one has a large index, and one has no limit.
+  # One member uses most of its memory, one has a large index, one has no limit, and most of the
+  # last one is its program.
   - interval: 1m
     input_series:
       - {series: 'kat_memory_limit_bytes{job="kat", instance="a"}', values: '100x30'}
@@ -188,6 +189,9 @@ tests:
       - {series: 'process_resident_memory_bytes{job="kat", instance="a"}', values: '81x30'}
       - {series: 'process_resident_memory_bytes{job="kat", instance="b"}', values: '70x30'}
       - {series: 'process_resident_memory_bytes{job="kat", instance="c"}', values: '900x30'}
+      - {series: 'kat_memory_limit_bytes{job="kat", instance="d"}', values: '100x30'}
+      - {series: 'process_resident_memory_bytes{job="kat", instance="d"}', values: '90x30'}
+      - {series: 'kat_memory_used_bytes{job="kat", instance="d"}', values: '40x30'}
       - {series: 'kat_memory_index_bytes{job="kat", instance="b"}', values: '51x30'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})

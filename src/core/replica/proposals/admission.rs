@@ -2,7 +2,7 @@
 //!
 //! The order of the log is final, so a write waits for all work that was proposed before it. A
 //! member therefore has only a short window of its proposals under way, by their estimated cost
-//! (`store/read/effort.rs`). The others wait here, where connections take turns. Small and large
+//! (`store/cost/`). The others wait here, where connections take turns. Small and large
 //! proposals have a lane each, so small ones also pass the large ones of their own connection.
 //!
 //! A follower admits what it forwards, so the raft leader gets one window from each member.
@@ -56,9 +56,12 @@ impl Admission {
     /// No proposal is under way.
     pub(in crate::replica) fn new() -> Admission {
         let part = |lane| Part { lane, waiting_bytes: AtomicUsize::new(0) };
+        // A write is in memory several times until it is applied.
+        let scaled =
+            |cost: u32| budget::scaled(4 * cost as usize).try_into().unwrap_or(cost).min(cost);
         Admission {
-            small: part(Lane::new(SMALL_WINDOW, SMALL_RESERVE)),
-            large: part(Lane::new(LARGE_WINDOW, LARGE_RESERVE)),
+            small: part(Lane::new(scaled(SMALL_WINDOW), scaled(SMALL_RESERVE))),
+            large: part(Lane::new(scaled(LARGE_WINDOW), LARGE_RESERVE)),
         }
     }
 

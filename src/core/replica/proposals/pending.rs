@@ -12,7 +12,7 @@ use tokio::runtime::{Handle, Id};
 use tokio::sync::oneshot;
 
 use crate::replica::failure::{Failure, Outcome, Unavailable};
-use crate::replica::fair::Ticket;
+use crate::replica::fair::{Meter, Ticket};
 
 /// Waiters at a time; a proposal beyond is refused as too many requests.
 const WAITERS_MAX: usize = 1 << 16;
@@ -46,6 +46,7 @@ struct Waiter {
     deadline: Duration,
     /// Held until the proposal is answered or lost; its caller may have gone long before.
     ticket: Option<Ticket>,
+    meter: Option<Meter>,
     /// The runtime that the waiting task lives in.
     runtime: Option<Handle>,
 }
@@ -70,7 +71,7 @@ impl Pending {
         answer: oneshot::Sender<Outcome>,
         deadline: Duration,
     ) -> Result<u64, Unavailable> {
-        self.register_with(answer, deadline, None)
+        self.register_with(answer, deadline, None, None)
     }
 
     /// Does the same for a proposal that was admitted with a ticket.
@@ -79,6 +80,7 @@ impl Pending {
         answer: oneshot::Sender<Outcome>,
         deadline: Duration,
         ticket: Option<Ticket>,
+        meter: Option<Meter>,
     ) -> Result<u64, Unavailable> {
         let runtime = Handle::try_current().ok();
         let mut ring = self.ring.lock();
@@ -89,7 +91,7 @@ impl Pending {
             return Err(Unavailable::Overloaded);
         }
         let count = ring.first + ring.places.len() as u64;
-        ring.places.push_back(Some(Waiter { answer, deadline, ticket, runtime }));
+        ring.places.push_back(Some(Waiter { answer, deadline, ticket, meter, runtime }));
         ring.waiting += 1;
         Ok(count)
     }
@@ -125,8 +127,10 @@ impl Pending {
         let count = ring.first + ring.places.len() as u64;
         ring.places.push_back(None);
         ring.trim();
-        ring.untimed
-            .insert(count, Waiter { answer, deadline: Duration::MAX, ticket: None, runtime });
+        ring.untimed.insert(
+            count,
+            Waiter { answer, deadline: Duration::MAX, ticket: None, meter: None, runtime },
+        );
         Ok(count)
     }
 
@@ -154,6 +158,20 @@ impl Pending {
     pub(in crate::replica) fn forget(&self, count: u64) {
         let waiter = self.ring.lock().take(count);
         drop(waiter);
+    }
+
+    /// Hands the meters of the waiters of these counts to `charge`.
+    pub(in crate::replica) fn charge<T>(
+        &self,
+        work: impl Iterator<Item = (u64, T)>,
+        mut charge: impl FnMut(Meter, T),
+    ) {
+        let mut ring = self.ring.lock();
+        for (count, work) in work {
+            if let Some(meter) = ring.timed(count).and_then(|waiter| waiter.meter.take()) {
+                charge(meter, work);
+            }
+        }
     }
 
     /// Answers the waiters of these counts; waiters that have gone are skipped.
@@ -213,9 +231,9 @@ impl Pending {
 }
 
 impl Ring {
-    fn timed(&self, count: u64) -> Option<&Waiter> {
+    fn timed(&mut self, count: u64) -> Option<&mut Waiter> {
         let at = usize::try_from(count.checked_sub(self.first)?).ok()?;
-        self.places.get(at)?.as_ref()
+        self.places.get_mut(at)?.as_mut()
     }
 
     fn take(&mut self, count: u64) -> Option<Waiter> {
@@ -344,7 +362,7 @@ mod tests {
         let has_room = || !lane.join(Flow::default(), 1).is_waiting();
         let propose = |deadline| {
             let ticket = Some(lane.join(Flow::default(), 1));
-            pending.register_with(oneshot::channel().0, deadline, ticket).unwrap()
+            pending.register_with(oneshot::channel().0, deadline, ticket, None).unwrap()
         };
         propose(SECOND);
         pending.release_lost(SECOND, false);

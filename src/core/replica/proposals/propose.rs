@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use crate::replica::failure::{Failure, Outcome, Unavailable};
-use crate::replica::fair::Ticket;
+use crate::replica::fair::{Meter, Ticket};
 use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
 
@@ -22,7 +22,7 @@ impl Replica {
         caller: &Caller,
         request: Request,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        self.submit_with(caller, request, None)
+        self.submit_with(caller, request, None, None)
     }
 
     fn submit_with(
@@ -30,11 +30,12 @@ impl Replica {
         caller: &Caller,
         request: Request,
         ticket: Option<Ticket>,
+        meter: Option<Meter>,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
         let shared = self.shared();
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
-        let count = shared.pending.register_with(answer, deadline, ticket)?;
+        let count = shared.pending.register_with(answer, deadline, ticket, meter)?;
         let stamp = shared.journal.stamp(&*shared.clock).filter(|_| !shared.reader.is_compatible());
         // The limit of a request is the same with an archive.
         let bytes_max =
@@ -102,7 +103,8 @@ impl Replica {
                 drop(delay);
             });
         }
-        match self.submit_with(caller, request, ticket)?.await {
+        let meter = Meter::of_call();
+        match self.submit_with(caller, request, ticket, Some(meter.clone()))?.await {
             Ok(outcome) => outcome,
             // Its waiter went down with the member.
             Err(_) => Err(Unavailable::Stopped.into()),

@@ -3,7 +3,8 @@
 //! As many revisions as in etcd go into one response, in however many slices of
 //! history they were read. That costs memory between the slices, and all streams share
 //! a bound: a batch that gets no memory is sent as it is, and the next response has the
-//! rest.
+//! rest. The events of a large revision need a share of it too. Without one, they are read from
+//! the store while they are sent.
 
 use std::sync::Arc;
 
@@ -25,14 +26,38 @@ const BATCH_MEMORY_BYTES: usize = 32 << 20;
 /// The unit in which memory is counted.
 const UNIT_BYTES: usize = 1024;
 
-/// What all streams share.
+/// The events that a stream may hold without a share, under a memory limit.
+const LIMITED_FREE_BYTES: usize = 16 << 10;
+
+/// The memory for events that all streams share.
 #[derive(Clone, Debug)]
-pub(super) struct BatchMemory(Arc<Semaphore>);
+pub(super) struct BatchMemory {
+    units: Arc<Semaphore>,
+    /// The events that a stream may hold without a share.
+    pub(super) free_bytes: usize,
+}
 
 impl Default for BatchMemory {
     fn default() -> BatchMemory {
-        BatchMemory(Arc::new(Semaphore::new(budget::scaled(BATCH_MEMORY_BYTES) / UNIT_BYTES)))
+        let free_bytes = budget::limit().map_or(BYTES_MAX, |_| LIMITED_FREE_BYTES);
+        BatchMemory::new(budget::scaled(BATCH_MEMORY_BYTES), free_bytes)
     }
+}
+
+impl BatchMemory {
+    pub(super) fn new(bytes: usize, free_bytes: usize) -> BatchMemory {
+        BatchMemory { units: Arc::new(Semaphore::new(bytes / UNIT_BYTES)), free_bytes }
+    }
+
+    /// The most that one stream could hold now.
+    pub(super) fn room(&self) -> usize {
+        (self.units.available_permits() * UNIT_BYTES).max(self.free_bytes)
+    }
+}
+
+/// Returns the memory of an event.
+pub(super) fn bytes_of(event: &Event) -> usize {
+    size_of::<Event>() + event.encoded_len()
 }
 
 /// A part of the shared memory, until it is dropped.
@@ -53,11 +78,18 @@ impl Share {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) * UNIT_BYTES
     }
 
+    /// Whether a stream may hold events of so many bytes; the share grows if they need one.
+    pub(super) fn covers(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
+        bytes <= memory.free_bytes.max(self.bytes()) || self.grow_to(bytes, memory)
+    }
+
     /// Grows to so many bytes, if that much memory is left.
     fn grow_to(&mut self, bytes: usize, memory: &BatchMemory) -> bool {
         let more = bytes.saturating_sub(self.bytes()).div_ceil(UNIT_BYTES);
         let more = u32::try_from(more).unwrap_or(u32::MAX);
-        let Ok(permit) = Arc::clone(&memory.0).try_acquire_many_owned(more) else { return false };
+        let Ok(permit) = Arc::clone(&memory.units).try_acquire_many_owned(more) else {
+            return false;
+        };
         self.merge(Share(Some(permit)));
         true
     }
@@ -69,7 +101,7 @@ pub(super) struct Batch {
     /// The events, of whole revisions.
     events: Vec<Event>,
     /// The memory that they take.
-    share: Share,
+    pub(super) share: Share,
     revisions: usize,
     bytes: usize,
 }
@@ -79,7 +111,7 @@ impl Batch {
     /// too, if its range was concerned.
     pub(super) fn add(&mut self, events: Vec<Event>) {
         self.revisions += 1;
-        self.bytes += events.iter().map(Event::encoded_len).sum::<usize>();
+        self.bytes += events.iter().map(bytes_of).sum::<usize>();
         self.events.extend(events);
     }
 
@@ -100,8 +132,8 @@ impl Batch {
     }
 
     /// The events, and the memory that they take until they are sent.
-    pub(super) fn end(self) -> (Vec<Event>, Share) {
-        let is_large = self.bytes >= LARGE_BYTES_MIN;
+    pub(super) fn end(self, memory: &BatchMemory) -> (Vec<Event>, Share) {
+        let is_large = self.bytes >= LARGE_BYTES_MIN.min(memory.free_bytes);
         (self.events, if is_large { self.share } else { Share::default() })
     }
 }
@@ -138,9 +170,9 @@ mod tests {
         drop(first);
         assert_eq!(filled(&memory).events.len(), BYTES_MAX / SLICE_BYTES);
         drop((second, third));
-        assert_eq!(memory.0.available_permits(), BATCH_MEMORY_BYTES / UNIT_BYTES);
+        assert_eq!(memory.units.available_permits(), BATCH_MEMORY_BYTES / UNIT_BYTES);
         // Without memory, each slice is sent at once.
-        let _all = Arc::clone(&memory.0).try_acquire_many_owned(32 << 10).unwrap();
+        let _all = Arc::clone(&memory.units).try_acquire_many_owned(32 << 10).unwrap();
         assert_eq!(filled(&memory).events.len(), 1);
     }
 

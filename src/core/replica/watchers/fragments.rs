@@ -9,6 +9,9 @@ use kat_proto::mvccpb::Event;
 /// gRPC service fills them in later.
 const HEADER_BYTES: usize = 36;
 
+/// The most that a response takes besides its events.
+pub(super) const FRAME_BYTES_MAX: usize = HEADER_BYTES + 24;
+
 /// Splits a response of this encoded size or more between its events, greedily;
 /// all pieces but the last say that they are fragments.
 ///

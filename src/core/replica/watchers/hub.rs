@@ -13,7 +13,7 @@ use super::mailbox::{self, Mailbox};
 use super::published::Published;
 use super::reading::Readers;
 use crate::budget;
-use crate::store::{Changes, Event, KeyRange, Previous, Reader, Reduced};
+use crate::store::{Changes, KeyRange, Reader, Reduced};
 use kat_proto::ids::Revision;
 
 /// Changes that streams may still look up: half a second of the fastest writer.
@@ -60,6 +60,10 @@ pub(super) struct Entry {
 impl Watchers {
     /// A hub without streams, on a store.
     pub fn new(reader: Reader) -> Arc<Watchers> {
+        Watchers::with_memory(reader, BatchMemory::default())
+    }
+
+    pub(super) fn with_memory(reader: Reader, batch_memory: BatchMemory) -> Arc<Watchers> {
         let published = AtomicI64::new(reader.revision());
         Arc::new(Watchers {
             reader,
@@ -68,7 +72,7 @@ impl Watchers {
             alive: AtomicU64::new(0),
             told: AtomicU64::new(0),
             last_number: AtomicU64::new(0),
-            batch_memory: BatchMemory::default(),
+            batch_memory,
             readers: Readers::default(),
             inner: Mutex::default(),
         })
@@ -78,6 +82,7 @@ impl Watchers {
     ///
     /// - A revision that did not follow the last one (the store was replaced by
     ///   a snapshot) sends all watchers to history.
+    /// - One whose events were not kept sends those of its keys there.
     pub fn publish(&self, changes: Vec<Changes>, revision: Revision) {
         let mut woken = Vec::new();
         let mut inner = self.inner.lock();
@@ -86,10 +91,14 @@ impl Watchers {
         if !inner.index.is_empty() {
             if follows(&changes, before, revision) {
                 for changes in changes {
+                    if changes.events.is_empty() {
+                        let keys = self.reader.eventless();
+                        inner.index.lose(changes.revision, keys.as_ref(), &mut woken);
+                    }
                     inner.post(changes, &mut woken);
                 }
             } else {
-                inner.index.lose(Revision(before + 1), &mut woken);
+                inner.index.lose(Revision(before + 1), None, &mut woken);
             }
         }
         // A stream that sees this revision has all notes up to it in its mailbox.
@@ -278,27 +287,16 @@ fn follows(changes: &[Changes], before: i64, revision: Revision) -> bool {
 /// A ring buffer of the newest changes that a watcher wanted.
 #[derive(Default)]
 struct Ring {
-    entries: VecDeque<(usize, Arc<Published>)>,
+    entries: VecDeque<Arc<Published>>,
     bytes: usize,
 }
 
 impl Ring {
     fn push(&mut self, changes: Arc<Published>) {
-        let bytes = changes.events.iter().map(event_bytes).sum();
-        self.bytes += bytes;
-        self.entries.push_back((bytes, changes));
+        self.bytes += changes.bytes;
+        self.entries.push_back(changes);
         while self.bytes > budget::scaled(RING_BYTES_MAX) {
-            let (bytes, _) = self.entries.pop_front().expect("bytes belong to an entry");
-            self.bytes -= bytes;
+            self.bytes -= self.entries.pop_front().expect("bytes belong to an entry").bytes;
         }
     }
-}
-
-fn event_bytes(event: &Event) -> usize {
-    let previous = match &event.previous {
-        Previous::Known(bytes) => bytes.len(),
-        Previous::None | Previous::Unknown => 0,
-    };
-    // Twice the struct: allocations and counters around it.
-    2 * size_of::<Event>() + event.kv.key.len() + event.kv.value.len() + previous
 }

@@ -132,12 +132,24 @@ impl Index {
         wanted
     }
 
-    /// Sends all watchers to history.
-    pub(super) fn lose(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
-        for registrations in self.keys.maps.iter().flat_map(|map| map.values()) {
-            registrations.lose(from, woken);
+    /// Sends the watchers of any key from a first to a last one to history, or else all.
+    pub(super) fn lose(
+        &self,
+        from: Revision,
+        keys: Option<&(Bytes, Bytes)>,
+        woken: &mut Vec<Arc<Mailbox>>,
+    ) {
+        for (key, registrations) in self.keys.maps.iter().flatten() {
+            if keys.is_none_or(|(first, last)| first <= key && key <= last) {
+                registrations.lose(from, woken);
+            }
         }
-        self.ranges.each(&mut |registrations| registrations.lose(from, woken));
+        self.ranges.each(&mut |range, registrations| {
+            let ends_after = |first| range.to.as_ref().is_none_or(|to| first < to);
+            if keys.is_none_or(|(first, last)| range.from <= last && ends_after(first)) {
+                registrations.lose(from, woken);
+            }
+        });
     }
 }
 

@@ -27,14 +27,18 @@
 //! - The hub's lock is never held during a read of history or a wait.
 //! - History is read on other threads than those of the connections (`reading.rs`), a few
 //!   slices at a time.
+//! - Watchers of one event share its bytes. Events that get no memory (`batch.rs`) stay in the
+//!   store until they are sent (`outgoing.rs`).
 
 mod batch;
+mod delivery;
 mod fragments;
 mod holder;
 mod hub;
 mod index;
 mod leaving;
 mod mailbox;
+mod outgoing;
 mod progress;
 mod published;
 mod ranges;
@@ -46,4 +50,5 @@ mod watcher;
 
 pub use self::holder::Holder;
 pub use self::hub::Watchers;
+pub use self::outgoing::Outgoing;
 pub use self::stream::{WatchOptions, WatchStream};

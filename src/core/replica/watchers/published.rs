@@ -4,9 +4,12 @@
 //! looked at all events, that would take minutes.
 
 use std::ops::Deref;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, Weak};
 
-use crate::store::{Changes, Event, KeyRange};
+use parking_lot::Mutex;
+
+use super::batch::{BatchMemory, Share};
+use crate::store::{Changes, Event, KeyRange, Previous};
 
 /// Up to so many events are looked at one by one.
 const FEW: usize = 16;
@@ -15,6 +18,10 @@ const FEW: usize = 16;
 #[derive(Debug)]
 pub(super) struct Published {
     changes: Changes,
+    /// The memory of the events.
+    pub(super) bytes: usize,
+    /// Covers them while responses refer to their keys and values, however many watchers there are.
+    share: Mutex<Weak<Share>>,
     /// The places of the events, sorted by their keys; the first search sorts them.
     by_key: OnceLock<Vec<usize>>,
 }
@@ -22,7 +29,19 @@ pub(super) struct Published {
 impl Published {
     /// Changes that were not searched yet.
     pub(super) fn new(changes: Changes) -> Published {
-        Published { changes, by_key: OnceLock::new() }
+        let bytes = changes.events.iter().map(event_bytes).sum();
+        Published { changes, bytes, share: Mutex::default(), by_key: OnceLock::new() }
+    }
+
+    /// Returns the share of all its watchers; `None` if the memory is used up.
+    pub(super) fn share(&self, memory: &BatchMemory) -> Option<Arc<Share>> {
+        let mut known = self.share.lock();
+        known.upgrade().or_else(|| {
+            let mut share = Share::default();
+            let share = share.covers(self.bytes, memory).then(|| Arc::new(share))?;
+            *known = Arc::downgrade(&share);
+            Some(share)
+        })
     }
 
     /// The events of a range, in the order in which they happened.
@@ -43,6 +62,16 @@ impl Published {
         found.sort_unstable();
         found.into_iter().map(|place| &events[place]).collect()
     }
+}
+
+/// Returns the memory of an event.
+pub(super) fn event_bytes(event: &Event) -> usize {
+    let previous = match &event.previous {
+        Previous::Known(bytes) => bytes.len(),
+        Previous::None | Previous::Unknown => 0,
+    };
+    // Twice the struct: allocations and counters around it.
+    2 * size_of::<Event>() + event.kv.key.len() + event.kv.value.len() + previous
 }
 
 impl Deref for Published {

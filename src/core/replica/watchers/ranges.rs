@@ -79,7 +79,7 @@ impl<V> Ranges<V> {
     }
 
     /// Visits all values.
-    pub(super) fn each(&self, visit: &mut impl FnMut(&V)) {
+    pub(super) fn each(&self, visit: &mut impl FnMut(&KeyRange, &V)) {
         each(&self.root, visit);
     }
 }
@@ -195,10 +195,10 @@ fn around<V>(tree: &mut Tree<V>, key: &[u8], visit: &mut impl FnMut(&mut V)) {
     around(&mut node.right, key, visit);
 }
 
-fn each<V>(tree: &Tree<V>, visit: &mut impl FnMut(&V)) {
+fn each<V>(tree: &Tree<V>, visit: &mut impl FnMut(&KeyRange, &V)) {
     if let Some(node) = tree {
         each(&node.left, visit);
-        visit(&node.value);
+        visit(&node.range, &node.value);
         each(&node.right, visit);
     }
 }
@@ -249,7 +249,7 @@ mod tests {
             assert!(depth(&ranges.root) < 60, "{}", depth(&ranges.root));
             check_order(&ranges.root);
             let mut left = 0;
-            ranges.each(&mut |()| left += 1);
+            ranges.each(&mut |_, ()| left += 1);
             assert_eq!(left, RANGES / 100);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! To read a slice takes milliseconds, and longer from a slow disk, while the thread of the
 //! stream's connection has other calls to serve. When many clients connect again at once,
-//! all their watchers read history: the streams take turns, and few slices are read at a
+//! all their watchers read history: their connections take turns, and few slices are read at a
 //! time.
 //!
 //! - A stream is not asked for responses while its client does not read. So that such
@@ -13,28 +13,33 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::task::{spawn_blocking, yield_now};
 
+use super::batch::{BatchMemory, Share, bytes_of};
+use super::fragments::FRAME_BYTES_MAX;
 use super::mailbox::Mailbox;
 use super::watcher::Interest;
-use crate::store::{Reader, Rejection};
+use crate::replica::fair::{Flow, Lane, Meter};
+use crate::store::{EventRows, Reader, Rejection};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::Event;
 
 /// The bytes of a slice.
 const SLICE_BYTES: usize = 512 << 10;
 /// Slices that are read at a time; other streams wait.
-const READERS: usize = 2;
+const READERS: u32 = 2;
 /// So often all other tasks of the thread run before a slice is dropped. A stream that is
 /// asked for responses takes it the first time, unless the thread has hundreds of tasks.
 const ROUNDS: usize = 8;
 
 /// What a watcher wants of a part of history.
-#[derive(Debug)]
 pub(super) struct Slice {
     /// The events of each revision that changed its range; there may be none that it wants.
     pub(super) revisions: Vec<Vec<Event>>,
+    /// Their memory.
+    pub(super) share: Share,
+    /// Instead, the fragments of one revision that does not fit into memory.
+    pub(super) long: Vec<EventRows>,
     /// Everything below was read.
     pub(super) next: Revision,
     /// The store's revision when the read began.
@@ -50,33 +55,60 @@ impl Slice {
         reader: &Reader,
         interest: &Interest,
         from: Revision,
+        memory: &BatchMemory,
     ) -> Result<Slice, Rejection> {
-        let current = Revision(reader.revision());
-        let history = reader.history(&interest.range, from, SLICE_BYTES)?;
-        assert!(history.next > from || from > current, "history must go on");
-        let revisions = history.changes.iter();
-        let revisions = revisions
-            .map(|changes| interest.told_of(&changes.events, changes.revision, reader))
-            .collect();
-        Ok(Slice { revisions, next: history.next, current })
+        let (current, room) = (Revision(reader.revision()), memory.room());
+        let bytes_max = (SLICE_BYTES.min(room / 2).max(1), room);
+        let history = reader.history_within(&interest.range, from, bytes_max)?;
+        let (revisions, share, long) = Default::default();
+        let mut slice = Slice { revisions, share, long, next: history.next, current };
+        let mut bytes = 0;
+        for changes in history.changes {
+            let fits = |_: &_, event: &_| {
+                bytes += bytes_of(event);
+                slice.share.covers(bytes, memory)
+            };
+            let Some(events) = interest.told_of(&changes.events, changes.revision, reader, fits)
+            else {
+                slice.next = changes.revision;
+                break;
+            };
+            slice.revisions.push(events);
+            // Previous values may be much longer than the rows that were read.
+            if bytes > 4 * SLICE_BYTES {
+                slice.next = Revision(changes.revision.0 + 1);
+                break;
+            }
+        }
+        if slice.revisions.is_empty() {
+            slice.share = Share::default();
+        }
+        if slice.next == from && from <= current {
+            let bytes =
+                interest.fragment_bytes.unwrap_or(usize::MAX).saturating_sub(FRAME_BYTES_MAX);
+            slice.long = reader.event_rows(from.0, interest.filter(), bytes)?;
+            slice.next = Revision(from.0 + 1);
+        }
+        Ok(slice)
     }
 }
 
 /// The turns in which streams read history.
-#[derive(Debug)]
-pub(super) struct Readers(Arc<Semaphore>);
+pub(super) struct Readers(Arc<Lane>);
 
 impl Default for Readers {
     fn default() -> Readers {
-        Readers(Arc::new(Semaphore::new(READERS)))
+        Readers(Arc::new(Lane::new(READERS, 0)))
     }
 }
 
 /// A slice that is being read, for the stream that holds this.
-#[derive(Debug)]
-pub(super) struct Reading(Arc<Mutex<State>>);
+pub(super) struct Reading {
+    state: Arc<Mutex<State>>,
+    meter: Meter,
+}
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 enum State {
     #[default]
     Waiting,
@@ -91,26 +123,29 @@ impl Readers {
         reader: &Reader,
         interest: &Interest,
         from: Revision,
+        memory: &BatchMemory,
         mailbox: &Arc<Mailbox>,
     ) -> Reading {
         let state = Arc::<Mutex<State>>::default();
-        let reading = Reading(Arc::clone(&state));
-        let (permits, mailbox) = (Arc::clone(&self.0), Arc::clone(mailbox));
-        let (reader, interest) = (reader.clone(), interest.clone());
+        let reading = Reading { state: Arc::clone(&state), meter: Meter::of_call() };
+        let (lane, mailbox) = (Arc::clone(&self.0), Arc::clone(mailbox));
+        let (reader, interest, memory) = (reader.clone(), interest.clone(), memory.clone());
+        let read = move || Slice::read(&reader, &interest, from, &memory);
         let Ok(runtime) = Handle::try_current() else {
             // The simulator has no other threads.
-            *state.lock() = State::Read(Slice::read(&reader, &interest, from));
+            *state.lock() = State::Read(read());
             mailbox.wake();
             return reading;
         };
+        let (flow, read) = (Flow::current(), reading.meter.wrap(read));
         runtime.spawn(async move {
-            let _permit = permits.acquire().await;
+            let _turn = lane.enter(flow, 1).await;
             // The stream drops its side when it takes the slice, or ends.
             let is_awaited = || Arc::strong_count(&state) > 1;
             if !is_awaited() {
                 return;
             }
-            let read = spawn_blocking(move || Slice::read(&reader, &interest, from)).await;
+            let read = spawn_blocking(read).await;
             *state.lock() = read.map_or(State::Dropped, State::Read);
             mailbox.wake();
             for _ in 0..ROUNDS {
@@ -128,12 +163,12 @@ impl Readers {
 impl Reading {
     /// Whether the slice was read.
     pub(super) fn is_over(&self) -> bool {
-        !matches!(*self.0.lock(), State::Waiting)
+        !matches!(*self.state.lock(), State::Waiting)
     }
 
     /// The slice; `None` if it was dropped.
     pub(super) fn take(self) -> Option<Result<Slice, Rejection>> {
-        let state = std::mem::take(&mut *self.0.lock());
+        let state = std::mem::take(&mut *self.state.lock());
         if let State::Read(slice) = state { Some(slice) } else { None }
     }
 }

@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::task::coop::consume_budget;
 
 use super::batch::Share;
-use super::fragments;
 use super::holder::{Holder, may_watch};
 use super::hub::Watchers;
 use super::index::Registration;
 use super::leaving::Leaving;
 use super::mailbox::{Mailbox, Note};
+use super::outgoing::Outgoing;
 use super::progress::Progress;
-use super::reading::{Reading, Slice};
+use super::reading::Reading;
 use super::watcher::{NO_ID, State, Watcher, response};
 use crate::store::{Caller, KeyRange, Rejection};
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kat_proto::ids::Revision;
-use kat_proto::mvccpb::Event;
 
 /// Watchers whose rights are checked before other streams have their turn.
 const CHECKED_MAX: usize = 512;
@@ -50,25 +50,28 @@ pub struct WatchOptions {
 /// - Between two calls of `request` the gRPC service takes what `next` has: that
 ///   bounds the queue of answers.
 pub struct WatchStream {
-    hub: Arc<Watchers>,
+    pub(super) hub: Arc<Watchers>,
     number: u64,
-    mailbox: Arc<Mailbox>,
+    pub(super) mailbox: Arc<Mailbox>,
     options: WatchOptions,
     /// By their numbers in the hub, which are never used again.
-    watchers: BTreeMap<u64, Watcher>,
+    pub(super) watchers: BTreeMap<u64, Watcher>,
     /// The numbers by the ids that the client knows.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
+    watcher_bytes: usize,
     /// The responses to send next.
-    responses: VecDeque<WatchResponse>,
+    pub(super) responses: VecDeque<Outgoing>,
     /// The memory that they and the last one take.
-    share: Share,
+    pub(super) share: Share,
+    /// The memory that they have in common with the responses of other streams.
+    pub(super) common: Option<Arc<Share>>,
     /// Notes that were taken from the mailbox.
     notes: VecDeque<Note>,
     /// Watchers that read history.
-    behind: BTreeSet<u64>,
+    pub(super) behind: BTreeSet<u64>,
     /// The next of them is the first from this number on.
-    turn: u64,
+    pub(super) turn: u64,
     /// What is read for one of them.
     reading: Option<(u64, Reading)>,
     progress: Progress,
@@ -105,8 +108,10 @@ impl WatchStream {
             watchers: BTreeMap::new(),
             ids: BTreeMap::new(),
             next_id: 0,
+            watcher_bytes: 0,
             responses: VecDeque::new(),
             share: Share::default(),
+            common: None,
             notes: VecDeque::new(),
             behind: BTreeSet::new(),
             turn: 0,
@@ -143,7 +148,7 @@ impl WatchStream {
     /// `canceled` with this reason, in its turn.
     pub fn refuse(&mut self, reason: String) {
         let answer = response(NO_ID, self.current());
-        self.responses.push_back(WatchResponse {
+        self.respond(WatchResponse {
             created: true,
             canceled: true,
             cancel_reason: reason,
@@ -157,6 +162,12 @@ impl WatchStream {
         Some(&self.watchers.get(self.ids.get(&id)?)?.interest.range)
     }
 
+    /// Estimates the memory of its watchers.
+    #[doc(hidden)]
+    pub fn watcher_bytes(&self) -> usize {
+        self.watcher_bytes
+    }
+
     /// Whether the stream has ended because its client must log in again.
     pub fn is_logged_out(&self) -> bool {
         self.is_logged_out
@@ -165,6 +176,12 @@ impl WatchStream {
     /// The next response, in order; headers have the revision alone. `None` when
     /// the member stops, or the client must log in again. Cancel-safe.
     pub async fn next(&mut self) -> Option<WatchResponse> {
+        self.next_outgoing().await?.into_whole().ok()
+    }
+
+    /// The same, where a large revision is still in the store.
+    #[doc(hidden)]
+    pub async fn next_outgoing(&mut self) -> Option<Outgoing> {
         loop {
             if self.mailbox.take_recheck() {
                 self.recheck();
@@ -176,7 +193,7 @@ impl WatchStream {
                 return Some(response);
             }
             // The caller has sent the last response when it asks for the next.
-            self.share = Share::default();
+            (self.share, self.common) = (Share::default(), None);
             // Thousands of responses may be ready, and other tasks need the thread.
             consume_budget().await;
             if let Some(from) = self.check_from {
@@ -191,7 +208,11 @@ impl WatchStream {
         }
     }
 
-    fn current(&self) -> Revision {
+    pub(super) fn respond(&mut self, response: WatchResponse) {
+        self.responses.push_back(response.into());
+    }
+
+    pub(super) fn current(&self) -> Revision {
         Revision(self.hub.reader().revision())
     }
 }
@@ -206,7 +227,9 @@ impl WatchStream {
         if request.start_revision < 0 {
             return self.refuse(NEGATIVE_REVISION.into());
         }
-        let range = KeyRange::new(&request.key, &request.range_end);
+        // Copies, so that the watcher does not keep the buffer of the request.
+        let [key, end] = [&request.key, &request.range_end].map(|it| Bytes::copy_from_slice(it));
+        let range = KeyRange::new(&key, &end);
         if range.is_empty() {
             return self.refuse(EMPTY_RANGE.into());
         }
@@ -215,7 +238,7 @@ impl WatchStream {
             return self.refuse(DUPLICATE_ID.into());
         }
         let number = self.hub.next_number();
-        let mut watcher = Watcher::new(id, range, &request);
+        let mut watcher = Watcher::new(id, range, &request, self.options.fragment_bytes);
         let current = self.register(number, &mut watcher);
         if watcher.state == State::Behind {
             self.behind.insert(number);
@@ -223,8 +246,9 @@ impl WatchStream {
         if watcher.notify {
             self.progress.tick_every(self.options.progress_every);
         }
-        self.responses.push_back(WatchResponse { created: true, ..watcher.response(current) });
+        self.respond(WatchResponse { created: true, ..watcher.response(current) });
         self.ids.insert(id, number);
+        self.watcher_bytes += watcher.bytes();
         self.watchers.insert(number, watcher);
         self.hub.count(1, 0);
         // What was reduced since the client was admitted may have missed this one.
@@ -261,13 +285,14 @@ impl WatchStream {
         entry.current
     }
 
-    fn registration(&self, number: u64, watcher: &Watcher) -> Registration {
+    pub(super) fn registration(&self, number: u64, watcher: &Watcher) -> Registration {
         Registration { number, wants: watcher.interest.wants, mailbox: Arc::clone(&self.mailbox) }
     }
 
     fn cancel(&mut self, id: i64, cancel_reason: String) {
         let Some(number) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.remove(&number).expect("an id names a watcher");
+        self.watcher_bytes -= watcher.bytes();
         match watcher.state {
             State::Synced => self.hub.unregister(&watcher.interest.range, number),
             State::Behind => drop(self.behind.remove(&number)),
@@ -275,7 +300,7 @@ impl WatchStream {
         }
         self.hub.count(0, u64::from(watcher.state != State::Compacted));
         let answer = watcher.response(self.current());
-        self.responses.push_back(WatchResponse { canceled: true, cancel_reason, ..answer });
+        self.respond(WatchResponse { canceled: true, cancel_reason, ..answer });
     }
 }
 
@@ -330,7 +355,7 @@ impl WatchStream {
     /// delivered; whether there was one.
     fn answer_progress(&mut self, delivered: Revision) -> bool {
         let answered = self.progress.answer(delivered, &self.watchers);
-        self.responses.extend(answered.iter().flatten().cloned());
+        self.responses.extend(answered.iter().flatten().cloned().map(Outgoing::from));
         answered.is_some()
     }
 
@@ -342,129 +367,6 @@ impl WatchStream {
         if is_due {
             self.progress.on_tick(self.current(), &mut self.watchers);
         }
-    }
-
-    /// Delivers the events of one revision to one watcher.
-    fn deliver(&mut self, note: &Note) {
-        let Some(watcher) = self.watchers.get_mut(&note.number) else { return };
-        if watcher.state != State::Synced {
-            return;
-        }
-        let Some(changes) = note.changes.upgrade() else {
-            self.hub.unregister(&watcher.interest.range, note.number);
-            watcher.state = State::Behind;
-            watcher.next = watcher.next.max(note.revision);
-            self.behind.insert(note.number);
-            return;
-        };
-        if note.revision < watcher.next {
-            return;
-        }
-        watcher.next = Revision(note.revision.0 + 1);
-        let interest = &watcher.interest;
-        let events = changes.within(&interest.range);
-        let events = interest.told_of(events, note.revision, self.hub.reader());
-        self.send(note.number, note.revision, events);
-    }
-
-    fn send(&mut self, number: u64, revision: Revision, events: Vec<Event>) {
-        let Some(watcher) = self.watchers.get_mut(&number) else { return };
-        if events.is_empty() {
-            return;
-        }
-        watcher.quiet = false;
-        self.hub.count_told(events.len());
-        let response = WatchResponse { events, ..watcher.response(revision) };
-        if watcher.fragment {
-            self.responses.extend(fragments::split(response, self.options.fragment_bytes));
-        } else {
-            self.responses.push_back(response);
-        }
-    }
-
-    fn begin_reading(&self, watcher: &Watcher) -> Reading {
-        let (readers, reader) = (self.hub.readers(), self.hub.reader());
-        readers.begin(reader, &watcher.interest, watcher.next, &self.mailbox)
-    }
-
-    /// Takes a slice of history for a watcher, and registers it at the end. A watcher
-    /// that has begun a batch completes it first: a stream has no more than one.
-    fn catch_up(&mut self, number: u64, slice: Option<Result<Slice, Rejection>>) {
-        // The client may have canceled it meanwhile.
-        let Some(watcher) = self.watchers.get(&number) else { return };
-        let slice = slice.unwrap_or_else(|| self.read(watcher));
-        let Some(current) = self.add(number, slice) else { return };
-        let watcher = &self.watchers[&number];
-        if watcher.next <= current {
-            if !watcher.batch.is_empty() {
-                self.turn = number;
-            }
-            return;
-        }
-        // A few revisions may have been published meanwhile.
-        let registration = self.registration(number, watcher);
-        let published = self.hub.register(&watcher.interest.range, registration).published;
-        let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        watcher.state = State::Synced;
-        self.behind.remove(&number);
-        while self.watchers[&number].next <= published {
-            let slice = self.read(&self.watchers[&number]);
-            if self.add(number, slice).is_none() {
-                return;
-            }
-        }
-        self.send_batch(number);
-    }
-
-    fn read(&self, watcher: &Watcher) -> Result<Slice, Rejection> {
-        Slice::read(self.hub.reader(), &watcher.interest, watcher.next)
-    }
-
-    /// Adds a slice of history to a watcher's batch; the store's revision when it was
-    /// read. `None` if the history was compacted, which ends the watcher.
-    fn add(&mut self, number: u64, slice: Result<Slice, Rejection>) -> Option<Revision> {
-        let Ok(slice) = slice else {
-            self.end_compacted(number, Revision(self.hub.reader().compact_revision()));
-            return None;
-        };
-        for events in slice.revisions {
-            let watcher = self.watchers.get_mut(&number).expect("it has just read");
-            watcher.batch.add(events);
-            if watcher.batch.is_full() {
-                self.send_batch(number);
-            }
-        }
-        let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        watcher.next = slice.next;
-        if !watcher.batch.may_grow(self.hub.batch_memory()) {
-            self.send_batch(number);
-        }
-        Some(slice.current)
-    }
-
-    /// Sends the batch of a watcher, under a revision that is not below its
-    /// events.
-    fn send_batch(&mut self, number: u64) {
-        let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        let (events, share) = std::mem::take(&mut watcher.batch).end();
-        self.share.merge(share);
-        self.send(number, self.current(), events);
-    }
-
-    fn end_compacted(&mut self, number: u64, compacted: Revision) {
-        self.send_batch(number);
-        let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        if watcher.state == State::Synced {
-            self.hub.unregister(&watcher.interest.range, number);
-        }
-        watcher.state = State::Compacted;
-        self.behind.remove(&number);
-        self.hub.count(0, 1);
-        self.responses.push_back(WatchResponse {
-            canceled: true,
-            compact_revision: compacted.0,
-            ..watcher.response(Revision(0))
-        });
     }
 }
 
@@ -478,16 +380,15 @@ impl WatchStream {
     fn recheck(&mut self) {
         let Some(caller) = self.renewed() else { return };
         let mut refused = BTreeMap::new();
-        for response in self.responses.iter().filter(|response| !response.events.is_empty()) {
+        for Outgoing { response, .. } in self.responses.iter().filter(|it| it.events() > 0) {
             let Some(number) = self.ids.get(&response.watch_id) else { continue };
             let range = &self.watchers[number].interest.range;
             if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
                 refused.insert(response.watch_id, rejection);
             }
         }
-        self.responses.retain(|response| {
-            response.events.is_empty() || !refused.contains_key(&response.watch_id)
-        });
+        self.responses
+            .retain(|it| it.events() == 0 || !refused.contains_key(&it.response.watch_id));
         for (id, rejection) in refused {
             self.cancel(id, (self.options.reason)(rejection));
         }

@@ -4,7 +4,7 @@ use prost::Message;
 
 use super::batch::Batch;
 use super::index::Kinds;
-use crate::store::{Event, KeyRange, Previous, Reader};
+use crate::store::{Event, EventFilter, KeyRange, Previous, Reader};
 use kat_proto::etcdserverpb::watch_create_request::FilterType;
 use kat_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kat_proto::ids::Revision;
@@ -34,6 +34,8 @@ pub(super) struct Interest {
     pub(super) wants: Kinds,
     /// Whether it wants what the keys held before.
     prev_kv: bool,
+    /// The size from which on its responses are split, if it allows that.
+    pub(super) fragment_bytes: Option<usize>,
 }
 
 /// One watcher of a stream.
@@ -52,8 +54,6 @@ pub(super) struct Watcher {
     pub(super) next: Revision,
     /// Where it gets its events from.
     pub(super) state: State,
-    /// Whether large responses may be split.
-    pub(super) fragment: bool,
     /// Whether it is told of progress now and then.
     pub(super) notify: bool,
     /// Whether no event went out since the last round of progress.
@@ -64,15 +64,21 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// What a client asked for, behind until it is registered.
-    pub(super) fn new(id: i64, range: KeyRange, request: &WatchCreateRequest) -> Watcher {
-        let interest = Interest { range, wants: kinds(&request.filters), prev_kv: request.prev_kv };
+    pub(super) fn new(
+        id: i64,
+        range: KeyRange,
+        request: &WatchCreateRequest,
+        fragment_bytes: usize,
+    ) -> Watcher {
+        let (wants, prev_kv) = (kinds(&request.filters), request.prev_kv);
+        let fragment_bytes = request.fragment.then_some(fragment_bytes);
+        let interest = Interest { range, wants, prev_kv, fragment_bytes };
         Watcher {
             id,
             interest,
             start: Revision(request.start_revision),
             next: Revision(request.start_revision),
             state: State::Behind,
-            fragment: request.fragment,
             notify: request.progress_notify,
             quiet: true,
             batch: Batch::default(),
@@ -85,6 +91,12 @@ impl Watcher {
         self.state == State::Synced && self.start <= revision
     }
 
+    /// Estimates its memory, with its entries in the maps of the stream and the hub.
+    pub(super) fn bytes(&self) -> usize {
+        let KeyRange { from, to } = &self.interest.range;
+        4 * size_of::<Watcher>() + from.len() + to.as_ref().map_or(0, bytes::Bytes::len)
+    }
+
     /// A response of this watcher without events.
     pub(super) fn response(&self, revision: Revision) -> WatchResponse {
         response(self.id, revision)
@@ -92,15 +104,24 @@ impl Watcher {
 }
 
 impl Interest {
-    /// What the watcher is told of the events of its range at one revision.
+    /// Returns the events that the watcher gets of those of its range at one revision; `None` as
+    /// soon as one does not fit into memory.
     pub(super) fn told_of<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
         revision: Revision,
         reader: &Reader,
-    ) -> Vec<mvccpb::Event> {
+        mut fits: impl FnMut(&Event, &mvccpb::Event) -> bool,
+    ) -> Option<Vec<mvccpb::Event>> {
         let wanted = events.into_iter().filter(|event| self.wants.holds(event.deleted));
-        wanted.map(|event| self.event(event, revision, reader)).collect()
+        let made = |event| Some(self.event(event, revision, reader)).filter(|it| fits(event, it));
+        wanted.map(made).collect()
+    }
+
+    /// The same choice, for events that are read while they are sent.
+    pub(super) fn filter(&self) -> EventFilter {
+        let Kinds { puts, deletes } = self.wants;
+        EventFilter { range: self.range.clone(), puts, deletes, prev_kv: self.prev_kv }
     }
 
     fn event(&self, event: &Event, revision: Revision, reader: &Reader) -> mvccpb::Event {

@@ -126,6 +126,12 @@ impl KeyIndex {
         self.newest.bits & !DELETED
     }
 
+    /// The length of the row of an older version.
+    pub(super) fn old_row_len(&self, version: Version) -> u32 {
+        let older = self.older();
+        older[older.partition_point(|row| row.version() < version)].bits & !DELETED
+    }
+
     /// Sets the length of the row of the newest version.
     pub(super) fn set_row_len(&mut self, len: u32) {
         self.newest = Row::new(self.latest(), len);

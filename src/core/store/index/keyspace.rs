@@ -13,6 +13,7 @@ use super::cache::Cache;
 use super::key::{Fate, KeyIndex, Trimmed};
 use super::tree::{Held, Tree};
 use crate::store::body;
+use crate::store::cost::prices::Cost;
 use crate::store::events::Previous;
 use crate::store::key_range::{KeyRange, successor};
 use crate::store::schema::{ROW_BYTES, Version, signed};
@@ -20,6 +21,8 @@ use kat_proto::mvccpb::KeyValue;
 
 /// Keys looked at under one lock.
 pub(crate) const SLICE_KEYS_MAX: usize = 1024;
+/// Bytes of keys that are copied under one lock.
+const SLICE_KEY_BYTES_MAX: usize = 256 << 10;
 
 /// What the cache may take in any case. Beyond, it takes a quarter of what the
 /// rows take, as far as the store's options let it.
@@ -35,6 +38,8 @@ pub(crate) struct Keyspace {
     /// The revision of the newest version.
     pub(crate) revision: i64,
     flips: Vec<Flip>,
+    /// Whether some were dropped, so that only a walk can count.
+    pub(crate) lacks_flips: bool,
     cache: Cache,
     bytes: usize,
 }
@@ -61,6 +66,7 @@ pub(crate) struct Pick {
     pub(crate) version: Version,
     pub(crate) head: Option<Head>,
     pub(crate) body: Option<Bytes>,
+    pub(crate) row_len: u32,
 }
 
 /// What the index knows of a version that is the newest of its key.
@@ -93,7 +99,14 @@ impl Keyspace {
     /// A keyspace without keys.
     pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
         let cache = Cache::new(cache_bytes);
-        Keyspace { tree: Tree::new(), revision, flips: Vec::new(), cache, bytes: 0 }
+        Keyspace {
+            tree: Tree::new(),
+            revision,
+            flips: Vec::new(),
+            lacks_flips: false,
+            cache,
+            bytes: 0,
+        }
     }
 
     /// Bytes of all rows.
@@ -110,7 +123,14 @@ impl Keyspace {
     /// once it has released the lock: an entry may delete any number of keys.
     #[must_use]
     pub(crate) fn settle(&mut self) -> Vec<Flip> {
+        self.lacks_flips = false;
         std::mem::take(&mut self.flips)
+    }
+
+    /// Frees the flips of an entry that is too large for them.
+    pub(crate) fn drop_flips(&mut self) {
+        self.lacks_flips = true;
+        self.flips.clear();
     }
 
     /// Takes the index of the rows that the engine holds, and the bytes of those rows.
@@ -179,6 +199,9 @@ impl Keyspace {
 
     fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &Past) {
         self.bytes += ROW_BYTES + row;
+        Cost::count(|done| {
+            (done.writes, done.written_bytes) = (done.writes + 1, done.written_bytes + row);
+        });
         if past.flips {
             let (main, key) = (version.main, key.clone());
             self.flips.push(Flip { main, key, is_alive: !version.deleted });
@@ -227,27 +250,32 @@ impl Keyspace {
         Some(Pick::new(Bytes::new(), index, version, Some(&self.cache)))
     }
 
-    /// The keys from one on, at a revision; and where to go on.
+    /// The keys from one on, at a revision, up to a number of keys or bytes; and where to go on.
     pub(crate) fn slice(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
         at: i64,
-        max: usize,
+        (max, row_bytes_max): (usize, usize),
         wants: Wants,
     ) -> (Vec<Pick>, Option<Bytes>) {
-        let mut picks = Vec::new();
-        let mut seen = 0;
+        let (mut picks, mut next) = (Vec::new(), None);
+        let (mut seen, mut key_bytes, mut row_bytes) = (0, 0, 0);
         for (key, index) in self.tree.range(from, to) {
             if let Some(version) = index.visible(at) {
                 let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
-                picks.push(Pick::new(name, index, version, wants.bodies.then_some(&self.cache)));
+                let pick = Pick::new(name, index, version, wants.bodies.then_some(&self.cache));
+                (key_bytes, row_bytes) = (key_bytes + pick.key.len(), row_bytes + pick.row_len());
+                picks.push(pick);
             }
             seen += 1;
-            if picks.len() == max || seen == SLICE_KEYS_MAX {
-                return (picks, Some(successor(&key.to_vec())));
+            let is_large = key_bytes > SLICE_KEY_BYTES_MAX || row_bytes > row_bytes_max;
+            if picks.len() == max || seen == SLICE_KEYS_MAX || is_large {
+                next = Some(successor(&key.to_vec()));
+                break;
             }
         }
-        (picks, None)
+        Cost::count(|done| done.looks += seen);
+        (picks, next)
     }
 
     /// Adds the versions that a range's keys had from revision `since` until before
@@ -325,7 +353,8 @@ impl Pick {
     /// Takes the body from a cache, if it is wanted.
     fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> Pick {
         if index.latest() != version {
-            return Pick { key, version, head: None, body: None };
+            let row_len = index.old_row_len(version);
+            return Pick { key, version, head: None, body: None, row_len };
         }
         let head = Head {
             create_revision: index.create_revision,
@@ -334,13 +363,12 @@ impl Pick {
             row_len: index.row_len(),
         };
         let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
-        Pick { key, version, head: Some(head), body }
+        Pick { key, version, head: Some(head), body, row_len: head.row_len }
     }
 
-    /// How long the row is, if that is known without reading it.
-    pub(crate) fn row_len(&self) -> Option<usize> {
-        let known = || self.head.map(|head| head.row_len as usize);
-        self.body.as_ref().map(Bytes::len).or_else(known)
+    /// The length of the row.
+    pub(crate) fn row_len(&self) -> usize {
+        self.row_len as usize
     }
 }
 

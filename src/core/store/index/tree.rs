@@ -116,7 +116,6 @@ impl<V: Stamped> Tree<V> {
     }
 
     /// Counts all entries, marked or not.
-    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.len
     }

@@ -8,11 +8,8 @@ use crate::store::key_range::KeyRange;
 use crate::store::schema::signed;
 use crate::store::view::Source;
 
-/// The assumed length of a row whose length is unknown, because the key was written
-/// since.
-pub(crate) const UNKNOWN_BYTES: usize = 32 << 10;
-
 /// How far a walk has come.
+#[derive(Clone)]
 pub(crate) struct Cursor {
     /// `None` at the end.
     from: Option<Bytes>,
@@ -29,6 +26,17 @@ impl Cursor {
 
     /// The next keys, at most so many; none only at the end.
     pub(crate) fn slice(&mut self, source: Source<'_>, max: usize) -> Vec<Pick> {
+        self.slice_within(source, max, usize::MAX)
+    }
+
+    /// The same, which ends with the row that exceeds so many bytes, if rows are wanted.
+    pub(crate) fn slice_within(
+        &mut self,
+        source: Source<'_>,
+        max: usize,
+        bytes: usize,
+    ) -> Vec<Pick> {
+        let max = (max, if self.wants.bodies { bytes } else { usize::MAX });
         while let Some(from) = &self.from {
             if !source.goes_on() {
                 self.from = None;
@@ -57,7 +65,7 @@ impl Cursor {
             }
             for pick in picks {
                 keys += 1;
-                bytes += pick.row_len().unwrap_or(UNKNOWN_BYTES);
+                bytes += pick.row_len();
                 if bytes > bytes_max {
                     return Some(keys);
                 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::hash::parse;
 use crate::engine::{Frozen, Visit};
 use crate::store::body;
+use crate::store::cost::prices::Cost;
 use crate::store::events::{Changes, Event, History, Previous};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
@@ -32,43 +33,58 @@ const GATHERED_MAX: usize = 16 << 10;
 /// To read a row that the index names takes about as long as to read so many in order.
 const ROWS_PER_LOOKUP: i64 = 8;
 
+/// The bytes of rows after which a history ends, and the memory that one revision may take.
+type Bounds = (usize, usize);
+
 /// A history in the making.
 ///
-/// - It ends only between revisions.
+/// - It ends only between revisions, and before one that takes too much memory.
 struct Piece {
     changes: Vec<Changes>,
     bytes: usize,
-    bytes_max: usize,
+    bytes_max: Bounds,
+    /// The memory of the events of the last revision.
+    last_bytes: usize,
     rows: usize,
     rows_max: usize,
     last: i64,
 }
 
 impl Piece {
-    fn new(bytes_max: usize, rows_max: usize) -> Piece {
-        Piece { changes: Vec::new(), bytes: 0, bytes_max, rows: 0, rows_max, last: 0 }
+    fn new(bytes_max: Bounds, rows_max: usize) -> Piece {
+        Piece {
+            changes: Vec::new(),
+            bytes: 0,
+            bytes_max,
+            last_bytes: 0,
+            rows: 0,
+            rows_max,
+            last: 0,
+        }
     }
 
     /// Whether there is room for a row of this revision.
     fn takes(&mut self, version: Version) -> bool {
-        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max;
-        if is_full && version.main != self.last {
+        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.0;
+        if self.is_too_large() || is_full && version.main != self.last {
             return false;
+        }
+        if version.main != self.last {
+            self.last_bytes = 0;
         }
         self.last = version.main;
         self.rows += 1;
         true
     }
 
+    fn is_too_large(&self) -> bool {
+        self.last_bytes > self.bytes_max.1
+    }
+
     fn push(&mut self, version: Version, row: Bytes) {
         self.bytes += row.len();
-        let mut kv = body::decode(row);
-        let is_creation = !version.deleted && kv.create_revision == kv.mod_revision;
-        let previous = if is_creation { Previous::None } else { Previous::Unknown };
-        if version.deleted {
-            kv.mod_revision = version.main;
-        }
-        let event = Event { deleted: version.deleted, kv, previous };
+        self.last_bytes += 2 * size_of::<Event>() + row.len();
+        let event = event(version, row);
         match self.changes.last_mut() {
             Some(last) if last.revision.0 == version.main => last.events.push(event),
             _ => {
@@ -78,9 +94,22 @@ impl Piece {
         }
     }
 
-    fn end(self, next: i64) -> History {
-        History { changes: self.changes, next: Revision(next) }
+    fn end(mut self, next: i64) -> History {
+        Cost::count(|done| done.looks += self.rows);
+        let left_out = if self.is_too_large() { self.changes.pop() } else { None };
+        History { changes: self.changes, next: left_out.map_or(Revision(next), |it| it.revision) }
     }
+}
+
+/// Returns the event of a row.
+pub(super) fn event(version: Version, row: Bytes) -> Event {
+    let mut kv = body::decode(row);
+    let is_creation = !version.deleted && kv.create_revision == kv.mod_revision;
+    let previous = if is_creation { Previous::None } else { Previous::Unknown };
+    if version.deleted {
+        kv.mod_revision = version.main;
+    }
+    Event { deleted: version.deleted, kv, previous }
 }
 
 /// Events of a range from a revision on.
@@ -88,10 +117,10 @@ pub(crate) fn history(
     shared: &Arc<Shared>,
     range: &KeyRange,
     from: Revision,
-    bytes_max: usize,
+    bytes_max: Bounds,
 ) -> Result<History, Rejection> {
     let Some(view) = view_from(shared, from.0)? else {
-        return Ok(Piece::new(0, 0).end(from.0));
+        return Ok(Piece::new((0, 0), 0).end(from.0));
     };
     match range.single() {
         Some(key) => Ok(of_key(shared, &view, key, from.0, bytes_max)),
@@ -117,7 +146,7 @@ impl Hold {
         let scan_rows = |from: &[u8], to: &[u8], visit: &mut Visit<'_>| {
             self.rows.scan(REVISIONS, from, Some(to), visit);
         };
-        scan(scan_rows, range, from..=*self.revisions.end(), bytes_max)
+        scan(scan_rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
     }
 }
 
@@ -137,7 +166,7 @@ fn of_range(
     view: &View,
     range: &KeyRange,
     from: i64,
-    bytes_max: usize,
+    bytes_max: Bounds,
 ) -> History {
     match gather(shared, view, range, from) {
         Some(versions) => read(shared, view, &versions, bytes_max),
@@ -173,7 +202,7 @@ fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<
 }
 
 /// Reads the rows of all versions that a range has from a revision on.
-fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: usize) -> History {
+fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
     let mut piece = Piece::new(bytes_max, VERSIONS_MAX);
     for version in versions {
         if !piece.takes(*version) {
@@ -194,7 +223,7 @@ fn scan(
     scan_rows: impl FnOnce(&[u8], &[u8], &mut Visit<'_>),
     range: &KeyRange,
     revisions: RangeInclusive<i64>,
-    bytes_max: usize,
+    bytes_max: Bounds,
 ) -> History {
     let mut piece = Piece::new(bytes_max, ROWS_MAX);
     let (from, newest) = revisions.into_inner();
@@ -216,11 +245,11 @@ fn scan(
 
 /// The index knows where the versions of a key are: the rows between are none
 /// of its history.
-fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: usize) -> History {
+fn of_key(shared: &Shared, view: &View, key: &[u8], from: i64, bytes_max: Bounds) -> History {
     let newest = view.published.revision;
     let mut next = newest + 1;
     let mut versions = Vec::new();
-    let mut bound = Piece::new(usize::MAX, VERSIONS_MAX);
+    let mut bound = Piece::new((usize::MAX, usize::MAX), VERSIONS_MAX);
     let state = shared.state.read();
     for version in state.keyspace.get(key).into_iter().flat_map(|index| index.since(from)) {
         if version.main > newest {

@@ -10,19 +10,16 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::cursor::{Cursor, UNKNOWN_BYTES};
+use super::cursor::Cursor;
 use crate::store::body;
 use crate::store::index::keyspace::{Head, Pick, SLICE_KEYS_MAX, Wants, row_len};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::signed;
-use crate::store::view::{FETCH_MAX, Source};
+use crate::store::view::{Source, parts};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kat_proto::mvccpb::KeyValue;
-
-/// The rows that are fetched at once to sort or filter keys.
-const PART_BYTES: usize = 1 << 20;
 
 /// A header with a revision and nothing else.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
@@ -30,7 +27,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
 }
 
 /// What a request wants done with the keys of its range.
-pub(super) struct Plan<'a> {
+pub(in crate::store) struct Plan<'a> {
     request: &'a RangeRequest,
     order: SortOrder,
     target: SortTarget,
@@ -38,7 +35,7 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(request: &'a RangeRequest) -> Result<Plan<'a>, Rejection> {
+    pub(in crate::store) fn new(request: &'a RangeRequest) -> Result<Plan<'a>, Rejection> {
         let order = SortOrder::try_from(request.sort_order).or(Err(Rejection::Malformed))?;
         let target = SortTarget::try_from(request.sort_target).or(Err(Rejection::Malformed))?;
         // A store has fewer keys than a usize can count.
@@ -71,20 +68,29 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the answer needs the rows of its keys.
-    pub(super) fn shows_values(&self) -> bool {
-        !self.request.keys_only || self.target == SortTarget::Value
+    pub(in crate::store) fn shows_values(&self) -> bool {
+        !self.request.keys_only || self.sorts_values()
     }
 
-    pub(super) fn holds_mod(&self, revision: i64) -> bool {
+    pub(in crate::store) fn sorts_values(&self) -> bool {
+        self.target == SortTarget::Value
+    }
+
+    /// Whether every row of the range is in memory for the answer.
+    pub(in crate::store) fn holds_all_rows(&self) -> bool {
+        self.limit == 0 && self.shows_values() && !self.bounds_mod() && !self.bounds_create()
+    }
+
+    pub(in crate::store) fn holds_mod(&self, revision: i64) -> bool {
         within(revision, self.request.min_mod_revision, self.request.max_mod_revision)
     }
 
-    pub(super) fn holds_create(&self, revision: i64) -> bool {
+    pub(in crate::store) fn holds_create(&self, revision: i64) -> bool {
         within(revision, self.request.min_create_revision, self.request.max_create_revision)
     }
 
     /// How many keys are in memory at most, besides the part that is being looked at.
-    pub(super) fn keys_held(&self) -> usize {
+    pub(in crate::store) fn keys_held(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
             limit => limit.saturating_add(1).saturating_mul(1 + usize::from(self.is_whole())),
@@ -102,7 +108,9 @@ impl<'a> Plan<'a> {
             seen += slice.len();
             slice.retain(|pick| self.holds_mod(pick.version.main));
             while self.needs_heads() && !slice.is_empty() && source.goes_on() {
-                let mut part: Vec<Pick> = slice.drain(..part_len(&slice)).collect();
+                let reads = self.sorts_values() || slice.iter().any(|pick| pick.head.is_none());
+                let count = parts(&mut slice).next().filter(|_| reads).map(|part| part.len());
+                let mut part: Vec<Pick> = slice.drain(..count.unwrap_or(slice.len())).collect();
                 self.complete(source, &mut part);
                 part.retain(|pick| {
                     pick.head.is_some_and(|it| self.holds_create(it.create_revision))
@@ -186,17 +194,6 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// How many of these keys are fetched together; at least one.
-fn part_len(picks: &[Pick]) -> usize {
-    let mut bytes = 0;
-    let fits = |pick: &&Pick| {
-        let is_in = bytes < PART_BYTES;
-        bytes += pick.row_len().unwrap_or(UNKNOWN_BYTES);
-        is_in
-    };
-    picks.iter().take_while(fits).count()
-}
-
 fn within(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
@@ -237,8 +234,9 @@ pub(crate) fn answer(
     plan.sort(&mut picks);
     response.more = plan.cut(&mut picks);
     response.kvs = if by_body { full(source, picks) } else { heads(source, picks) };
-    for kv in response.kvs.iter_mut().filter(|_| request.keys_only) {
-        kv.value.clear();
+    for kv in response.kvs.iter_mut().filter(|_| request.keys_only && by_body) {
+        // A part of the row would keep all of it in memory.
+        (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
     }
     Ok(response)
 }
@@ -257,27 +255,30 @@ pub(crate) fn full(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
 
 /// Keys without value and lease.
 pub(crate) fn heads(source: Source<'_>, mut picks: Vec<Pick>) -> Vec<KeyValue> {
-    for part in picks.chunks_mut(FETCH_MAX).filter(|part| part.iter().any(|p| p.head.is_none())) {
-        if !source.goes_on() {
-            return Vec::new();
+    let mut kvs = Vec::with_capacity(picks.len());
+    for part in parts(&mut picks) {
+        if part.iter().any(|pick| pick.head.is_none()) {
+            if !source.goes_on() {
+                return Vec::new();
+            }
+            source.fetch(part);
         }
-        source.fetch(part);
+        kvs.extend(part.iter_mut().map(take_head));
     }
-    picks.into_iter().map(|pick| head(source, pick)).collect()
+    kvs
 }
 
-fn head(source: Source<'_>, pick: Pick) -> KeyValue {
-    let Some(head) = pick.head else {
-        let kv = body::decode(source.body(pick));
-        return KeyValue { value: Bytes::new(), lease: 0, ..kv };
+/// The key is that of the index, so that the row is freed.
+fn take_head(pick: &mut Pick) -> KeyValue {
+    let (create_revision, version) = match (pick.head, pick.body.take()) {
+        (Some(head), _) => (head.create_revision, head.version),
+        (None, row) => {
+            let kv = body::decode(row.expect("it was fetched"));
+            (kv.create_revision, kv.version)
+        }
     };
-    KeyValue {
-        key: pick.key,
-        create_revision: head.create_revision,
-        mod_revision: pick.version.main,
-        version: head.version,
-        ..KeyValue::default()
-    }
+    let (key, mod_revision) = (std::mem::take(&mut pick.key), pick.version.main);
+    KeyValue { key, create_revision, mod_revision, version, ..KeyValue::default() }
 }
 
 /// The answer about one key.

@@ -9,18 +9,17 @@
 //! the key that comes out last; so do we, although only ranges that fit into the
 //! first chunk are sorted by it. (etcd: server/etcdserver/v3_server.go.)
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use prost::Message as _;
 
 use super::cursor::Cursor;
 use super::range::{answer, full, header, heads, is_natural};
-use crate::store::index::keyspace::{Pick, SLICE_KEYS_MAX, Wants};
+use crate::store::index::keyspace::Wants;
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::signed;
-use crate::store::view::{FETCH_MAX, Shared, Source, View};
+use crate::store::view::{Shared, Source, View};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kat_proto::mvccpb::KeyValue;
 
@@ -84,15 +83,11 @@ struct End {
 /// Keys in their natural order.
 struct InOrder {
     cursor: Cursor,
-    /// Keys found, and not sent yet.
-    rest: VecDeque<Pick>,
     /// Keys that may still be sent; `None` is no limit.
     left: Option<usize>,
     /// Keys in the next piece; a negative number is no limit, as in the request.
     keys: i64,
     bytes_target: usize,
-    /// Keys fetched at once.
-    step: usize,
     count: i64,
     keys_only: bool,
     count_only: bool,
@@ -109,11 +104,9 @@ impl InOrder {
         let wants = Wants { keys: request.keys_only, bodies: !request.keys_only };
         InOrder {
             cursor: Cursor::new(&range, wants),
-            rest: VecDeque::new(),
             left: if request.count_only { Some(0) } else { left },
             keys: FIRST_KEYS.min(if request.limit == 0 { i64::MAX } else { request.limit }),
             bytes_target,
-            step: 1,
             count,
             keys_only: request.keys_only,
             count_only: request.count_only,
@@ -122,12 +115,10 @@ impl InOrder {
 
     fn next(&mut self, source: Source<'_>) -> (Vec<KeyValue>, Option<End>) {
         let kvs = self.next_kvs(source);
-        if self.rest.is_empty() {
-            self.rest.extend(self.cursor.slice(source, 1));
-        }
+        let has_rest = !self.cursor.clone().slice(source, 1).is_empty();
         let is_cut = self.left == Some(0);
-        let more = is_cut && !self.rest.is_empty() && !self.count_only;
-        let is_last = is_cut || self.rest.is_empty();
+        let more = is_cut && has_rest && !self.count_only;
+        let is_last = is_cut || !has_rest;
         (kvs, is_last.then_some(End { more, count: self.count }))
     }
 
@@ -136,19 +127,14 @@ impl InOrder {
         let mut bytes = 0;
         let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
         let keys = keys.min(self.left.unwrap_or(usize::MAX));
-        while piece.kvs.len() < keys && bytes <= self.bytes_target.saturating_mul(2) {
-            if self.rest.is_empty() {
-                self.rest.extend(self.cursor.slice(source, SLICE_KEYS_MAX));
-            }
-            let count = self.rest.len().min(keys - piece.kvs.len()).min(self.step);
-            if count == 0 {
+        let bytes_max = self.bytes_target.saturating_mul(2);
+        while piece.kvs.len() < keys && bytes <= bytes_max {
+            let picks = self.cursor.slice_within(source, keys - piece.kvs.len(), bytes_max - bytes);
+            if picks.is_empty() {
                 break;
             }
-            let picks: Vec<Pick> = self.rest.drain(..count).collect();
             let next = if self.keys_only { heads(source, picks) } else { full(source, picks) };
-            let size = next.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
-            self.step = pace(self.step, size, self.bytes_target);
-            bytes += size;
+            bytes += next.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
             piece.kvs.extend(next);
         }
         self.left = self.left.map(|left| left - piece.kvs.len());
@@ -165,15 +151,6 @@ fn next_keys(keys: i64, bytes: usize, target: usize) -> i64 {
         keys if bytes > target.saturating_mul(2) => (keys / 2).max(1),
         keys => keys,
     }
-}
-
-/// How many keys to fetch next. The size of bodies is unknown until they are
-/// fetched, so the size of the last ones decides, as in etcd.
-fn pace(step: usize, bytes: usize, target: usize) -> usize {
-    if bytes > target {
-        return (step / 2).max(1);
-    }
-    if bytes < target / 2 { (step * 2).min(FETCH_MAX) } else { step }
 }
 
 /// Pieces that are sorted, each by itself.

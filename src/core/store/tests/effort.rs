@@ -1,7 +1,7 @@
 //! Estimates of the work of requests, and compares of many values.
 
 use super::corners::{Fixture, compact, delete, put};
-use crate::store::{Options, Reply, Request};
+use crate::store::{Cost, Operation, Options, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -91,4 +91,77 @@ fn a_compare_sees_every_value_of_its_range_also_those_of_its_own_entry() {
         assert!(!holds(put("a", "")), "{key}");
         assert!(holds(put(&key, "v")), "{key}");
     }
+}
+
+/// A random range, put or deletion among a hundred keys.
+fn random_op(below: &mut impl FnMut(i64) -> i64, revision: i64) -> Op {
+    let first = below(100);
+    let key = format!("k{first:03}").into();
+    let end = if below(3) == 0 { String::new() } else { format!("k{:03}", first + below(60)) };
+    let (range_end, prev_kv) = (end.into(), below(2) == 0);
+    let value = vec![7; 1 << below(14)].into();
+    match below(12) {
+        0 => Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv }),
+        1..7 => Op::RequestPut(pb::PutRequest { key, value, prev_kv, ..Default::default() }),
+        _ => Op::RequestRange(pb::RangeRequest {
+            key,
+            range_end,
+            limit: below(2) * below(9),
+            revision: below(2) * below(revision),
+            sort_order: below(3).try_into().unwrap(),
+            sort_target: below(5).try_into().unwrap(),
+            keys_only: below(3) == 0,
+            min_mod_revision: below(2) * below(revision),
+            max_create_revision: below(2) * below(revision),
+            ..Default::default()
+        }),
+    }
+}
+
+#[test]
+fn no_response_and_no_deletion_is_larger_than_its_estimate() {
+    use pb::response_op::Response;
+    let (mut fixture, mut seed) = (Fixture::new(&Options::default()), 1_u64);
+    let mut below = |bound: i64| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33).cast_signed() % bound
+    };
+    for _ in 0..3000 {
+        let reader = fixture.store.reader();
+        let [first, second] = [(); 2].map(|()| random_op(&mut below, reader.revision()));
+        // The API refuses a txn that writes a key twice.
+        let ops = [Some(first), Some(second).filter(|op| matches!(op, Op::RequestRange(_)))];
+        let success = ops.into_iter().flatten().map(|op| pb::RequestOp { request: Some(op) });
+        let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
+        let estimates = [0, 1000].map(|steps| reader.estimate_within(Operation::Txn(&txn), steps));
+        let before = Cost::done();
+        let Ok(Reply::Txn(reply)) = fixture.one(Request::Txn(txn.clone())) else {
+            panic!("{txn:?}")
+        };
+        let kvs = reply.responses.into_iter().flat_map(|op| match op.response.unwrap() {
+            Response::ResponseRange(range) => range.kvs,
+            Response::ResponsePut(put) => put.prev_kv.into_iter().collect(),
+            Response::ResponseDeleteRange(deletion) => deletion.prev_kvs,
+            Response::ResponseTxn(_) => Vec::new(),
+        });
+        let sizes: Vec<_> = kvs.map(|kv| kv.key.len() + kv.value.len()).collect();
+        for cost in estimates.map(|estimate| estimate.cost) {
+            assert!(sizes.len() <= cost.held, "{txn:?}: {cost:?}");
+            assert!(sizes.iter().sum::<usize>() <= cost.held_bytes, "{txn:?}: {cost:?}");
+            assert!(Cost::done_since(before).writes <= cost.writes, "{txn:?}: {cost:?}");
+        }
+    }
+}
+
+#[test]
+fn a_txn_counts_as_the_costliest_part_of_each_branch() {
+    let reader = filled().store.reader();
+    let parts = |range_end| {
+        let Request::Txn(txn) = compare(CompareTarget::Value, range_end) else { unreachable!() };
+        let put = Op::RequestPut(pb::PutRequest { key: "out".into(), ..Default::default() });
+        let txn = pb::TxnRequest { success: on_failure(put).failure, ..txn };
+        reader.estimate_txn(&txn).1.map(|part| part.map(|it| (it.op, it.key.clone())).unwrap())
+    };
+    assert_eq!(parts(""), [("put", "out".into()), ("txn", "k0000".into())]);
+    assert_eq!(parts("l"), [("txn", "k0000".into()), ("txn", "k0000".into())]);
 }

@@ -203,7 +203,7 @@ fn what_is_no_list_of_whole_rows_is_not_measured() {
 }
 
 #[test]
-fn a_range_weighs_what_has_to_be_looked_at() {
+fn a_range_weighs_the_keys_that_stay_in_memory() {
     let mut fixture = Fixture::new(&Options::default());
     for number in 0..100 {
         fixture.one(put(&format!("k{number:03}"), &"v".repeat(1000))).unwrap();
@@ -224,8 +224,9 @@ fn a_range_weighs_what_has_to_be_looked_at() {
         sort_target: SortTarget::Value.into(),
         ..all()
     };
-    assert_eq!(weigh(&sorted), 100);
-    assert_eq!(weigh(&RangeRequest { limit: 7, min_mod_revision: 1, ..all() }), 100);
+    assert_eq!(weigh(&sorted), 16, "twice as many stay in memory");
+    assert_eq!(reader.weigh_range(&sorted, Weight::MAX).looks, 100);
+    assert_eq!(weigh(&RangeRequest { limit: 7, min_mod_revision: 1, ..all() }), 16);
     assert_eq!(weigh(&RangeRequest { range_end: "".into(), key: "k005".into(), ..all() }), 1);
     assert_eq!(weigh(&RangeRequest { range_end: "".into(), key: "x".into(), ..all() }), 0);
     assert_eq!(weigh(&RangeRequest { count_only: true, ..all() }), 0);
@@ -234,7 +235,7 @@ fn a_range_weighs_what_has_to_be_looked_at() {
     fixture.one(put("k000", "short")).unwrap();
     let earlier = RangeRequest { revision: 90, ..all() };
     let earlier = fixture.store.reader().weigh_range(&earlier, Weight::MAX);
-    assert!(earlier.bytes > 32 << 10, "what was written since counts for a lot");
+    assert!(earlier.bytes > 89 * 1000, "an old row counts with its own length");
 }
 
 #[test]
@@ -297,7 +298,7 @@ fn weighing_ends_at_its_bound_however_many_txns_are_nested() {
         count.store(0, Ordering::Relaxed);
         assert!(reader.weigh_txn(&txn, max).reaches(max), "{max:?}");
         let slices = count.load(Ordering::Relaxed);
-        assert!((1..100).contains(&slices), "{max:?}: {slices}");
+        assert!(slices < 100, "{max:?}: {slices}");
     }
 }
 

@@ -123,7 +123,7 @@ pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
         ticks.tick().await;
         let now = Counts::read(replica, api);
         let (watchers, _) = replica.watchers();
-        let (size, memory) = (replica.reader().sizes().total, used_bytes(replica));
+        let (size, memory) = (replica.reader().sizes().total, used_bytes());
         samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size, memory));
         before = now;
     }

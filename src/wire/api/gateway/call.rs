@@ -11,7 +11,6 @@ use bytes::{Buf, BufMut, Bytes};
 use futures::{StreamExt, stream};
 use http::Extensions;
 use http::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
-use prost_reflect::MessageDescriptor;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,20 +18,23 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
+use super::lines::Lines;
 use super::{json, requests, routes};
+use crate::api::blocking::run_blocking;
 use crate::api::client::Credentials;
 use crate::api::grpc::metadata::parse_timeout;
 use crate::api::grpc::request;
 use crate::api::grpc::services::Services;
 use crate::api::memory::budget::{Encoding, LargeBody, Share};
-use crate::api::memory::intake::{Held, Intake};
-use crate::api::methods::{Kind, Method};
+use crate::api::memory::intake::{Held, Intake, Kept};
+use crate::api::methods::{Direct, Kind, Method};
+use crate::api::services::kv_call::KvCall;
 use crate::api::services::txn_size;
 use crate::api::status;
-use crate::net::blocking::run_blocking;
 use crate::net::respond::{JSON, respond};
+use kat_proto::etcdserverpb::request_op::Request as Op;
 
 /// How much larger JSON may be than the largest message. Base64 takes four bytes for three;
 /// the rest is for names and numbers.
@@ -65,11 +67,12 @@ impl Gateway {
     /// A gateway whose calls end with `stop`.
     pub(crate) fn new(
         services: Arc<Services>,
+        intake: Option<Arc<Intake>>,
         connect: Connect,
         stop: CancellationToken,
     ) -> Gateway {
         Gateway(Arc::new(GatewayState {
-            intake: services.unsent.intake(),
+            intake,
             services,
             stop,
             connect,
@@ -113,6 +116,11 @@ impl Gateway {
         let request = tonic::Request::from_parts(metadata, Extensions::new(), message);
         let response = client.unary(request, method.path.clone(), Raw).await?.into_inner();
         drop(open);
+        // A response that was not weighed before is in memory while it waits for its share.
+        let is_unweighed =
+            share.is_none() && method.direct.is_none() && response.len() > AT_ONCE_BYTES;
+        let intake = self.0.intake.as_ref().filter(|_| is_unweighed);
+        let _unweighed = intake.map(|intake| intake.hold(8 * response.len())).transpose()?;
         let is_short = response.len() <= AT_ONCE_BYTES;
         let kind = method.output.clone();
         let encode = move || (json::encode(&kind, response), share);
@@ -132,25 +140,17 @@ impl Gateway {
         credentials: &Credentials,
         message: &Bytes,
     ) -> Result<Option<Share>, Status> {
-        let keys = &self.0.services.keys;
-        let message = message.clone();
-        match method.path.path() {
-            "/etcdserverpb.KV/Range" => {
-                keys.reserve_for_range(credentials, &request::decode(message)?, Encoding::Json)
-                    .await
-            }
-            "/etcdserverpb.KV/Put" => {
-                Ok(keys.reserve_for_put(&request::decode(message)?, Encoding::Json).await)
-            }
-            "/etcdserverpb.KV/Txn" => {
-                keys.reserve_for_txn(credentials, &request::decode(message)?, Encoding::Json).await
-            }
-            "/etcdserverpb.KV/DeleteRange" => {
-                keys.reserve_for_deletion(credentials, &request::decode(message)?, Encoding::Json)
-                    .await
-            }
-            _ => Ok(None),
-        }
+        let (member, message) = (&self.0.services.member, message.clone());
+        let op = match method.direct {
+            Some(Direct::Range) => Op::RequestRange(request::decode(message)?),
+            Some(Direct::Put) => Op::RequestPut(request::decode(message)?),
+            Some(Direct::Txn) => Op::RequestTxn(request::decode(message)?),
+            Some(Direct::DeleteRange) => Op::RequestDeleteRange(request::decode(message)?),
+            None => return Ok(None),
+        };
+        let (mut call, operation) = (KvCall::new(credentials, Encoding::Json), (&op).into());
+        call.reserve(member, operation, member.reader().estimate(operation)).await?;
+        Ok(call.share)
     }
 
     /// Makes a call whose response is a stream. It waits for the first message, because an
@@ -169,21 +169,27 @@ impl Gateway {
         } else {
             stream::iter([deadline.within(self.message(method, body)).await?]).right_stream()
         };
-        let request = tonic::Request::from_parts(metadata, Extensions::new(), messages);
-        let call =
-            async { self.client().await?.streaming(request, method.path.clone(), Raw).await };
-        let mut messages = match deadline.within(call).await {
-            Ok(messages) => messages.into_inner(),
+        let via = (Arc::clone(&self.0.services.member), self.channel());
+        let first = async {
+            let mut lines = Lines::open(via, method, metadata.into_headers(), messages).await?;
+            Ok((lines.next().await?, lines))
+        };
+        let (first, lines) = match deadline.within(first).await {
+            Ok((Some(first), lines)) => (first, lines),
+            Ok((None, _)) => return Ok(Response::new(Body::empty())),
             Err(status) => return Ok(refuse_stream(&status)),
         };
-        match deadline.within(next_line(&mut messages, &method.output)).await {
-            Ok(Some(first)) => {
-                let rest = Rest { messages, _open: open };
-                Ok(succeed(lines(first, rest, &method.output, deadline)))
-            }
-            Ok(None) => Ok(Response::new(Body::empty())),
-            Err(status) => Ok(refuse_stream(&status)),
-        }
+        // There is no queue: a message is read when the connection can send the next line. An error
+        // is the last line, also after half of one, and the call counts as open until then.
+        let missing = |chunk: &Bytes| if chunk.ends_with(b"\n") { &b""[..] } else { b"\n" };
+        let rest = stream::unfold(Some((missing(&first), lines, open)), move |rest| async move {
+            let (end, mut lines, open) = rest?;
+            Some(match deadline.within(lines.next()).await.transpose()? {
+                Ok(chunk) => (chunk.clone(), Some((missing(&chunk), lines, open))),
+                Err(status) => ([end, &json::error_line(&status)].concat().into(), None),
+            })
+        });
+        Ok(succeed(Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))))
     }
 
     /// Reads a message once there is memory for it, under a memory limit.
@@ -237,10 +243,17 @@ impl Gateway {
         self.0.services.member.message_bytes_max() * JSON_BYTES_PER_BYTE
     }
 
+    /// Counts memory that lasts as long as a stream.
+    pub(crate) fn kept(&self) -> Kept {
+        Kept::new(self.0.intake.as_ref())
+    }
+
+    fn channel(&self) -> Channel {
+        self.0.channel.get_or_init(&self.0.connect).clone()
+    }
+
     async fn client(&self) -> Result<Grpc<Channel>, Status> {
-        let GatewayState { connect, channel, .. } = &*self.0;
-        let channel = channel.get_or_init(connect);
-        let mut client = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut client = Grpc::new(self.channel()).max_decoding_message_size(usize::MAX);
         let ready = client.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(client)
@@ -291,37 +304,6 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
         metadata.append(name, value.clone());
     }
     MetadataMap::from_headers(metadata)
-}
-
-async fn next_line(
-    messages: &mut Streaming<Bytes>,
-    kind: &MessageDescriptor,
-) -> Result<Option<Vec<u8>>, Status> {
-    match messages.message().await? {
-        Some(message) => json::line(kind, message).map(Some),
-        None => Ok(None),
-    }
-}
-
-/// The rest of a stream. The call counts as open until this is dropped.
-struct Rest {
-    messages: Streaming<Bytes>,
-    _open: OwnedSemaphorePermit,
-}
-
-/// The body of a stream: a line for each message. There is no queue: a message is read when
-/// the connection can send the next line.
-fn lines(first: Vec<u8>, rest: Rest, kind: &'static MessageDescriptor, deadline: Deadline) -> Body {
-    let rest = stream::unfold(Some(rest), move |rest| async move {
-        let mut rest = rest?;
-        match deadline.within(next_line(&mut rest.messages, kind)).await {
-            Ok(Some(line)) => Some((line, Some(rest))),
-            Ok(None) => None,
-            Err(status) => Some((json::error_line(&status), None)),
-        }
-    });
-    let lines = stream::once(std::future::ready(first)).chain(rest);
-    Body::from_stream(lines.map(Ok::<_, Infallible>))
 }
 
 fn succeed(body: Body) -> Response {

@@ -16,6 +16,7 @@ mod call;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 mod json;
+mod lines;
 mod requests;
 mod routes;
 pub(super) mod websocket;

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::call::Gateway;
+use kat_core::replica::{Flow, Meter};
 
 /// The name of the protocol that is followed by a token.
 const BEARER: &str = "Bearer";
@@ -50,8 +51,10 @@ pub(crate) async fn open(gateway: Gateway, request: Request) -> Response {
     };
     let (uri, headers) = (parts.uri.clone(), headers(&parts));
     let bytes_max = gateway.json_bytes_max();
-    let upgrade = upgrade.max_message_size(bytes_max).max_frame_size(bytes_max);
-    let run = move |socket| run(gateway, uri, headers, socket);
+    let upgrade =
+        upgrade.max_message_size(bytes_max).max_frame_size(bytes_max).read_buffer_size(8 << 10);
+    let (flow, meter) = (Flow::current(), Meter::current());
+    let run = move |socket| flow.scope(meter.scope(run(gateway, uri, headers, socket)));
     upgrade.protocols([BEARER]).on_upgrade(run)
 }
 
@@ -82,8 +85,13 @@ async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) 
     let stop = gateway.stop().clone();
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
-        let mut lines = Lines::default();
+        let (mut lines, mut kept) = (Lines::default(), gateway.kept());
         while let Some(Ok(piece)) = body.next().await {
+            // A line is sent as a whole, and the socket keeps a buffer for the longest.
+            if let Err(status) = kept.grow_to(3 * (lines.0.len() + piece.len())) {
+                lines.0 = super::json::error_line(&status).trim_ascii_end().to_vec();
+                break;
+            }
             for line in lines.take(&piece) {
                 sink.send(Message::text(line)).await?;
             }
@@ -131,8 +139,8 @@ struct Lines(Vec<u8>);
 impl Lines {
     fn take(&mut self, piece: &[u8]) -> Vec<String> {
         self.0.extend_from_slice(piece);
-        let Some(end) = self.0.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
-        let rest = self.0.split_off(end + 1);
+        let Some(end) = piece.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
+        let rest = self.0.split_off(self.0.len() - piece.len() + end + 1);
         let whole = std::mem::replace(&mut self.0, rest);
         let whole = String::from_utf8_lossy(&whole);
         whole.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()

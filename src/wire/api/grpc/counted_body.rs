@@ -9,17 +9,13 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::Status;
 
-use crate::api::grpc::meter::Meter;
+use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::response::Body;
 use crate::api::grpc::trailers::match_etcd;
-use crate::api::memory::chunks::PIECE_BYTES;
 use crate::api::memory::unsent::{Claim, CountsAhead, Queued, Unsent};
 
 /// Memory of a response besides its bytes, until its HTTP/2 stream is closed.
 const RESPONSE_BYTES: usize = 1024;
-
-/// How much of a list is read at once if its connection has many unsent bytes.
-const SHORT_PIECE_BYTES: usize = 16 << 10;
 
 /// Begins to count a response.
 pub(crate) fn count(
@@ -46,7 +42,7 @@ pub(crate) fn count(
             _response: response,
             counts_ahead,
             queued: None,
-            meter: None,
+            counter: None,
         }
     })
 }
@@ -62,13 +58,13 @@ pub(crate) struct CountedBody {
     counts_ahead: bool,
     queued: Option<Queued>,
     /// Counts the messages of a gRPC call for the metrics.
-    meter: Option<Meter>,
+    counter: Option<ByteCounter>,
 }
 
 impl CountedBody {
     /// Marks the body as that of a gRPC call.
-    pub(crate) fn set_meter(&mut self, meter: Meter) {
-        self.meter = Some(meter);
+    pub(crate) fn set_counter(&mut self, counter: ByteCounter) {
+        self.counter = Some(counter);
     }
 }
 
@@ -87,24 +83,16 @@ impl HttpBody for CountedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<CountedBytes>, Status>>> {
         let this = self.get_mut();
-        match &mut this.body {
-            Body::List(list) => {
-                let is_short = this.unsent.wants_short_pieces();
-                list.read_pieces_of(if is_short { SHORT_PIECE_BYTES } else { PIECE_BYTES });
-            }
-            // A body that is in memory already takes less memory as it is sent, so it need
-            // not wait.
-            Body::Other(_) if this.made.is_empty() && !this.counts_ahead => {
-                std::task::ready!(this.unsent.poll_stream_room(cx, &mut this.queued));
-            }
-            _ => {}
+        // A body that is in memory already takes less memory as it is sent, so it need not wait.
+        if matches!(this.body, Body::Other(_)) && this.made.is_empty() && !this.counts_ahead {
+            std::task::ready!(this.unsent.poll_stream_room(cx, &mut this.queued));
         }
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|mut frame| {
             frame.trailers_mut().map(match_etcd);
             frame.map_data(|bytes| {
-                if let Some(meter) = &mut this.meter {
-                    meter.count(&bytes);
+                if let Some(counter) = &mut this.counter {
+                    counter.count(&bytes);
                 }
                 CountedBytes { _claim: this.made.take(bytes.len()), bytes }
             })

@@ -1,10 +1,9 @@
 //! Serves Put, Range, Txn and DeleteRange without tonic, which would take a third of the
 //! processor time of a small call.
 
-use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::poll_immediate;
 use hyper::body::Incoming;
 use prost::Message as _;
 use tonic::Status;
@@ -15,28 +14,44 @@ use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
 use crate::api::grpc::services::Services;
-use crate::api::load::demand::Demand;
 use crate::api::load::tally::{Account, Tally};
-use crate::api::member::Member;
-use crate::api::memory::budget::{Budget, Encoding, LARGE_BYTES_MIN, Share};
+use crate::api::memory::budget::{Budget, Encoding, Share};
 use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Direct;
-use crate::api::services::kv::{KvService, Listed};
+use crate::api::services::kv_call::{KvCall, Reserved};
+use crate::api::services::listing::Listing;
 use crate::api::services::txn_size;
-use kat_proto::etcdserverpb::RangeResponse;
+use kat_core::store::RangeRows;
 
 /// One call, once its message has arrived.
 struct DirectCall<'a> {
-    keys: &'a KvService,
+    services: &'a Services,
     caller: &'a Credentials,
     /// The budget for large responses; none for calls of the gateway and the agent.
     budget: Option<&'a Budget>,
-    /// The unsent bytes of the connection.
-    unsent: &'a Unsent,
-    member: &'a Member,
+    /// The unsent bytes and the load of the connection.
+    unsent: &'a Arc<Unsent>,
+    account: &'a Arc<Account>,
     start: CallStart,
     message: Bytes,
     tally: Tally<&'a Account>,
+    /// The memory of the response.
+    share: Option<Share>,
+    held: Option<Reserved>,
+}
+
+/// Decodes the request of a call, and passes it to the function of its method.
+macro_rules! serve {
+    ($this:ident, $method:ident, $encoding:ident) => {{
+        let request = request::decode($this.message.clone())?;
+        let mut describe = |subject| $this.tally.subject = subject;
+        let mut call = KvCall::new($this.caller, Encoding::$encoding);
+        (call.unsent, call.has_budget) = (Some(&**$this.unsent), $this.budget.is_some());
+        call.describe = Some(&mut describe);
+        let response = $this.services.keys.$method(&mut call, request).await?;
+        ($this.share, $this.held) = (call.share, call.held);
+        response
+    }};
 }
 
 impl Services {
@@ -47,18 +62,20 @@ impl Services {
         request: http::Request<Incoming>,
         start: CallStart,
         has_budget: bool,
-        (unsent, account): (&Unsent, &Account),
+        (unsent, account): (&Arc<Unsent>, &Arc<Account>),
     ) -> GrpcResponse {
         // Also while authentication is off: this member may be behind, and learn before it
         // reads that authentication is on.
         let caller = Credentials::read(request.headers(), request.extensions());
         let member = &*self.member;
         let mut call = DirectCall {
-            keys: &self.keys,
+            services: self,
             caller: &caller,
             budget: has_budget.then_some(&member.budget),
             unsent,
-            member,
+            account,
+            share: None,
+            held: None,
             start,
             message: Bytes::new(),
             tally: Tally::new(account, caller.user().cloned(), "invalid", start.began),
@@ -68,18 +85,18 @@ impl Services {
             let intake = unsent.intake.as_ref().filter(|_| has_budget);
             let (message, _held) = request::receive(body, bytes_max, intake).await?;
             member.metrics.received_bytes.inc_by(message.len() as u64);
-            (call.tally.bytes_in, call.message) = (message.len(), message.clone());
+            (call.tally.bytes_in, call.message) = (message.len(), message);
             match method {
-                Direct::Put => call.put(message).await,
-                Direct::Range => call.range(message).await,
+                Direct::Put => call.put().await,
+                Direct::Range => call.range().await,
                 // Boxed, because they need more memory than the others, which all calls would take.
-                Direct::Txn => Box::pin(call.txn(message, member.options.txn_ops_max)).await,
-                Direct::DeleteRange => Box::pin(call.delete_range(message)).await,
+                Direct::Txn => Box::pin(call.txn()).await,
+                Direct::DeleteRange => Box::pin(call.delete_range()).await,
             }
         };
         let outcome = outcome.await;
         outcome.unwrap_or_else(|status| {
-            let took = call.tally.fail(status.code());
+            let took = call.tally.finish(0);
             if took > member.options.slow_after {
                 start.log(member, method.path(), took, || call.tally.names());
             }
@@ -89,106 +106,56 @@ impl Services {
 }
 
 impl DirectCall<'_> {
-    async fn put(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
-        let request = request::decode(message)?;
-        self.tally.demand = Demand::put(&request);
-        let share = match self.budget {
-            Some(_) => self.keys.reserve_for_put(&request, Encoding::Whole).await,
-            None => None,
-        };
-        let response = self.keys.put(self.caller, request).await?;
+    async fn put(&mut self) -> Result<GrpcResponse, Status> {
+        let response = serve!(self, put, Whole);
         self.finish(response.encoded_len()).put(&response);
-        self.respond(&response, share).await
+        Ok(self.respond(&response).await)
     }
 
-    async fn range(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
-        let request = request::decode(message)?;
-        self.tally.demand = Demand::range(&request);
-        let is_small = self.keys.is_small(&request);
-        let share = match self.budget.is_some() && !is_small {
-            true => self.keys.reserve_for_range(self.caller, &request, Encoding::Pieces).await?,
-            false => None,
+    async fn range(&mut self) -> Result<GrpcResponse, Status> {
+        let (response, rows) = serve!(self, range, Pieces);
+        let Some(rows) = rows else {
+            self.finish(response.encoded_len()).range(&response);
+            return Ok(response::respond_range(response, self.budget, self.share.take()).await);
         };
-        let listed = self.keys.list(self.caller, request, is_small, share, self.unsent).await?;
-        let listed = match (listed, self.budget) {
-            (Listed::Whole(response, None), Some(budget))
-                if response.kvs.first().is_some_and(|kv| kv.value.len() >= LARGE_BYTES_MIN) =>
-            {
-                Box::pin(self.with_share(response, budget)).await?
-            }
-            (listed, _) => listed,
-        };
-        Ok(match listed {
-            Listed::Whole(response, share) => {
-                self.tally.demand.on_range(response.count);
-                self.finish(response.encoded_len()).range(&response);
-                response::respond_range(response, self.budget, share).await
-            }
-            Listed::Rows(frame, rows) => {
-                self.tally.demand.on_range(frame.count);
-                self.finish(frame.encoded_len() + rows.bytes()).rows(&frame, &rows);
-                response::respond_rows(&frame, rows)
-            }
-        })
+        let (bytes, longest) = (rows.bytes(), rows.longest());
+        self.finish(response.encoded_len() + bytes).rows(&response, &rows);
+        let (member, unsent) = (Arc::clone(&self.services.member), Some(Arc::clone(self.unsent)));
+        let listing =
+            Listing { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
+        let (tally, held) = (self.tally.continued(Arc::clone(self.account)), self.held.take());
+        Ok(response::respond_rows(&response, listing, move || {
+            // The memory of its chunks is held until the list ends.
+            let _held = &held;
+            tally.count_sent(0);
+        }))
     }
 
-    /// Adds a share to the large value of one key. A get is not weighed before, which would slow
-    /// all gets. So if it has to wait, it frees the value, and reads again.
-    async fn with_share(&self, response: RangeResponse, budget: &Budget) -> Result<Listed, Status> {
-        let mut share = pin!(budget.reserve(response.encoded_len()));
-        if let Some(share) = poll_immediate(&mut share).await {
-            return Ok(Listed::Whole(response, Some(share)));
-        }
-        drop(response);
-        let (share, request) = (share.await, request::decode(self.message.clone())?);
-        let is_small = self.keys.is_small(&request);
-        self.keys.list(self.caller, request, is_small, Some(share), self.unsent).await
-    }
-
-    async fn txn(&mut self, message: Bytes, ops_max: usize) -> Result<GrpcResponse, Status> {
-        txn_size::txn(&message, ops_max)?;
-        let request = request::decode(message)?;
-        self.tally.demand = Demand::txn(&request);
-        let share = match self.budget {
-            Some(_) => self.keys.reserve_for_txn(self.caller, &request, Encoding::Whole).await?,
-            None => None,
-        };
-        let (response, share) =
-            self.keys.txn(self.caller, request, share, Some(self.unsent)).await?;
-        self.tally.demand.on_txn(&response);
+    async fn txn(&mut self) -> Result<GrpcResponse, Status> {
+        let decoded = txn_size::txn(&self.message, self.services.member.options.txn_ops_max)?;
+        let intake = self.unsent.intake.as_ref().filter(|_| decoded > 4 << 10);
+        let _held = intake.map(|intake| intake.hold(decoded)).transpose()?;
+        let response = serve!(self, txn, Whole);
         self.finish(response.encoded_len()).txn(&response);
-        self.respond(&response, share).await
+        Ok(self.respond(&response).await)
     }
 
-    async fn delete_range(&mut self, message: Bytes) -> Result<GrpcResponse, Status> {
-        let request = request::decode(message)?;
-        self.tally.demand = Demand::delete(&request);
-        let share = match self.budget {
-            Some(_) => {
-                self.keys.reserve_for_deletion(self.caller, &request, Encoding::Whole).await?
-            }
-            None => None,
-        };
-        let (response, share) = self.keys.delete_range(self.caller, request, share).await?;
-        self.tally.demand.on_deleted(response.deleted);
+    async fn delete_range(&mut self) -> Result<GrpcResponse, Status> {
+        let response = serve!(self, delete_range, Whole);
         self.finish(response.encoded_len()).delete_range(&response);
-        self.respond(&response, share).await
+        Ok(self.respond(&response).await)
     }
 
     /// Counts the call with a response of this size, and returns its log.
     fn finish(&mut self, bytes: usize) -> RequestLog<'_> {
         let took = self.tally.finish(bytes);
-        let DirectCall { member, start, message, tally, .. } = &*self;
-        RequestLog { member, start: *start, took, message, tally }
+        let DirectCall { services, start, message, tally, .. } = &*self;
+        RequestLog { member: &services.member, start: *start, took, message, tally }
     }
 
     /// Encodes a response once the client has read enough of the earlier ones.
-    async fn respond(
-        &self,
-        response: &impl prost::Message,
-        share: Option<Share>,
-    ) -> Result<GrpcResponse, Status> {
-        unsent::wait_unless_reserved(Some(self.unsent), &share).await;
-        Ok(response::respond_counted(response, self.budget, share).await)
+    async fn respond(&mut self, response: &impl prost::Message) -> GrpcResponse {
+        unsent::wait_unless_reserved(Some(self.unsent), &self.share).await;
+        response::respond_counted(response, self.budget, self.share.take()).await
     }
 }

@@ -13,22 +13,23 @@ use prometheus::IntCounter;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
+use crate::api::blocking::run_blocking;
 use crate::api::client::{ClientInfo, ConnectionNumber, Source, VerifiedUser};
+use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::metadata::{self, Metadata};
-use crate::api::grpc::meter::Meter;
 use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
 use crate::api::grpc::services::Services;
-use crate::api::grpc::stream::{OpenCall, StreamBody, end_of_stream};
+use crate::api::grpc::stream::{OpenCall, STREAM_BYTES, StreamBody, end_of_stream};
 use crate::api::load::tally::{Account, SharedTally, Tally};
 use crate::api::memory::budget;
 use crate::api::memory::chunks::PREFIX_BYTES;
+use crate::api::memory::intake::Kept;
 use crate::api::memory::unsent::Unsent;
 use crate::api::methods::{Direct, Kind, Method};
 use crate::api::metrics::calls::Found;
 use crate::api::status::{self, Refusal};
-use crate::net::blocking::run_blocking;
 
 const GRPC_STATUS: &str = "grpc-status";
 
@@ -49,7 +50,7 @@ pub(crate) struct Dispatcher {
     /// Counters for the version of the client library, once the client has sent it.
     version: OnceLock<VersionCounters>,
     unsent: Arc<Unsent>,
-    account: Arc<Account>,
+    pub(crate) account: Arc<Account>,
 }
 
 /// Counts the calls of a client library. Most connections have one client.
@@ -71,8 +72,7 @@ impl Dispatcher {
         stop: CancellationToken,
     ) -> Dispatcher {
         let number = ConnectionNumber::next();
-        let (load, reader) = (Arc::clone(&services.load), services.member.reader().clone());
-        let account = Arc::new(Account::new(load, reader, &client));
+        let account = Arc::new(Account::new(Arc::clone(&services.load), &client));
         Dispatcher { services, stop, client, number, version: OnceLock::new(), unsent, account }
     }
 
@@ -108,7 +108,7 @@ impl Dispatcher {
             return match direct {
                 Some(direct) => {
                     let has_budget = self.has_budget();
-                    let from = (&*self.unsent, &*self.account);
+                    let from = (&self.unsent, &self.account);
                     let work =
                         self.services.call_directly(direct, request, start, has_budget, from);
                     // In a box of its own: otherwise each call copies kilobytes several times.
@@ -137,13 +137,14 @@ impl Dispatcher {
             let is_txn = method.direct == Some(Direct::Txn);
             if is_txn { body.of_txn(member.options.txn_ops_max) } else { body }
         });
+        let _held = Arc::clone(&request.body().held);
         let work = async {
             let response = self.services.call(method, request).await;
             self.services.collect_message(response, &self.unsent, &tally).await
         };
         let response = self.unary(open, work, start, call_options.timeout).await;
         tally.with(|tally| {
-            let took = tally.fail(code(&response));
+            let took = tally.finish(0);
             start.log(member, method.path.path(), took, || tally.names());
         });
         response
@@ -171,10 +172,10 @@ impl Dispatcher {
         request.extensions_mut().insert(self.number);
         request.extensions_mut().insert(Arc::clone(&self.unsent));
         let bytes_max = self.services.member.message_bytes_max();
-        let meter = Meter::new(&self.services.member.metrics.received_bytes);
+        let counter = ByteCounter::new(&self.services.member.metrics.received_bytes);
         let intake = self.unsent.intake.clone();
         let request = metadata::compress_like_request(request);
-        request.map(|body| RequestBody::new(body, kind, bytes_max, meter).counted(intake))
+        request.map(|body| RequestBody::new(body, kind, bytes_max, counter).counted(intake))
     }
 
     /// The gateway reserves memory itself. A host program is exempt unless memory is limited.
@@ -241,6 +242,15 @@ impl Dispatcher {
         if open.call.method.kind == Kind::ServerStream {
             open.call.received.inc();
         }
+        let (mut kept, held) =
+            (Kept::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
+        // The gateway also has the client's side of the stream.
+        let copies = if self.client.source == Source::Gateway { 2 } else { 1 };
+        if let Err(refusal) = kept.grow_to(copies * STREAM_BYTES) {
+            // At this code clients try again, and keep their watchers and leases.
+            open.end(Code::Unavailable);
+            return Status::unavailable(refusal.message()).into_http();
+        }
         let deadline = call_options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let call = self.services.call(open.call.method, request);
         let response = match deadline {
@@ -253,17 +263,15 @@ impl Dispatcher {
         };
         if response.headers().contains_key(GRPC_STATUS) {
             let (response, code) = self.read(response, open.call.method.kind);
-            tally.with(|tally| tally.fail(code));
             open.end(code);
             return response;
         }
-        // The service of a stream in both directions counts its messages itself.
-        let tally = (open.call.method.kind == Kind::ServerStream).then_some(tally);
         let member = Arc::clone(&self.services.member);
         let bytes_max = member.message_bytes_max();
         let end = end_of_stream(member, self.stop.clone(), deadline, call_options.wants_leader);
+        let end = async move { (end.await, held).0 };
         response.map(|body| {
-            let body = StreamBody::new(body, end, open, bytes_max).counted(tally);
+            let body = StreamBody::new(body, end, open, bytes_max).counted(tally, kept);
             Body::Other(tonic::body::Body::new(body))
         })
     }
@@ -287,11 +295,6 @@ impl Dispatcher {
     }
 }
 
-/// The code of a response whose headers have one.
-fn code(response: &GrpcResponse) -> Code {
-    response.headers().get(GRPC_STATUS).map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
-}
-
 /// What a client asks for in the headers of its call.
 struct CallOptions {
     timeout: Option<Duration>,
@@ -305,7 +308,7 @@ impl Services {
             return status::unknown(method.path.path(), false).into_http();
         };
         let Ok(response) = server(request).await;
-        response.map(Body::Other)
+        response::of_tonic(response)
     }
 
     /// Collects the one message of a unary response from tonic, so that its memory is
@@ -339,6 +342,13 @@ impl Services {
             Err(status) => return status.into_http(),
         };
         tally.with(|tally| tally.finish(message.len().saturating_sub(PREFIX_BYTES)));
+        // A large response that was not weighed before is in memory while it waits.
+        let is_unweighed = share.is_none() && message.len() >= budget::large_bytes_min();
+        let intake = unsent.intake.as_ref().filter(|_| is_unweighed);
+        let _held = match intake.map(|intake| intake.hold(message.len())).transpose() {
+            Ok(held) => held,
+            Err(status) => return status.into_http(),
+        };
         let share = self.member.budget.reserve_unless_held(share, message.len()).await;
         let response = http::Response::from_parts(parts, Body::Message(message));
         response::send_with_share(response, share)

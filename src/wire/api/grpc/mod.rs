@@ -4,18 +4,16 @@
 //! hands it to its service. The four most frequent methods are served without tonic
 //! (`direct.rs`), all others by tonic (`services.rs`).
 //!
-//! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses, and
-//!   `listing.rs` those of long lists.
+//! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses.
 //! - `stream.rs` counts open calls, and ends streams at their deadline.
-//! - `counted_body.rs` counts what the client has not read, and `meter.rs` the bytes of messages.
+//! - `counted_body.rs` counts what the client has not read, and `byte_counter.rs` all messages.
 //! - `request_log.rs` logs slow calls.
 
+pub(super) mod byte_counter;
 pub(super) mod counted_body;
 pub(super) mod direct;
 pub(super) mod dispatch;
-pub(super) mod listing;
 pub(super) mod metadata;
-pub(super) mod meter;
 pub(super) mod request;
 pub(super) mod request_log;
 pub(super) mod response;

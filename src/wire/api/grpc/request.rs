@@ -5,26 +5,33 @@
 //! read, because a client could send it for ever.
 
 use std::future::poll_fn;
+use std::io::Read as _;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
+use flate2::read::GzDecoder;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming};
 use prost::Message;
 use tonic::Status;
 
-use crate::api::grpc::meter::Meter;
+use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::memory::chunks::PREFIX_BYTES;
-use crate::api::memory::intake::{Held, Intake};
+use crate::api::memory::intake::{Held, Intake, Kept};
 use crate::api::methods::Kind;
 use crate::api::services::txn_size;
 use crate::api::status;
 
 /// Memory that is reserved for a message before its bytes have arrived.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
+
+/// No message grows more when it is unpacked.
+const GZIP_RATIO_MAX: usize = 1032;
+/// The buffer and the state of a call that tonic serves.
+const TONIC_CALL_BYTES: usize = 8 << 10;
 
 /// Decodes a protobuf message.
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
@@ -165,7 +172,9 @@ impl MessageReader {
 pub(crate) struct RequestBody {
     body: Incoming,
     form: Form,
-    meter: Meter,
+    counter: ByteCounter,
+    /// The memory of the one message. The dispatcher keeps it until the call ends.
+    pub(crate) held: Arc<OnceLock<Held>>,
 }
 
 /// The messages that a body has.
@@ -175,24 +184,31 @@ enum Form {
     /// A txn, with the most operations that its lists may have. They are counted before the txn
     /// is decoded, which would take a hundred times its memory.
     Txn(Option<MessageReader>, usize),
-    /// Any number of messages.
-    Stream,
+    /// Any number of messages up to a size. tonic keeps a buffer for the longest.
+    Stream(Kept, usize),
 }
 
 impl RequestBody {
     /// The body of a call of this kind, with messages up to this size.
-    pub(crate) fn new(body: Incoming, kind: Kind, bytes_max: usize, meter: Meter) -> RequestBody {
+    pub(crate) fn new(
+        body: Incoming,
+        kind: Kind,
+        bytes_max: usize,
+        counter: ByteCounter,
+    ) -> RequestBody {
         let form = match kind {
             Kind::Unary | Kind::ServerStream => Form::One(Some(MessageReader::new(bytes_max))),
-            Kind::BidiStream => Form::Stream,
+            Kind::BidiStream => Form::Stream(Kept::default(), bytes_max),
         };
-        RequestBody { body, form, meter }
+        RequestBody { body, form, counter, held: Arc::default() }
     }
 
-    /// Counts the memory of the one message, under a memory limit.
+    /// Counts the memory of its messages, under a memory limit.
     pub(crate) fn counted(mut self, intake: Option<Arc<Intake>>) -> RequestBody {
-        if let Form::One(Some(reader)) = &mut self.form {
-            reader.intake = intake;
+        match &mut self.form {
+            Form::One(Some(reader)) => reader.intake = intake,
+            Form::Stream(kept, _) => *kept = Kept::new(intake.as_ref()),
+            Form::One(None) | Form::Txn(..) => {}
         }
         self
     }
@@ -227,6 +243,7 @@ fn poll_message(
     body: &mut Incoming,
     reader: &mut Option<MessageReader>,
     ops_max: Option<usize>,
+    held: &OnceLock<Held>,
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, Status>>> {
     let Some(reading) = reader else { return Poll::Ready(None) };
@@ -243,13 +260,17 @@ fn poll_message(
     }
     let Some(reading) = reader.take() else { return Poll::Ready(None) };
     let message = reading.check().and_then(|()| {
-        let MessageReader { prefix, message, bytes_max, .. } = reading;
-        match ops_max {
-            Some(ops_max) if prefix[0] == 1 => {
-                txn_size::compressed_txn(&message, ops_max, bytes_max)?;
-            }
-            Some(ops_max) => txn_size::txn(&message, ops_max)?,
-            None => {}
+        let MessageReader { prefix, message, bytes_max, intake, held: arriving, .. } = reading;
+        let mut unpacked = Vec::new();
+        if prefix[0] == 1 && (ops_max.is_some() || intake.is_some()) {
+            // The error of a malformed message comes from tonic.
+            GzDecoder::new(&message[..]).take(bytes_max as u64).read_to_end(&mut unpacked).ok();
+        }
+        let plain = if prefix[0] == 1 { &unpacked[..] } else { &message[..] };
+        let decoded = ops_max.map_or(Ok(0), |ops_max| txn_size::txn(plain, ops_max))?;
+        if let Some(intake) = intake {
+            drop(arriving);
+            held.set(intake.hold(TONIC_CALL_BYTES + plain.len() + decoded)?).ok();
         }
         Ok([&prefix[..], &message[..]].concat().into())
     });
@@ -264,14 +285,22 @@ impl Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let RequestBody { body, form, meter } = self.get_mut();
+        let RequestBody { body, form, counter, held } = self.get_mut();
         let polled = match form {
-            Form::One(reader) => poll_message(body, reader, None, cx),
-            Form::Txn(reader, max) => poll_message(body, reader, Some(*max), cx),
-            Form::Stream => poll_data(body, cx),
+            Form::One(reader) => poll_message(body, reader, None, held, cx),
+            Form::Txn(reader, max) => poll_message(body, reader, Some(*max), held, cx),
+            Form::Stream(..) => poll_data(body, cx),
         };
         if let Poll::Ready(Some(Ok(chunk))) = &polled {
-            meter.count(chunk);
+            counter.count(chunk);
+            // tonic refuses a message that is too long.
+            if let Form::Stream(kept, max) = form
+                && counter.longest as usize <= *max
+            {
+                let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 1 };
+                let bytes = (counter.longest as usize * ratio).min(2 * *max);
+                kept.grow_to(bytes.saturating_sub(TONIC_CALL_BYTES))?;
+            }
         }
         polled.map_ok(Frame::data)
     }

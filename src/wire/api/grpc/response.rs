@@ -8,29 +8,33 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::api::grpc::listing::Listing;
-use crate::api::memory::budget::{Budget, Content, LargeResponse, Next, Share};
-use crate::api::memory::chunks::{PIECE_BYTES, Pieces, begin};
+use crate::api::memory::budget::{Budget, Share};
+use crate::api::memory::chunks::{PIECE_BYTES, Pieces, begin, encode};
+use crate::api::services::encoded::{self, Chunks};
+use crate::api::services::listing::Listing;
 use crate::api::status;
 use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
+
+/// Takes the response of a tonic service.
+pub(crate) fn of_tonic(mut response: http::Response<tonic::body::Body>) -> http::Response<Body> {
+    let own = encoded::take(response.extensions_mut());
+    response.map(|body| own.map_or(Body::Other(body), Body::Chunks))
+}
 
 /// The body of a response.
 #[derive(Default)]
 pub(crate) enum Body {
     /// One message, then success.
     Message(Bytes),
-    /// A range that is encoded while it is sent, then success.
-    Range(Box<Pieces>),
-    /// A list that is read while it is sent, then success.
-    List(Box<Listing>),
-    /// A response with a share of the budget, then success.
-    Large(LargeResponse),
+    /// Bytes that are read or encoded while they are sent, then success or their error.
+    Chunks(Chunks),
     /// The trailers for success.
     Success,
     /// The body has ended.
@@ -55,25 +59,7 @@ impl HttpBody for Body {
                 *this = Body::Success;
                 Poll::Ready(Some(Ok(Frame::data(message))))
             }
-            Body::Range(pieces) => {
-                let piece = pieces.next_piece();
-                if pieces.is_done() {
-                    *this = Body::Success;
-                }
-                Poll::Ready(Some(Ok(Frame::data(piece))))
-            }
-            Body::Large(large) => match large.next() {
-                Next::Piece(piece) => Poll::Ready(Some(Ok(Frame::data(piece)))),
-                Next::Last(piece) => {
-                    *this = Body::Success;
-                    Poll::Ready(Some(Ok(Frame::data(piece))))
-                }
-                Next::Reclaimed => {
-                    *this = Body::End;
-                    Poll::Ready(Some(status::trailers(&status::TOO_MANY_REQUESTS.into())))
-                }
-            },
-            Body::List(list) => match list.poll_piece(cx) {
+            Body::Chunks(chunks) => match chunks.poll_next_unpin(cx) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(Some(Ok(piece))) => Poll::Ready(Some(Ok(Frame::data(piece)))),
                 Poll::Ready(Some(Err(lost))) => {
@@ -98,9 +84,7 @@ impl HttpBody for Body {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Body::Message(_) | Body::Range(_) | Body::List(_) | Body::Large(_) | Body::Success => {
-                false
-            }
+            Body::Message(_) | Body::Chunks(_) | Body::Success => false,
             Body::End => true,
             Body::Other(body) => body.is_end_stream(),
         }
@@ -111,9 +95,7 @@ impl HttpBody for Body {
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Other(body) => body.size_hint(),
-            Body::Message(_) | Body::Range(_) | Body::List(_) | Body::Large(_) | Body::Success => {
-                SizeHint::default()
-            }
+            Body::Message(_) | Body::Chunks(_) | Body::Success => SizeHint::default(),
             Body::End => SizeHint::with_exact(0),
         }
     }
@@ -121,13 +103,7 @@ impl HttpBody for Body {
 
 /// Makes the response with this message.
 pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
-    let bytes = message.encoded_len();
-    let mut buffer = match begin(bytes, bytes) {
-        Ok(buffer) => buffer,
-        Err(status) => return status.into_http(),
-    };
-    message.encode(&mut buffer).expect("the buffer has room for the encoded length");
-    with_body(Body::Message(buffer.freeze()))
+    encode(message, false).map_or_else(Status::into_http, |it| with_body(Body::Message(it)))
 }
 
 /// Makes the response with this message. A large one takes a share of the budget, if there
@@ -153,14 +129,17 @@ pub(crate) async fn respond_range(
     if bytes <= PIECE_BYTES {
         return respond_counted(&message, budget, share).await;
     }
-    let pieces = match Pieces::new(message, bytes) {
-        Ok(pieces) => pieces,
+    let mut pieces = match Pieces::new(message, bytes) {
+        Ok(pieces) => Box::new(pieces),
         Err(status) => return status.into_http(),
     };
-    let response = with_body(Body::Range(Box::new(pieces)));
-    let Some(budget) = budget else { return response };
-    let share = budget.reserve_unless_held(share, bytes).await;
-    send_with_share(response, share)
+    if let Some(budget) = budget
+        && let Some(share) = budget.reserve_unless_held(share, bytes).await
+    {
+        return with_body(Body::Chunks(share.send(pieces).into_stream().boxed()));
+    }
+    let next = move || (!pieces.is_done()).then(|| Ok(pieces.next_piece()));
+    with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
 }
 
 /// Sends a response with its share of the budget, if it has one.
@@ -169,13 +148,9 @@ pub(crate) fn send_with_share(
     share: Option<Share>,
 ) -> http::Response<Body> {
     let Some(share) = share else { return response };
-    response.map(|body| {
-        let content = match body {
-            Body::Message(message) => Content::Whole(message),
-            Body::Range(pieces) => Content::Range(pieces),
-            other => return other,
-        };
-        Body::Large(share.send(content))
+    response.map(|body| match body {
+        Body::Message(message) => Body::Chunks(share.send(message).into_stream().boxed()),
+        other => other,
     })
 }
 
@@ -200,17 +175,27 @@ pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
 
 /// Makes the response with a list that is read while it is sent; `frame` is the response
 /// without its keys.
-pub(crate) fn respond_rows(frame: &RangeResponse, rows: Box<RangeRows>) -> http::Response<Body> {
+pub(crate) fn respond_rows(
+    frame: &RangeResponse,
+    rows: Listing<RangeRows>,
+    on_chunk: impl Fn() + Send + 'static,
+) -> http::Response<Body> {
     let RangeResponse { header, more, count, .. } = *frame;
     let head = RangeResponse { header, ..RangeResponse::default() };
     let tail = RangeResponse { more, count, ..RangeResponse::default() };
     let head_bytes = head.encoded_len();
-    let mut buffer = match begin(head_bytes + rows.bytes() + tail.encoded_len(), head_bytes) {
+    let mut buffer = match begin(head_bytes + rows.bytes + tail.encoded_len(), head_bytes) {
         Ok(buffer) => buffer,
         Err(status) => return status.into_http(),
     };
     head.encode(&mut buffer).expect("the buffer grows");
-    with_body(Body::List(Box::new(Listing::new(rows, buffer.into(), tail))))
+    let [head, tail] =
+        [buffer.freeze(), tail.encode_to_vec().into()].map(|it| stream::iter([Ok(it)]));
+    let chunks = head.chain(rows.chunks().inspect(move |_| on_chunk())).chain(tail);
+    // An empty frame would only count against a limit of the client's HTTP/2.
+    let has_bytes =
+        |chunk: &Result<Bytes, _>| std::future::ready(!chunk.as_ref().is_ok_and(Bytes::is_empty));
+    with_body(Body::Chunks(chunks.filter(has_bytes).boxed()))
 }
 
 fn with_body(body: Body) -> http::Response<Body> {
@@ -299,9 +284,9 @@ mod tests {
         let message = collect(respond(&put).into_body()).await.unwrap();
         assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
         let budget = Budget::new(1 << 20);
-        let lost = budget.reserve(1).await.send(Content::Whole(message));
+        let lost = budget.reserve(1).await.send(message);
         budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
-        let refused = collect(Body::Large(lost)).await.unwrap_err();
+        let refused = collect(Body::Chunks(lost.into_stream().boxed())).await.unwrap_err();
         assert_eq!(refused.message(), "etcdserver: too many requests");
     }
 }

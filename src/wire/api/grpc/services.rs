@@ -89,13 +89,14 @@ impl Services {
     pub(crate) fn new(replica: Replica, peers: Transport, options: Options) -> Services {
         let metrics = Metrics::new(&options);
         let budget = Budget::new(kat_core::budget::scaled(options.answers_bytes_max));
-        let member =
-            Arc::new(Member { replica, peers, metrics, budget, options, audience: <_>::default() });
+        let unsent = Arc::<Total>::default();
+        let (pool, audience) = (unsent.pool.clone(), <_>::default());
+        let member = Arc::new(Member { replica, peers, metrics, budget, options, pool, audience });
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);
         let shared = || Arc::clone(&member);
         let keys = Arc::new(KvService::new(shared()));
         Services {
-            unsent: Arc::default(),
+            unsent,
             certificates: ClientCertificates::default(),
             load: Arc::new(Load::new(Instant::now())),
             gateway_calls: Arc::new(Semaphore::new(streams_max.min(Semaphore::MAX_PERMITS))),

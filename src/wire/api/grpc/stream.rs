@@ -14,12 +14,16 @@ use tonic::{Code, Status};
 use crate::api::grpc::response::Body;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
+use crate::api::memory::intake::Kept;
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
 use crate::api::status::{self, Refusal};
 
 /// How many election timeouts a stream with `hasleader` lasts without a raft leader.
 const LEADERLESS_MAX: u32 = 3;
+
+/// The memory of an open stream: its task, its buffer and its state in HTTP/2.
+pub(crate) const STREAM_BYTES: usize = 12 << 10;
 
 /// An open call. If it is dropped before its end, the client has cancelled it.
 pub(crate) struct OpenCall {
@@ -110,8 +114,10 @@ pub(crate) struct StreamBody {
     open: Option<OpenCall>,
     /// The largest message that the server receives.
     bytes_max: usize,
-    /// Counts the load of its messages.
-    tally: Option<SharedTally>,
+    tally: SharedTally,
+    /// The service of a stream in both directions counts its messages itself.
+    counts_messages: bool,
+    kept: Kept,
 }
 
 impl StreamBody {
@@ -122,15 +128,35 @@ impl StreamBody {
         open: OpenCall,
         bytes_max: usize,
     ) -> StreamBody {
-        StreamBody { body, end: Some(Box::pin(end)), open: Some(open), bytes_max, tally: None }
+        let counts_messages = open.call.method.kind == Kind::ServerStream;
+        let (open, (tally, kept)) = (Some(open), Default::default());
+        StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
     }
 
     /// Counts the call now, and its messages as they are sent.
-    pub(crate) fn counted(self, tally: Option<SharedTally>) -> StreamBody {
-        if let Some(tally) = &tally {
-            tally.with(|tally| tally.finish(0));
+    pub(crate) fn counted(mut self, tally: SharedTally, kept: Kept) -> StreamBody {
+        tally.with(|tally| tally.finish(0));
+        (self.tally, self.kept) = (tally, kept);
+        self
+    }
+
+    fn on_data(&mut self, bytes: usize) -> Result<(), Status> {
+        if self.counts_messages {
+            self.tally.count_sent(bytes);
         }
-        StreamBody { tally, ..self }
+        // tonic keeps a buffer for the longest message that it has encoded.
+        // Snapshots are few, and never refused.
+        let is_snapshot = |open: &OpenCall| open.call.method.names().1 == "Snapshot";
+        let is_kept =
+            matches!(self.body, Body::Other(_)) && !self.open.as_ref().is_some_and(is_snapshot);
+        self.kept.grow_to(if is_kept { bytes } else { 0 })
+    }
+
+    /// The service stops working for the stream now, not when the client has read its end.
+    fn fail(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.close(status.code());
+        self.body = Body::End;
+        Poll::Ready(Some(status::trailers(status)))
     }
 
     fn close(&mut self, code: Code) {
@@ -138,6 +164,13 @@ impl StreamBody {
         if let Some(open) = self.open.take() {
             open.end(code);
         }
+    }
+}
+
+impl Drop for StreamBody {
+    fn drop(&mut self) {
+        self.body = Body::End;
+        self.tally.count_rest();
     }
 }
 
@@ -155,8 +188,9 @@ impl HttpBody for StreamBody {
         if let Poll::Ready(mut frame) = Pin::new(&mut self.body).poll_frame(cx) {
             match &mut frame {
                 Some(Ok(frame)) => {
-                    if let (Some(tally), Some(data)) = (&self.tally, frame.data_ref()) {
-                        tally.count_sent(data.len());
+                    if let Some(Err(status)) = frame.data_ref().map(|data| self.on_data(data.len()))
+                    {
+                        return self.fail(&status);
                     }
                     if let Some(trailers) = frame.trailers_mut() {
                         let ended = Status::from_header_map(trailers);
@@ -178,13 +212,10 @@ impl HttpBody for StreamBody {
             }
             return Poll::Ready(frame);
         }
+        self.tally.count_rest();
         let Some(end) = &mut self.end else { return Poll::Pending };
         let Poll::Ready(refusal) = end.as_mut().poll(cx) else { return Poll::Pending };
-        let status = Status::from(refusal);
-        self.close(status.code());
-        // The service stops working for the stream now, not when the client has read its end.
-        self.body = Body::End;
-        Poll::Ready(Some(status::trailers(&status)))
+        self.fail(&refusal.into())
     }
 
     fn is_end_stream(&self) -> bool {

@@ -20,12 +20,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::api::client::ClientInfo;
+use crate::api::client::{ClientInfo, Source};
 use crate::api::gateway::Gateway;
+use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::metadata::drop_unread;
-use crate::api::grpc::meter::Meter;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::Routes;
 use crate::api::listen::authority::AuthorityRewriter;
@@ -33,12 +33,13 @@ use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::Responses;
 use crate::api::listen::limit::ConnectionSlot;
 use crate::api::listen::listener::Protocols;
+use crate::api::memory::chunks::CHUNK_BYTES;
 use crate::api::memory::intake::{CONNECTION_WINDOW_BYTES, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
 use crate::net::filter::{Filter, Filtered};
 use kat_core::budget;
-use kat_core::replica::Flow;
+use kat_core::replica::{Flow, Meter};
 
 /// How long a client may take to send enough to tell HTTP/2 from HTTP/1.1.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,8 +61,11 @@ const PREFACE_BYTES: u64 = 24;
 /// The headers of one request over HTTP/2.
 const HEADERS_BYTES_MAX: u32 = 64 << 10;
 
-/// The size of the headers of one request over HTTP/1.1; Go's limit.
-const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
+/// The size of the headers of one request over HTTP/1.1; Go's limit. hyper's buffers for a
+/// connection grow to it, so it follows a memory limit.
+fn head_bytes_max() -> usize {
+    budget::scaled((1 << 20) + (4 << 10)).max(HEADERS_BYTES_MAX as usize)
+}
 
 /// The number of headers of one request over HTTP/1.1; memory for all is reserved.
 const HEADERS_MAX: usize = 1000;
@@ -75,14 +79,18 @@ const MEMORY_BYTES: usize = 256 << 10;
 
 /// The settings of connections that may speak HTTP/1.1 and HTTP/2.
 pub(crate) fn protocol(options: &Options) -> Builder<TokioExecutor> {
+    protocol_on(TokioExecutor::new(), options)
+}
+
+fn protocol_on<E>(executor: E, options: &Options) -> Builder<E> {
     let streams_max = u32::try_from(budget::scaled(STREAMS_MAX)).unwrap_or(u32::MAX);
-    let mut builder = Builder::new(TokioExecutor::new());
+    let mut builder = Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(NEXT_REQUEST_TIMEOUT)
         .title_case_headers(true)
-        .max_buf_size(HEAD_BYTES_MAX)
+        .max_buf_size(head_bytes_max())
         .max_headers(HEADERS_MAX);
     builder
         .http2()
@@ -108,9 +116,22 @@ fn http1_protocol() -> http1::Builder {
         .timer(TokioTimer::new())
         .header_read_timeout(NEXT_REQUEST_TIMEOUT)
         .title_case_headers(true)
-        .max_buf_size(HEAD_BYTES_MAX)
+        .max_buf_size(head_bytes_max())
         .max_headers(HEADERS_MAX);
+    if budget::limit().is_some() {
+        builder.writev(true);
+    }
     builder
+}
+
+/// Spawns the tasks of a connection with its flow and its meter.
+#[derive(Clone, Copy)]
+struct Inheriting;
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Inheriting {
+    fn execute(&self, task: F) {
+        tokio::spawn(Flow::current().scope(Meter::current().scope(task)));
+    }
 }
 
 /// The state that all connections of clients share.
@@ -119,14 +140,19 @@ pub(crate) struct Shared {
     pub(crate) services: Arc<Services>,
     /// The routes, with the JSON gateway.
     routes: Routes,
-    protocol: Builder<TokioExecutor>,
+    protocol: Builder<Inheriting>,
 }
 
 impl Shared {
     /// Makes the routes and settings for the services of a member.
     pub(crate) fn new(services: Arc<Services>) -> Shared {
         let routes = Routes::new(Arc::clone(&services.member));
-        let protocol = protocol(&services.member.options);
+        let mut protocol = protocol_on(Inheriting, &services.member.options);
+        if services.member.pool.is_some() {
+            protocol.http2().max_send_buf_size(CHUNK_BYTES);
+            // Otherwise hyper copies each chunk into a buffer that never shrinks.
+            protocol.http1().writev(true);
+        }
         Shared { services, routes, protocol }
     }
 }
@@ -149,7 +175,8 @@ impl Connection {
         stop: CancellationToken,
     ) -> Connection {
         let services = &shared.services;
-        let unsent = Unsent::new(Arc::clone(&services.unsent));
+        let new = if client.source == Source::Gateway { Unsent::of_gateway } else { Unsent::new };
+        let unsent = new(Arc::clone(&services.unsent));
         let dispatcher = Dispatcher::new(
             Arc::clone(services),
             client.clone(),
@@ -161,7 +188,8 @@ impl Connection {
             let client = client.through_gateway();
             move || channel(Arc::clone(&shared), client.clone(), stop.clone())
         };
-        let gateway = Gateway::new(Arc::clone(services), Box::new(connect), stop);
+        let gateway =
+            Gateway::new(Arc::clone(services), unsent.intake.clone(), Box::new(connect), stop);
         Connection { shared, client, protocols, dispatcher, gateway, unsent }
     }
 
@@ -171,11 +199,18 @@ impl Connection {
         if is_call {
             drop_unread(request.headers_mut());
         }
-        self.unsent.has_room().await;
+        let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
+        match intake.map(|intake| intake.hold(0)).transpose() {
+            Ok(_waiting) => self.unsent.has_room().await,
+            Err(status) => return count(&self.unsent, status.into_http()),
+        }
         // Boxed, so that a request that waits above takes less memory.
         let response = Box::pin(async {
             if is_call {
                 return self.dispatcher.respond(request).await;
+            }
+            if !request.uri().path().starts_with("/v3") {
+                self.dispatcher.account.count_rest();
             }
             // In a box of its own, or every call would take as much memory as an HTTP request.
             let page = self.shared.routes.respond(request, &self.gateway, &self.client);
@@ -184,7 +219,7 @@ impl Connection {
         let mut response = count(&self.unsent, response.await);
         if is_call {
             let sent = &self.shared.services.member.metrics.sent_bytes;
-            response.body_mut().set_meter(Meter::new(sent));
+            response.body_mut().set_counter(ByteCounter::new(sent));
         }
         response
     }
@@ -207,7 +242,7 @@ impl Connection {
     }
 }
 
-/// Serves a connection until it closes, or until one second after `stop`.
+/// Serves a connection until it closes, or until one second after `stop`. It runs for a [`Meter`].
 pub(crate) async fn serve<I>(
     shared: Arc<Shared>,
     io: I,
@@ -229,28 +264,31 @@ pub(crate) async fn serve<I>(
     let io = responses.connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
-        async move { Ok::<_, Infallible>(due.with(flow.scope(connection.respond(request)).await)) }
+        async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
     });
     let io = Filtered { io, filter: AuthorityRewriter::default() };
     let io = TokioIo::new(Filtered { io, filter: FrameMerger::default() });
-    match protocols {
-        Protocols::Grpc => {
-            let protocol = shared.protocol.clone().http2_only();
-            let connection = protocol.serve_connection(io, service);
-            run(connection, auto::Connection::graceful_shutdown, &received_bytes, &stop).await;
+    flow.scope(async {
+        match protocols {
+            Protocols::Grpc => {
+                let protocol = shared.protocol.clone().http2_only();
+                let connection = protocol.serve_connection(io, service);
+                run(connection, auto::Connection::graceful_shutdown, &received_bytes, &stop).await;
+            }
+            // Over TLS, clients may send JSON over HTTP/2 too.
+            Protocols::Http if !is_secured => {
+                let connection = http1_protocol().serve_connection(io, service).with_upgrades();
+                let close = http1::UpgradeableConnection::graceful_shutdown;
+                run(connection, close, &received_bytes, &stop).await;
+            }
+            Protocols::All | Protocols::Http => {
+                let connection = shared.protocol.serve_connection_with_upgrades(io, service);
+                let close = auto::UpgradeableConnection::graceful_shutdown;
+                run(connection, close, &received_bytes, &stop).await;
+            }
         }
-        // Over TLS, clients may send JSON over HTTP/2 too.
-        Protocols::Http if !is_secured => {
-            let connection = http1_protocol().serve_connection(io, service).with_upgrades();
-            let close = http1::UpgradeableConnection::graceful_shutdown;
-            run(connection, close, &received_bytes, &stop).await;
-        }
-        Protocols::All | Protocols::Http => {
-            let connection = shared.protocol.serve_connection_with_upgrades(io, service);
-            let close = auto::UpgradeableConnection::graceful_shutdown;
-            run(connection, close, &received_bytes, &stop).await;
-        }
-    }
+    })
+    .await;
 }
 
 /// Runs a connection until it closes, until its client has sent nothing for
@@ -298,6 +336,9 @@ pub(crate) fn channel_to(
     find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
 ) -> Channel {
+    // The work of the gateway is that of its client.
+    let outer = (client.source == Source::Gateway).then(Meter::current);
+    let is_gateway = outer.is_some();
     let connector = tower::service_fn(move |_uri: http::Uri| {
         let Some((shared, stop)) = find() else {
             let stopped =
@@ -305,10 +346,18 @@ pub(crate) fn channel_to(
             return std::future::ready(Err(stopped));
         };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
-        tokio::spawn(serve(shared, ours, None, client.clone(), Protocols::All, stop));
+        let connection = serve(shared, ours, None, client.clone(), Protocols::All, stop);
+        tokio::spawn(outer.clone().unwrap_or_default().scope(connection));
         std::future::ready(Ok(TokioIo::new(theirs)))
     });
-    Endpoint::from_static("http://in-memory").connect_with_connector_lazy(connector)
+    let mut endpoint = Endpoint::from_static("http://in-memory");
+    if is_gateway {
+        let window = budget::limit().and(CHUNK_BYTES.try_into().ok());
+        endpoint = endpoint.executor(Inheriting).initial_stream_window_size(window);
+        // Streams that are not read must not use up the window of the others.
+        endpoint = endpoint.initial_connection_window_size(window.and(Some(1 << 30)));
+    }
+    endpoint.connect_with_connector_lazy(connector)
 }
 
 /// Counts the bytes that a connection receives, and notes whether it has sent any.

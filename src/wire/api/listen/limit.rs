@@ -16,6 +16,9 @@ use crate::api::metrics::registry::Gauge;
 /// limit is for the tables of the storage engines (`engine/rocks.rs`), probes and other members.
 const RESERVED: u64 = 150;
 
+/// The part of a memory limit for each client connection.
+const BYTES_EACH: u64 = 128 << 10;
+
 /// The fewest connections with which a member can work.
 const CONNECTIONS_MIN: u64 = 8;
 
@@ -40,7 +43,8 @@ impl ConnectionLimit {
     /// The limit for all clients together.
     pub(crate) fn of_clients() -> ConnectionLimit {
         let limit = limit();
-        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED))
+        let by_memory = kat_core::budget::limit().map_or(u64::MAX, |bytes| bytes / BYTES_EACH);
+        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED).min(by_memory))
     }
 
     /// The limit for a listener that serves only HTTP. Its connections use reserved file
@@ -87,7 +91,8 @@ impl ConnectionLimit {
         let free = self.free.available_permits();
         if free == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
             let (event, max) = ("connections_full", self.max);
-            let hint = "close idle clients, or raise the limit of open files (LimitNOFILE=)";
+            let hint =
+                "close idle clients, or raise the limit of open files (LimitNOFILE=) or memory";
             tracing::warn!(event, max, hint, "connection limit reached: new clients wait");
         } else if free > self.max / 8 {
             // Warns again only after an eighth of the connections was free.

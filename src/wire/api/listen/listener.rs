@@ -185,6 +185,11 @@ impl Listener {
                 // Otherwise small responses wait for the acknowledgement of earlier ones.
                 stream.set_nodelay(true)?;
                 probe(&stream)?;
+                if kat_core::budget::limit().is_some() {
+                    // A cgroup counts the buffers of sockets, which grow to megabytes each. Bytes
+                    // in flight are not limited by this. Not every kernel has the option.
+                    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10).ok();
+                }
                 Ok(Accepted::Tcp(stream))
             }
             Socket::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0)),

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::listen::listener::Accepted;
+use kat_core::replica::Meter;
 
 /// More threads than this were no faster; the store has its own.
 const WORKERS_MAX: usize = 8;
@@ -47,6 +48,7 @@ impl Workers {
             let handle = runtime.handle().clone();
             let (stop, running) = (stop.clone(), running.clone());
             std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
+                Meter::dedicate_thread();
                 runtime.block_on(stop.cancelled());
                 // A read whose client has disconnected ends soon, and may be aborted.
                 runtime.shutdown_timeout(END_TIMEOUT);
@@ -62,7 +64,7 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.workers.iter().for_each(|worker| drop(worker.spawn(task())));
+        self.workers.iter().for_each(|worker| drop(worker.spawn(Meter::default().scope(task()))));
     }
 
     /// Serves a connection on the next thread, in turns.
@@ -83,7 +85,7 @@ impl Workers {
                 Err(error) => tracing::debug!(%error, "a connection failed before it was served"),
             }
         };
-        connections.spawn_on(connection, &self.workers[turn]);
+        connections.spawn_on(Meter::default().scope(connection), &self.workers[turn]);
         Ok(())
     }
 }

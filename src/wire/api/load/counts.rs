@@ -28,7 +28,7 @@ pub struct Counts {
     pub keys: u64,
     /// Events that were sent to watchers.
     pub events: u64,
-    /// An estimate of the processor time, in nanoseconds.
+    /// The processor time, in nanoseconds.
     pub work: u64,
     /// The times until the responses began.
     pub latencies: Latencies,

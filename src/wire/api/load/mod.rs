@@ -3,12 +3,12 @@
 //! ```text
 //!  a call ──▶ Tally ──▶ tables of its thread ──▶ twelve steps of 5 s ──▶ report
 //!             ▲                                  every 5 s, or when a table is full
-//!          Demand: its keys and its work
+//!          its Subject, and the Meter of its connection
 //! ```
 //!
-//! `demand.rs` reads from a request what it asks for, and estimates the work. `tally.rs` follows
-//! one call. `tables.rs` has the bounded tables, `counts.rs` their figures, and `window.rs` the
-//! last minute.
+//! `subject.rs` names the operation and the keys of a call. `tally.rs` follows one call, and
+//! charges it the measured work. `tables.rs` has the bounded tables, `counts.rs` their figures, and
+//! `window.rs` the last minute.
 //!
 //! - Memory is bounded, however many clients and keys there are. A table that has left calls out
 //!   says so, and its counts are lower bounds.
@@ -16,7 +16,7 @@
 //! - No value is kept, and at most the first 256 bytes of a key.
 
 pub(super) mod counts;
-pub(super) mod demand;
+pub(super) mod subject;
 pub(super) mod tables;
 pub(super) mod tally;
 pub(super) mod window;

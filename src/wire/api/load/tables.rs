@@ -214,7 +214,7 @@ impl Tables {
             self.clients.count(client_id(hashes, record.op), None, call);
             self.prefixes.count(hashes.group, record.group, call);
         }
-        if record.op == super::demand::WATCH {
+        if record.op == super::subject::WATCH {
             self.watches.count(hashes.client ^ hashes.key, record.key, call);
         } else if record.key.is_some() {
             self.keys.count(hashes.key, record.key, call);

@@ -1,53 +1,100 @@
 //! [`Tally`]: one call on its way into the [`Load`]; [`SharedTally`] for a call that tonic serves.
 //!
 //! A tally is counted when it is dropped. So a call also counts if its client has cancelled it or
-//! its deadline has passed, as many do on an overloaded member.
+//! its deadline has passed, as many do on an overloaded member. Whenever something is counted, it
+//! takes the work that the meter of its connection has measured since the last time.
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tonic::Code;
 
 use super::counts::{Address, Client, Counts};
-use super::demand::{self, CALL_WORK, Demand, EVENT_WORK, MESSAGE_WORK, Target, WATCH};
+use super::subject::{Subject, Target};
 use super::tables::Record;
 use super::window::{self, Load};
 use crate::api::client::{ClientInfo, Source, VerifiedUser};
-use kat_core::store::Reader;
+use kat_core::replica::Meter;
 
 /// Longer names of clients are cut.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Calls whose work does not follow from keys and bytes, so that their duration stands for it, up
-/// to a limit. A login waits for its turn, and then checks one password.
-const TIMED: [(&str, Duration); 4] = [
-    ("Authenticate", Duration::from_millis(60)),
-    ("Hash", Duration::MAX),
-    ("HashKV", Duration::MAX),
-    ("Defragment", Duration::MAX),
-];
+/// A response is sent after it is counted. So it pays a little ahead, in nanoseconds: this, and one
+/// for every few bytes. The connection gets that back from its next measured work.
+const AHEAD: u64 = 1000;
+const AHEAD_BYTES: u64 = 4;
+/// The price of accepting and closing a connection, which no call could take.
+const CONNECTION: u64 = 100_000;
+/// Work without a response of its own is counted from so many nanoseconds on: that of an open
+/// stream, and that of a connection.
+const STREAM_REST_MIN: u64 = 200_000;
+const CONNECTION_REST_MIN: u64 = 20_000_000;
 
 /// What the calls of one connection share.
 pub(crate) struct Account {
     load: Arc<Load>,
-    reader: Reader,
+    meter: Meter,
+    paid_ahead: AtomicU64,
     /// The client, unless a call has the token of a user.
     client: Client,
     port: u16,
 }
 
 impl Account {
-    /// The account of a connection.
-    pub(crate) fn new(load: Arc<Load>, reader: Reader, info: &ClientInfo) -> Account {
+    /// The account of the connection that the current meter measures.
+    pub(crate) fn new(load: Arc<Load>, info: &ClientInfo) -> Account {
         let address = match (info.source, info.remote) {
             (Source::Agent, _) => Address::InProcess,
             (_, Some(remote)) => Address::Ip(remote.ip()),
             (_, None) => Address::Unix,
         };
         let client = Client { name: info.common_name.as_ref().and_then(name), address };
-        Account { load, reader, client, port: info.remote.map_or(0, |remote| remote.port()) }
+        let port = info.remote.map_or(0, |remote| remote.port());
+        let meter = Meter::current();
+        meter.add(CONNECTION, 0);
+        Account { load, meter, paid_ahead: 0.into(), client, port }
+    }
+
+    /// Counts the work that no call has taken, such as that of `/metrics` or of cancelled calls.
+    pub(crate) fn count_rest(&self) {
+        if self.meter.nanos() >= CONNECTION_REST_MIN {
+            let (subject, counts) = (Subject::named("other"), Counts::default());
+            self.record(None, &subject, counts, None, Instant::now());
+        }
+    }
+
+    fn record(
+        &self,
+        user: Option<&Client>,
+        Subject { op, target }: &Subject,
+        mut counts: Counts,
+        took: Option<Duration>,
+        now: Instant,
+    ) {
+        let ((nanos, keys), paid) = (self.meter.take(now), self.paid_ahead.load(Relaxed));
+        let work = nanos.saturating_sub(paid).max(AHEAD + counts.bytes_out / AHEAD_BYTES);
+        self.paid_ahead.store(paid + work - nanos, Relaxed);
+        (counts.work, counts.keys) = (work, keys as u64);
+        let record = Record {
+            client: user.unwrap_or(&self.client),
+            port: self.port,
+            op,
+            group: target.as_ref().map(Target::group),
+            key: target.as_ref().map(|target| &target.key[..]),
+            is_prefix: target.as_ref().is_some_and(|target| target.is_prefix),
+            counts: &counts,
+            micros: took.map(|it| it.as_secs() * 1_000_000 + u64::from(it.subsec_micros())),
+        };
+        self.load.count(&record, now);
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.count_rest();
     }
 }
 
@@ -67,8 +114,8 @@ pub(crate) struct Tally<A: Deref<Target = Account>> {
     began: Instant,
     /// Set when the call has been counted.
     took: Option<Duration>,
-    /// What it asks for.
-    pub(crate) demand: Demand,
+    /// Its operation and its keys.
+    pub(crate) subject: Subject,
     /// The bytes of its request.
     pub(crate) bytes_in: usize,
 }
@@ -81,7 +128,7 @@ impl<A: Deref<Target = Account>> Tally<A> {
         method: &'static str,
         began: Instant,
     ) -> Tally<A> {
-        Tally { account, user, began, took: None, demand: Demand::named(method), bytes_in: 0 }
+        Tally { account, user, began, took: None, subject: Subject::named(method), bytes_in: 0 }
     }
 
     /// Counts the call with a response of this size, unless it has been counted. Returns how long
@@ -92,33 +139,20 @@ impl<A: Deref<Target = Account>> Tally<A> {
         }
         let now = Instant::now();
         let took = *self.took.insert(now.saturating_duration_since(self.began));
-        let (bytes_in, bytes_out) = (self.bytes_in as u64, bytes_out as u64);
-        let reader = &self.account.reader;
-        let cost = self.demand.estimate(bytes_in, |key, end| demand::count_keys(reader, key, end));
-        let op = self.demand.op;
-        let timed = TIMED.iter().find(|(name, _)| *name == op);
-        let timed = timed.map_or(0, |(_, max)| took.min(*max).as_nanos());
-        let work = (CALL_WORK + bytes_in + bytes_out)
-            .saturating_add(cost.work)
-            .saturating_add(u64::try_from(timed).unwrap_or(u64::MAX));
-        let keys = cost.keys;
-        let counts = Counts { calls: 1, bytes_in, bytes_out, keys, work, ..Counts::default() };
-        let micros = took.as_secs() * 1_000_000 + u64::from(took.subsec_micros());
-        self.record(op, self.demand.target(), &counts, Some(micros), now);
+        self.record(&self.subject, call(self.bytes_in, bytes_out), Some(took), now);
         took
     }
 
-    /// Counts a call that has failed. Its work counts only if it may have been done.
-    pub(crate) fn fail(&mut self, code: Code) -> Duration {
-        if !matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) {
-            self.demand.on_refused();
-        }
-        self.finish(0)
+    /// Returns a tally for the rest of a response that is read while it is sent.
+    pub(crate) fn continued(&self, account: Arc<Account>) -> SharedTally {
+        let (user, subject) = (self.user.clone(), self.subject.clone());
+        let (began, took) = (self.began, self.took);
+        SharedTally::new(Tally { account, user, began, took, subject, bytes_in: 0 })
     }
 
     /// The prefix and the client of the call, and those of the busiest load, for the log.
     pub(crate) fn names(&self) -> Names {
-        let prefix = self.demand.target().map(|target| window::text(target.group()));
+        let prefix = self.subject.target.as_ref().map(|target| window::text(target.group()));
         let client = self.user().unwrap_or_else(|| self.account.client.clone()).to_string();
         let busiest = self.account.load.busiest().unwrap_or_default();
         Names { prefix: prefix.unwrap_or_default(), client, busiest }
@@ -130,27 +164,13 @@ impl<A: Deref<Target = Account>> Tally<A> {
         Some(Client { name: Some(name), address: self.account.client.address })
     }
 
-    fn record(
-        &self,
-        op: &'static str,
-        target: Option<&Target>,
-        counts: &Counts,
-        micros: Option<u64>,
-        now: Instant,
-    ) {
-        let (account, user) = (&*self.account, self.user());
-        let record = Record {
-            client: user.as_ref().unwrap_or(&account.client),
-            port: account.port,
-            op,
-            group: target.map(Target::group),
-            key: target.map(|target| &target.key[..]),
-            is_prefix: target.is_some_and(|target| target.is_prefix),
-            counts,
-            micros,
-        };
-        account.load.count(&record, now);
+    fn record(&self, subject: &Subject, counts: Counts, took: Option<Duration>, now: Instant) {
+        self.account.record(self.user().as_ref(), subject, counts, took, now);
     }
+}
+
+fn call(bytes_in: usize, bytes_out: usize) -> Counts {
+    Counts { calls: 1, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64, ..Counts::default() }
 }
 
 impl<A: Deref<Target = Account>> Drop for Tally<A> {
@@ -180,20 +200,33 @@ impl SharedTally {
 
     /// The tally of a stream in both directions, whose service counts each message instead.
     pub(crate) fn of_stream<T>(request: &tonic::Request<T>) -> SharedTally {
-        let shared = request.extensions().get::<SharedTally>().cloned().unwrap_or_default();
+        let shared = SharedTally::of(request);
         shared.with(|tally| tally.took = Some(Duration::ZERO));
         shared
+    }
+
+    /// The tally of a request.
+    pub(crate) fn of<T>(request: &tonic::Request<T>) -> SharedTally {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    /// Leaves a call and its work out of the load, so that `top` does not list itself.
+    pub(crate) fn leave_out(&self) {
+        self.with(|tally| {
+            tally.account.meter.take(Instant::now());
+            tally.took = Some(Duration::ZERO);
+        });
     }
 
     /// Notes what a request asks for, and returns its tally.
     pub(crate) fn describe<T: prost::Message>(
         request: &tonic::Request<T>,
-        demand: impl FnOnce(&T) -> Demand,
+        subject: impl FnOnce(&T) -> Subject,
     ) -> SharedTally {
-        let shared = request.extensions().get::<SharedTally>().cloned().unwrap_or_default();
+        let shared = SharedTally::of(request);
         let message = request.get_ref();
         shared.with(|tally| {
-            (tally.demand, tally.bytes_in) = (demand(message), message.encoded_len());
+            (tally.subject, tally.bytes_in) = (subject(message), message.encoded_len());
         });
         shared
     }
@@ -205,33 +238,29 @@ impl SharedTally {
 
     /// Counts more bytes of the response to a call that has been counted.
     pub(crate) fn count_sent(&self, bytes: usize) {
-        let bytes_out = bytes as u64;
-        let counts = Counts { bytes_out, work: MESSAGE_WORK + bytes_out, ..Counts::default() };
-        self.with(|tally| {
-            tally.record(tally.demand.op, tally.demand.target(), &counts, None, Instant::now());
-        });
+        let counts = Counts { bytes_out: bytes as u64, ..Counts::default() };
+        self.with(|tally| tally.record(&tally.subject, counts, None, Instant::now()));
+    }
+
+    /// Counts work for which a stream has nothing to send, such as history without a wanted event.
+    pub(crate) fn count_rest(&self) {
+        if self.with(|tally| tally.account.meter.nanos()) >= Some(STREAM_REST_MIN) {
+            self.count_sent(0);
+        }
     }
 
     /// Counts a request of a stream, with its response, as a call.
     pub(crate) fn count_exchange(&self, began: Instant, bytes_in: usize, bytes_out: usize) {
-        let (now, bytes_in, bytes_out) = (Instant::now(), bytes_in as u64, bytes_out as u64);
-        let counts = Counts { calls: 1, bytes_in, bytes_out, work: CALL_WORK, ..Counts::default() };
-        let micros = u64::try_from(now.saturating_duration_since(began).as_micros()).ok();
-        self.with(|tally| tally.record(tally.demand.op, None, &counts, micros, now));
+        let (now, counts) = (Instant::now(), call(bytes_in, bytes_out));
+        let took = Some(now.saturating_duration_since(began));
+        self.with(|tally| tally.record(&tally.subject, counts, took, now));
     }
 
-    /// Counts the request that creates a watcher.
-    pub(crate) fn count_watcher(&self, target: &Target, bytes: usize) {
-        let bytes_in = bytes as u64;
-        let counts = Counts { calls: 1, bytes_in, work: CALL_WORK + bytes_in, ..Counts::default() };
-        self.with(|tally| tally.record(WATCH, Some(target), &counts, None, Instant::now()));
-    }
-
-    /// Counts a response to a watcher.
-    pub(crate) fn count_events(&self, target: &Target, events: usize, bytes: usize) {
-        let (events, bytes_out) = (events as u64, bytes as u64);
-        let work = MESSAGE_WORK + events * EVENT_WORK + bytes_out;
-        let counts = Counts { events, bytes_out, work, ..Counts::default() };
-        self.with(|tally| tally.record(WATCH, Some(target), &counts, None, Instant::now()));
+    /// Counts a new watcher, or its events. It is the subject of its stream until the next one.
+    pub(crate) fn count_watch(&self, subject: Subject, counts: Counts) {
+        self.with(|tally| {
+            tally.record(&subject, counts, None, Instant::now());
+            tally.subject = subject;
+        });
     }
 }

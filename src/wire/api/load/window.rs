@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::counts::{Client, Counts};
-use super::demand::{KEY_BYTES_MAX, STORES};
+use super::subject::{KEY_BYTES_MAX, STORES};
 use super::tables::{Dice, Entry, Hashes, Record, Table, Tables};
 use kat_core::store::key_text;
 

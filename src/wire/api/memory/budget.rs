@@ -12,6 +12,8 @@
 //!   behind clients that sort all keys.
 //! - A client that reads too slowly while other calls wait loses its response. Otherwise
 //!   clients that do not read could block the others for ever.
+//! - Under a memory limit, the chunks of lists and events have a third queue. They can be read
+//!   again, so a slow client loses their memory soon, and nothing else.
 
 use std::io;
 use std::pin::Pin;
@@ -19,41 +21,48 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
+use futures::{Stream, stream};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
 
-use super::chunks::{PIECE_BYTES, Pieces};
-use kat_core::store::Weight;
-
-/// The unit in which memory is counted.
-const UNIT_BYTES: usize = 1024;
+use super::chunks::{Pieces, take_chunk};
+use super::pool::{Counted, UNIT_BYTES};
+use super::turns::Turns;
+use crate::api::status;
+use kat_core::budget;
+use kat_core::store::Cost;
 
 /// Smaller responses have no share: they count as unsent bytes of their connection
 /// (`unsent.rs`).
-pub(crate) const LARGE_BYTES_MIN: usize = 256 << 10;
+pub(crate) fn large_bytes_min() -> usize {
+    budget::scaled(256 << 10).max(48 << 10)
+}
 
 /// Larger responses use the queue for large responses.
 const SMALL_BYTES_MAX: usize = 4 << 20;
 /// The part of the budget for the other queue: a quarter.
 const SMALL_RESPONSES_PART: usize = 4;
 
-/// How often the first call of a queue looks for clients that read too slowly.
-const RECLAIM_EVERY: Duration = Duration::from_secs(1);
+/// The queue for chunks has half as much as the other two together.
+const CHUNKS_PART: usize = 2;
 
 /// How long a client may take to read any response, and how much of it per second, before
 /// its memory may be given to other calls.
 const GRACE: Duration = Duration::from_secs(5);
 const BYTES_A_SECOND_MIN: u64 = 1 << 20;
+/// The time for a chunk that can be read again.
+const CHUNK_GRACE: Duration = Duration::from_millis(100);
 
-/// Memory of a key besides its row.
-const KEY_BYTES: usize = 128;
+/// Memory of a key besides its row, while it is found, sorted and decoded.
+const KEY_BYTES: usize = 320;
 /// Memory of a key as JSON, whose fields are looked up one by one.
 const JSON_KEY_BYTES: usize = 1024;
 
 /// How a response is encoded, which decides how often it is in memory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     /// Encoded piece by piece while it is sent.
     Pieces,
@@ -66,12 +75,6 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The weight from which on a response takes so many bytes.
-    pub(crate) fn weight_of(self, bytes: usize) -> Weight {
-        let (copies, key_bytes) = self.costs();
-        Weight { keys: bytes.div_ceil(key_bytes), bytes: bytes.div_ceil(copies), ..Weight::MAX }
-    }
-
     /// How often each byte is in memory, and the bytes that each key takes besides.
     fn costs(self) -> (usize, usize) {
         match self {
@@ -82,11 +85,10 @@ impl Encoding {
         }
     }
 
-    /// The memory of a response of this weight.
-    pub(crate) fn bytes(self, weight: Weight) -> usize {
+    /// The memory of the response to a request of this cost.
+    pub(crate) fn bytes(self, cost: Cost) -> usize {
         let (copies, key_bytes) = self.costs();
-        let keys = weight.keys.saturating_mul(key_bytes);
-        weight.bytes.saturating_mul(copies).saturating_add(keys)
+        cost.held_bytes.saturating_mul(copies).saturating_add(cost.held.saturating_mul(key_bytes))
     }
 }
 
@@ -112,13 +114,12 @@ pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<Share> {
 pub(crate) struct Budget {
     /// For small and for large responses.
     queues: [Arc<Queue>; 2],
-    bytes: usize,
+    chunks: Arc<Queue>,
 }
 
-/// A part of the budget, and the calls that wait for it in order.
+/// A part of the budget, and the calls that wait for it.
 struct Queue {
-    permits: Arc<Semaphore>,
-    units: u32,
+    turns: Turns,
     /// Responses that are being sent.
     sending: Mutex<Vec<Weak<SendState>>>,
 }
@@ -127,6 +128,8 @@ struct Queue {
 pub(crate) struct Share {
     permits: OwnedSemaphorePermit,
     queue: Arc<Queue>,
+    /// Its bytes under a memory limit, which may be more than its queue has.
+    pub(crate) counted: Option<Counted>,
 }
 
 /// A response with a share of the budget that is being sent.
@@ -140,11 +143,28 @@ struct SendState {
 }
 
 /// The rest of a response.
-pub(crate) enum Content {
-    /// An encoded message.
-    Whole(Bytes),
-    /// A range that is encoded while it is sent.
-    Range(Box<Pieces>),
+pub(crate) struct Content {
+    encoded: Bytes,
+    /// The keys of a range that are encoded after those bytes.
+    rest: Option<Box<Pieces>>,
+}
+
+impl From<Bytes> for Content {
+    fn from(encoded: Bytes) -> Content {
+        Content { encoded, rest: None }
+    }
+}
+
+impl From<Box<Pieces>> for Content {
+    fn from(pieces: Box<Pieces>) -> Content {
+        Content { encoded: Bytes::new(), rest: Some(pieces) }
+    }
+}
+
+impl Content {
+    fn bytes(&self) -> usize {
+        self.encoded.len() + self.rest.as_ref().map_or(0, |pieces| pieces.bytes_left())
+    }
 }
 
 /// The next piece of a response.
@@ -163,50 +183,30 @@ impl Budget {
     pub(crate) fn new(bytes: usize) -> Budget {
         let small = bytes / SMALL_RESPONSES_PART;
         let queues = [small, bytes - small].map(|bytes| Arc::new(Queue::new(bytes)));
-        Budget { queues, bytes }
-    }
-
-    /// The weight from which on a response takes the whole budget, so that nothing heavier
-    /// need be weighed exactly.
-    pub(crate) fn weight_max(&self, encoding: Encoding) -> Weight {
-        encoding.weight_of(self.bytes)
+        Budget { queues, chunks: Arc::new(Queue::new(bytes / CHUNKS_PART)) }
     }
 
     /// Waits for a share of so many bytes.
     pub(crate) async fn reserve(&self, bytes: usize) -> Share {
-        let queue = &self.queues[usize::from(bytes > SMALL_BYTES_MAX)];
-        let waiting = Arc::clone(&queue.permits).acquire_many_owned(units(bytes).min(queue.units));
-        let mut waiting = std::pin::pin!(waiting);
-        loop {
-            match tokio::time::timeout(RECLAIM_EVERY, &mut waiting).await {
-                Ok(permits) => {
-                    let permits = permits.expect("the budget is never closed");
-                    return Share { permits, queue: Arc::clone(queue) };
-                }
-                Err(_elapsed) => queue.reclaim(Instant::now()),
-            }
-        }
+        self.queues[usize::from(bytes > SMALL_BYTES_MAX)].reserve(bytes, GRACE / 5).await
     }
 
-    /// Like `reserve`; small responses need no share.
-    pub(crate) async fn reserve_if_large(&self, bytes: usize) -> Option<Share> {
-        if bytes < LARGE_BYTES_MIN { None } else { Some(self.reserve(bytes).await) }
+    /// Waits for a share for a chunk that can be read again.
+    pub(crate) async fn reserve_chunk(&self, bytes: usize) -> Share {
+        self.chunks.reserve(bytes, CHUNK_GRACE).await
     }
 
-    /// Like `reserve_if_large`, for a response that will be made.
-    pub(crate) async fn reserve_for(&self, weight: Weight, encoding: Encoding) -> Option<Share> {
-        self.reserve_if_large(encoding.bytes(weight)).await
-    }
-
-    /// Like `reserve_if_large`, for a message that may have a share already. A share that
-    /// turns out to be for a small message is given back.
+    /// Returns the share for a message that is in memory, and may have one already. A small
+    /// message needs none.
     pub(crate) async fn reserve_unless_held(
         &self,
         share: Option<Share>,
         bytes: usize,
     ) -> Option<Share> {
-        match share.filter(|_| bytes >= LARGE_BYTES_MIN) {
-            None => self.reserve_if_large(bytes).await,
+        match share {
+            _ if bytes < large_bytes_min() => None,
+            // Boxed, so that small calls do not carry its state.
+            None => Some(Box::pin(self.reserve(bytes)).await),
             share => share,
         }
     }
@@ -220,9 +220,14 @@ impl Budget {
 
 impl Queue {
     fn new(bytes: usize) -> Queue {
-        let units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX).max(1);
-        let permits = usize::try_from(units).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Queue { permits: Arc::new(Semaphore::new(permits)), units, sending: Mutex::default() }
+        Queue { turns: Turns::new(bytes / UNIT_BYTES), sending: Mutex::default() }
+    }
+
+    /// Waits for a share, and looks for clients that read too slowly at intervals.
+    async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> Share {
+        let (units, reclaim) = (bytes.div_ceil(UNIT_BYTES), || self.reclaim(Instant::now()));
+        let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
+        Share { permits, queue: Arc::clone(self), counted: None }
     }
 
     /// Takes the memory of responses that are read too slowly.
@@ -241,15 +246,20 @@ impl Queue {
 
 impl Share {
     /// Begins to send a response. The share shrinks to the size of the response.
-    pub(crate) fn send(mut self, content: Content) -> LargeResponse {
-        let bytes = match &content {
-            Content::Whole(message) => message.len(),
-            Content::Range(pieces) => pieces.bytes_left(),
-        };
-        self.shrink(bytes);
-        let queue = Arc::clone(&self.queue);
-        let seconds = bytes as u64 / BYTES_A_SECOND_MIN;
-        let deadline = Instant::now() + GRACE + Duration::from_secs(seconds);
+    pub(crate) fn send(self, content: impl Into<Content>) -> LargeResponse {
+        let content = content.into();
+        let seconds = content.bytes() as u64 / BYTES_A_SECOND_MIN;
+        self.send_within(content, GRACE + Duration::from_secs(seconds))
+    }
+
+    /// The same for a chunk that can be read again.
+    pub(crate) fn send_chunk(self, chunk: Bytes) -> LargeResponse {
+        self.send_within(chunk.into(), CHUNK_GRACE)
+    }
+
+    fn send_within(mut self, content: Content, time: Duration) -> LargeResponse {
+        self.shrink(content.bytes());
+        let (queue, deadline) = (Arc::clone(&self.queue), Instant::now() + time);
         let state = Arc::new(SendState { content: Mutex::new(Some((content, self))), deadline });
         let mut sending = queue.sending.lock();
         // Only when the vector is full, so that the cost per response is constant on
@@ -263,8 +273,8 @@ impl Share {
 
     /// Shrinks the share to so many bytes.
     fn shrink(&mut self, bytes: usize) {
-        let kept = usize::try_from(units(bytes)).unwrap_or(usize::MAX);
-        let surplus = self.permits.num_permits().saturating_sub(kept);
+        self.counted.iter_mut().for_each(|counted| counted.resize(bytes));
+        let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES));
         drop(self.permits.split(surplus));
     }
 }
@@ -274,25 +284,29 @@ impl LargeResponse {
     pub(crate) fn next(&self) -> Next {
         let mut content = self.0.content.lock();
         let Some((left, share)) = content.as_mut() else { return Next::Reclaimed };
-        let (piece, is_last) = match left {
-            Content::Whole(bytes) => {
-                // A copy, so that a client that stops reading keeps only this piece in
-                // memory.
-                let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(PIECE_BYTES)]);
-                bytes.advance(piece.len());
-                (piece, bytes.is_empty())
-            }
-            Content::Range(pieces) => {
-                let piece = pieces.next_piece();
-                share.shrink(pieces.bytes_left());
-                (piece, pieces.is_done())
-            }
-        };
-        if !is_last {
+        if left.encoded.is_empty()
+            && let Some(mut pieces) = left.rest.take()
+        {
+            left.encoded = pieces.next_piece();
+            left.rest = Some(pieces).filter(|pieces| !pieces.is_done());
+            share.shrink(left.bytes());
+        }
+        let piece = take_chunk(&mut left.encoded);
+        if !left.encoded.is_empty() || left.rest.is_some() {
             return Next::Piece(piece);
         }
         *content = None;
         Next::Last(piece)
+    }
+
+    /// Returns all pieces.
+    pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Status>> {
+        stream::try_unfold(Some(self), async |rest| match rest.as_ref().map(LargeResponse::next) {
+            Some(Next::Piece(piece)) => Ok(Some((piece, rest))),
+            Some(Next::Last(piece)) => Ok(Some((piece, None))),
+            Some(Next::Reclaimed) => Err(status::TOO_MANY_REQUESTS.into()),
+            None => Ok(None),
+        })
     }
 }
 
@@ -306,7 +320,7 @@ impl LargeBody {
     /// The body of a response that is encoded already.
     pub(crate) fn new(message: Bytes, share: Share) -> LargeBody {
         let bytes_left = message.len() as u64;
-        LargeBody { response: share.send(Content::Whole(message)), bytes_left }
+        LargeBody { response: share.send(message), bytes_left }
     }
 }
 
@@ -339,25 +353,23 @@ impl HttpBody for LargeBody {
     }
 }
 
-fn units(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::api::memory::chunks::PIECE_BYTES;
+    use kat_core::replica::Flow;
 
     const MIB: usize = 1 << 20;
 
     /// Free MiB for small and for large responses.
     fn free(budget: &Budget) -> [usize; 2] {
-        budget.queues.each_ref().map(|queue| queue.permits.available_permits() / 1024)
+        budget.queues.each_ref().map(|queue| queue.turns.permits.available_permits() / 1024)
     }
 
     fn send(share: Share, bytes: usize) -> LargeResponse {
-        share.send(Content::Whole(vec![7; bytes].into()))
+        share.send(Bytes::from(vec![7; bytes]))
     }
 
     #[tokio::test]
@@ -403,6 +415,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_call_does_not_wait_for_all_calls_of_another_connection() {
+        let (budget, turns) = (&Budget::new(40 * MIB), &Mutex::new(Vec::new()));
+        let first = budget.reserve(30 * MIB).await;
+        let (greedy, polite) = (Flow::unique(), Flow::unique());
+        let wait = |flow: Flow| {
+            flow.scope(async move {
+                let _share = budget.reserve(20 * MIB).await;
+                turns.lock().push(flow);
+            })
+        };
+        let all = futures::future::join_all([greedy; 20].into_iter().chain([polite]).map(wait));
+        tokio::join!(all, async { drop(first) });
+        assert!(turns.lock()[..3].contains(&polite));
+    }
+
+    #[tokio::test]
     async fn small_responses_do_not_wait_for_larger_ones_that_no_client_reads() {
         let budget = Budget::new(40 * MIB);
         let mut unread = Vec::new();
@@ -410,9 +438,9 @@ mod tests {
             unread.push(send(share, 3 * MIB / 2));
         }
         assert_eq!(unread.len(), 6);
-        let small = budget.reserve_if_large(LARGE_BYTES_MIN - 1).now_or_never();
+        let small = budget.reserve_unless_held(None, large_bytes_min() - 1).now_or_never();
         assert!(matches!(small, Some(None)), "it waits");
-        assert!(budget.reserve_if_large(LARGE_BYTES_MIN * 2).now_or_never().is_some());
+        assert!(budget.reserve_unless_held(None, large_bytes_min() * 2).now_or_never().is_some());
     }
 
     #[tokio::test]
@@ -431,10 +459,10 @@ mod tests {
 
     #[test]
     fn a_response_costs_its_size_as_often_as_it_is_in_memory() {
-        let weight = Weight { keys: 10, bytes: 1000, looks: 10 };
+        let weight = Cost { held: 10, held_bytes: 1000, ..Cost::default() };
         let encodings = [Encoding::Pieces, Encoding::Whole, Encoding::Compressed, Encoding::Json];
-        assert_eq!(encodings.map(|encoding| encoding.bytes(weight)), [2280, 3280, 4280, 16_240]);
-        let heavy = Weight::MAX;
+        assert_eq!(encodings.map(|encoding| encoding.bytes(weight)), [4200, 5200, 6200, 16_240]);
+        let heavy = Cost { held: usize::MAX, ..weight };
         assert_eq!(Encoding::Json.bytes(heavy), usize::MAX);
     }
 }

@@ -21,12 +21,16 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use super::budget::Share;
-use super::intake::{Intake, Pool};
+use super::chunks::CHUNK_BYTES;
+use super::intake::Intake;
+use super::pool::Pool;
 use kat_core::budget;
 
 /// Unsent bytes that every connection may have. h2 buffers as many for one stream, so with
 /// fewer, a long list would delay the other requests of its connection.
 const FREE_BYTES: usize = 512 << 10;
+/// The same under a memory limit, where a thousand connections may stop reading.
+const LIMITED_FREE_BYTES: usize = CHUNK_BYTES / 2;
 /// Beyond that, the requests of a connection wait once it has a quarter of the bytes that
 /// are still free for all. So clients that do not read always leave memory for those that
 /// do, however many they are.
@@ -52,8 +56,8 @@ pub(crate) struct CountsAhead;
 /// The unsent bytes of all connections, without the free bytes of each.
 pub(crate) struct Total {
     bytes: AtomicUsize,
-    /// The memory of their requests, under a memory limit.
-    requests: Option<Arc<Pool>>,
+    /// The memory that they hold besides, under a memory limit.
+    pub(crate) pool: Option<Arc<Pool>>,
 }
 
 /// The unsent bytes of one connection.
@@ -61,6 +65,7 @@ pub(crate) struct Unsent {
     /// The memory of its requests, under a memory limit.
     pub(crate) intake: Option<Arc<Intake>>,
     total: Arc<Total>,
+    free_bytes: usize,
     bytes: AtomicUsize,
     /// Requests that wait for room. The first of them holds the lock of the queue, so that
     /// one request is woken at a time, not thousands.
@@ -75,8 +80,19 @@ pub(crate) struct Unsent {
 impl Unsent {
     /// For a new connection.
     pub(crate) fn new(total: Arc<Total>) -> Arc<Unsent> {
+        Unsent::with(total, LIMITED_FREE_BYTES)
+    }
+
+    /// For the gateway's connection in memory, which never waits under a memory limit: a call
+    /// of the gateway may hold a share meanwhile. Its client's connection waits instead.
+    pub(crate) fn of_gateway(total: Arc<Total>) -> Arc<Unsent> {
+        Unsent::with(total, usize::MAX)
+    }
+
+    fn with(total: Arc<Total>, limited_free_bytes: usize) -> Arc<Unsent> {
         Arc::new(Unsent {
-            intake: total.intake(),
+            free_bytes: if total.pool.is_some() { limited_free_bytes } else { FREE_BYTES },
+            intake: total.pool.as_ref().map(Intake::new),
             total,
             bytes: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
@@ -91,9 +107,18 @@ impl Unsent {
     /// waited for something else since then has to ask again before it makes its response;
     /// otherwise thousands of calls that waited together would make theirs at once.
     pub(crate) async fn has_room(&self) {
-        if self.waiting.load(Ordering::Relaxed) == 0 && !self.is_full(REQUESTS_PART) {
-            return;
+        if self.waiting.load(Ordering::Relaxed) > 0 || self.is_backed_up() {
+            // Boxed, so that other calls do not carry its state.
+            Box::pin(self.wait_for_room()).await;
         }
+    }
+
+    /// Whether requests have to wait for the client.
+    pub(crate) fn is_backed_up(&self) -> bool {
+        self.is_full(REQUESTS_PART)
+    }
+
+    async fn wait_for_room(&self) {
         let _place = Place::take(&self.waiting);
         let _first = self.queue.lock().await;
         while self.is_full(REQUESTS_PART) {
@@ -115,7 +140,7 @@ impl Unsent {
     /// Whether the connection has more than its part of the free bytes.
     fn is_full(&self, part: usize) -> bool {
         let bytes = self.bytes.load(Ordering::SeqCst);
-        bytes > FREE_BYTES && bytes > self.total.bytes_left() / part
+        bytes > self.free_bytes && bytes > self.total.bytes_left() / part
     }
 
     /// Whether a list should be read in short pieces, because this or other connections
@@ -164,7 +189,7 @@ impl Unsent {
 
     fn add(&self, bytes: usize) {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let beyond = before.saturating_add(bytes).saturating_sub(FREE_BYTES.max(before));
+        let beyond = before.saturating_add(bytes).saturating_sub(self.free_bytes.max(before));
         if beyond > 0 {
             self.total.bytes.fetch_add(beyond, Ordering::Relaxed);
         }
@@ -172,7 +197,7 @@ impl Unsent {
 
     fn subtract(&self, bytes: usize) {
         let before = self.bytes.fetch_sub(bytes, Ordering::SeqCst);
-        let beyond = before.saturating_sub(FREE_BYTES.max(before - bytes));
+        let beyond = before.saturating_sub(self.free_bytes.max(before - bytes));
         if beyond > 0 {
             self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);
         }
@@ -199,16 +224,12 @@ pub(crate) async fn wait_unless_reserved(unsent: Option<&Unsent>, share: &Option
 
 impl Default for Total {
     fn default() -> Total {
-        Total { bytes: AtomicUsize::new(0), requests: budget::limit().map(Pool::new) }
+        let pool = budget::limit().map(Pool::new);
+        Total { bytes: AtomicUsize::new(0), pool }
     }
 }
 
 impl Total {
-    /// Limits the requests of a new connection, under a memory limit.
-    pub(crate) fn intake(&self) -> Option<Arc<Intake>> {
-        self.requests.as_ref().map(Pool::intake)
-    }
-
     fn bytes_left(&self) -> usize {
         budget::scaled(TOTAL_BYTES_MAX).saturating_sub(self.bytes.load(Ordering::Relaxed))
     }

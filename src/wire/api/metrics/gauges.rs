@@ -4,7 +4,7 @@
 use prometheus::core::{Collector as _, Desc};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
-use crate::api::memory::fit::refusals;
+use crate::api::memory::intake::refusals;
 use crate::api::options::Feature;
 use crate::net::version::ETCD_VERSION;
 use kat_core::replica::Replica;

@@ -10,15 +10,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tonic::{Request, Response, Status};
 
+use crate::api::blocking::run_blocking;
 use crate::api::client::ConnectionNumber;
 use crate::api::client::Credentials;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, unexpected_reply};
 use crate::api::options::TokenKind;
 use crate::api::services::known_passwords::KnownPasswords;
 use crate::api::services::password_queue::PasswordQueue;
 use crate::api::status::{self, Refusal};
 use crate::api::tokens::jwt::{self, TokenContent};
-use crate::net::blocking::run_blocking;
 use kat_core::replica::Unavailable;
 use kat_core::store::{self, AccountChange as Change, Caller, Reply};
 use kat_proto::etcdserverpb as pb;
@@ -228,6 +229,8 @@ serve! {
             request: Request<pb::AuthenticateRequest>,
         ) -> ServiceResult<pb::AuthenticateResponse> {
             let connection = connection(&request);
+            let is_command = request.metadata().contains_key("kat-command");
+            let tally = SharedTally::of(&request);
             let pb::AuthenticateRequest { name, password } = request.into_inner();
             let password = compared(password);
             self.member.replica.linearize().await?;
@@ -238,6 +241,9 @@ serve! {
                     return Err(status::AUTH_FAILED.into());
                 }
                 if let Some(response) = self.log_in(&name, mark, auth_revision).await? {
+                    if is_command {
+                        tally.leave_out();
+                    }
                     return Ok(Response::new(response));
                 }
             }

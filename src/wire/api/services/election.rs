@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::demand::Demand;
+use crate::api::load::subject::Subject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::metrics::calls::Call;
@@ -68,7 +68,7 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        SharedTally::describe(&request, |campaign| Demand::queue("Campaign", &campaign.name));
+        SharedTally::describe(&request, |campaign| Subject::queue("Campaign", &campaign.name));
         let won =
             ElectionService::campaign(self, Credentials::of(&request), request.into_inner()).await;
         won.map(Response::new).map_err(client_error)

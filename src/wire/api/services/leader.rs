@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::api::member::Member;
 use crate::api::options::request_timeout;
 use crate::api::status;
-use kat_core::replica::{Failure, Remaining, Unavailable};
+use kat_core::replica::{Failure, Meter, Remaining, Unavailable};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
@@ -71,6 +71,8 @@ async fn while_leading<T>(
     leader: MemberId,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
+    // One to the leader, and one in which it confirms that it leads.
+    (0..2).for_each(|_| Meter::add_round_trip());
     tokio::select! {
         answer = call => answer,
         () = member.replica.led_by_other(leader) => {

@@ -13,14 +13,14 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{Encoding, Share, with_share};
+use crate::api::memory::budget::{Share, with_share};
 use crate::api::memory::unsent::{self, Unsent};
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
 use crate::api::services::leader;
 use crate::api::services::long_read::long_read;
 use crate::api::status;
-use kat_core::store::{self, Access, Reader, Rejection};
+use kat_core::store::{self, Access, Reader, Rejection, Weight};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::lease_server::Lease;
 use kat_proto::ids::LeaseId;
@@ -28,7 +28,7 @@ use kat_proto::ids::LeaseId;
 /// Renewals of one stream that are under way at a time; further requests wait.
 const RENEWALS_MAX: usize = 128;
 
-/// The memory that each lease takes while the list of all is sorted and encoded.
+/// The memory that each lease or key takes while a list of them is sorted and encoded.
 const LEASE_BYTES: usize = 64;
 
 /// The service `Lease`.
@@ -53,8 +53,9 @@ impl LeaseService {
     ) -> Result<(Option<Vec<Bytes>>, Option<Share>), Status> {
         self.member.replica.linearize().await?;
         let reader = self.member.reader();
-        let weight = reader.weigh_lease(id);
-        let share = self.member.budget.reserve_for(weight, Encoding::Compressed).await;
+        // The list shares the keys of the store; its encoding and compression copy them.
+        let Weight { keys, bytes, .. } = reader.weigh_lease(id);
+        let share = self.member.reserve(LEASE_BYTES * keys + 3 * bytes, unsent).await?;
         unsent::wait_unless_reserved(unsent, &share).await;
         let (lease, share) = long_read(reader, share, move |reader| reader.lease(id)).await?;
         Ok((lease.map(|lease| lease.keys), share))
@@ -90,9 +91,16 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let credentials = Credentials::of(&request);
         self.member.identified(&credentials).await?;
-        let request = store::Request::LeaseRevoke(request.into_inner());
-        let mut reply =
-            expect_reply!(self.member.propose_as(&credentials, request).await?, LeaseRevoke);
+        let (member, revoke, mut share) = (&self.member, request.into_inner(), None);
+        if member.pool.is_some() {
+            // No lease is too large: it would expire anyway. The store keeps no events for it then.
+            let bytes = member.reader().estimate_revocation(LeaseId(revoke.id)).applier_bytes;
+            let bytes = member.lacks_room_for(bytes).map_or(bytes, |room| room - room / 8);
+            share = member.reserve(bytes, None).await?;
+        }
+        let request = store::Request::LeaseRevoke(revoke);
+        let reply = member.propose_with(&credentials, request, &mut share).await?;
+        let mut reply = expect_reply!(reply, LeaseRevoke);
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -156,7 +164,7 @@ impl Lease for LeaseService {
         let caller = self.member.identified(&Credentials::of(&request)).await?;
         let replica = self.member.replica.clone();
         let bytes = replica.lease_count().saturating_mul(LEASE_BYTES);
-        let share = self.member.budget.reserve_if_large(bytes).await;
+        let share = self.member.reserve(bytes, None).await?;
         unsent::wait_unless_reserved(Unsent::of(&request).as_deref(), &share).await;
         let list = move |reader: &Reader| {
             let leases = replica.leases();

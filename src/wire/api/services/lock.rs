@@ -7,10 +7,12 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::demand::Demand;
+use crate::api::load::subject::Subject;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
+use crate::api::memory::budget::Encoding;
 use crate::api::services::kv::KvService;
+use crate::api::services::kv_call::KvCall;
 use crate::api::services::queue::{Queue, Waiting, client_error};
 use kat_proto::etcdserverpb::DeleteRangeRequest;
 use kat_proto::v3lockpb as pb;
@@ -59,7 +61,7 @@ impl Lock for LockService {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        SharedTally::describe(&request, |lock| Demand::queue("Lock", &lock.name));
+        SharedTally::describe(&request, |lock| Subject::queue("Lock", &lock.name));
         let credentials = Credentials::of(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
         let taken = self.acquire(credentials, &name, lease).await;
@@ -73,8 +75,8 @@ impl Lock for LockService {
         let credentials = Credentials::of(&request);
         let key = request.into_inner().key;
         let deletion = DeleteRangeRequest { key, ..Default::default() };
-        let deleted = self.keys.delete_range(&credentials, deletion, None).await;
-        let (deleted, _) = deleted.map_err(client_error)?;
+        let call = &mut KvCall::new(&credentials, Encoding::Whole);
+        let deleted = self.keys.delete_range(call, deletion).await.map_err(client_error)?;
         Ok(Response::new(pb::UnlockResponse { header: deleted.header }))
     }
 }

@@ -14,32 +14,33 @@ use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use crate::api::blocking::run_blocking;
 use crate::api::memory::budget::Share;
-use crate::net::blocking::run_blocking;
-use kat_core::replica::{Flow, Lane, Ticket};
+use kat_core::budget;
+use kat_core::replica::{Flow, Lane, Meter, Ticket};
 use kat_core::store::Reader;
 
 /// How long a read runs before it needs a turn, and how long a turn is.
 const TURN: Duration = Duration::from_millis(10);
 
-/// The turns of the whole process. Further reads wait in order.
-static TURNS: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new((cores() / 2).max(1))));
+/// The turns of the whole process.
+static TURNS: LazyLock<Arc<Lane>> = LazyLock::new(|| Arc::new(Lane::new(cores() / 2, 0)));
 
 /// Limits the threads for long reads. Further reads wait without a thread, so that other
 /// work finds threads.
-static THREADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(128, 16));
+static THREADS: LazyLock<Lane> = LazyLock::new(|| {
+    let threads = u32::try_from(budget::scaled(128)).unwrap_or(u32::MAX);
+    Lane::new(threads, threads.min(16))
+});
 
 /// Limits the reads that run without a turn: two for each core, because one may wait for the disk.
-static RUNNING: LazyLock<Lane> =
-    LazyLock::new(|| Lane::new(u32::try_from(2 * cores()).unwrap_or(u32::MAX), 2));
+static RUNNING: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cores(), 2));
 
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+fn cores() -> u32 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get().try_into().unwrap_or(1))
 }
 
 /// Reads on another thread. The share of the budget is held until the read has ended, even
@@ -62,16 +63,22 @@ pub(crate) async fn long_read<T: Send + 'static>(
     .await
 }
 
-/// Reads a piece of a list on another thread. It waits in a task of its own: the body of a response
-/// is not polled while its client does not read, and would keep its ticket.
-pub(crate) fn read_piece<T: Send + 'static>(
-    flow: Flow,
-    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
-) -> JoinHandle<Result<T, Status>> {
-    tokio::spawn(async move {
-        let _running = RUNNING.enter(flow, 1).await;
-        run_blocking(work).await?
-    })
+/// Reads a piece of a response on another thread, once it has `memory`. It waits in a task of its
+/// own: the body of a response is not polled while its client does not read, and would keep its
+/// turn.
+pub(crate) async fn read_piece<M: Send + 'static, T: Send + 'static>(
+    memory: impl Future<Output = M> + Send + 'static,
+    work: impl FnOnce(M) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let (flow, meter) = (Flow::current(), Meter::of_call());
+    let payer = meter.clone();
+    let task = tokio::spawn(flow.scope(async move {
+        let memory = memory.await;
+        let running = RUNNING.enter(flow, 1).await;
+        tokio::task::spawn_blocking(payer.wrap(move || (work(memory), running).0)).await
+    }));
+    let done = AbortOnDropHandle::new(task).await.flatten();
+    done.map_err(|error| Status::internal(format!("a response was aborted: {error}")))?
 }
 
 /// The caller that waits for a read. The read ends once this is dropped.
@@ -89,7 +96,8 @@ impl Drop for Caller {
 /// The state of a read that takes turns.
 struct Pace {
     is_cancelled: Arc<AtomicBool>,
-    turns: Arc<Semaphore>,
+    turns: Arc<Lane>,
+    flow: Flow,
     now: Mutex<CurrentTurn>,
 }
 
@@ -99,12 +107,17 @@ struct CurrentTurn {
     since: Option<Instant>,
     /// Held until the read needs a turn.
     start: Option<Ticket>,
-    turn: Option<OwnedSemaphorePermit>,
+    turn: Option<Ticket>,
 }
 
 impl Pace {
-    fn new(caller: &Caller, turns: Arc<Semaphore>) -> Pace {
-        Pace { is_cancelled: Arc::clone(&caller.is_cancelled), turns, now: Mutex::default() }
+    fn new(caller: &Caller, turns: Arc<Lane>) -> Pace {
+        Pace {
+            is_cancelled: Arc::clone(&caller.is_cancelled),
+            turns,
+            flow: Flow::current(),
+            now: Mutex::default(),
+        }
     }
 
     /// Waits for a turn, if this one is over. Returns whether the caller still waits for
@@ -115,7 +128,7 @@ impl Pace {
         if since.elapsed() >= TURN && !self.is_cancelled.load(Ordering::Relaxed) {
             // The turn is given back first, so that waiting reads come before this one.
             (now.start, now.turn) = (None, None);
-            now.turn = block_on(Arc::clone(&self.turns).acquire_owned()).ok();
+            now.turn = Some(block_on(self.turns.enter(self.flow, 1)));
             now.since = Some(Instant::now());
         }
         !self.is_cancelled.load(Ordering::Relaxed)
@@ -135,19 +148,20 @@ mod tests {
 
     #[test]
     fn a_long_read_takes_turns_and_a_short_one_needs_none() {
-        let turns = Arc::new(Semaphore::new(1));
+        let turns = Arc::new(Lane::new(1, 0));
+        let is_free = || turns.enter(Flow::default(), 1).now_or_never().is_some();
         let caller = Caller::default();
         let [long, other, short] = [(); 3].map(|()| Pace::new(&caller, Arc::clone(&turns)));
         let running = Lane::new(1, 0);
         let start = || running.enter(Flow::default(), 1).now_or_never();
         long.now.lock().start = start();
         assert!(long.may_continue());
-        assert_eq!(turns.available_permits(), 1, "it has only begun");
+        assert!(is_free(), "it has only begun");
         assert!(start().is_none());
         run(&long);
         assert!(long.may_continue());
         assert!(start().is_some(), "the next read may begin");
-        assert_eq!(turns.available_permits(), 0);
+        assert!(!is_free());
         assert!(short.may_continue(), "it does not wait for the long one");
         std::thread::scope(|threads| {
             run(&other);
@@ -159,13 +173,15 @@ mod tests {
             }
         });
         drop(long);
-        assert_eq!(turns.available_permits(), 1);
+        assert!(is_free());
     }
 
     #[test]
     fn a_read_whose_caller_has_gone_ends() {
         let caller = Caller::default();
-        let pace = Pace::new(&caller, Arc::new(Semaphore::new(0)));
+        let turns = Arc::new(Lane::new(1, 0));
+        let _taken = block_on(turns.enter(Flow::default(), 1));
+        let pace = Pace::new(&caller, turns);
         assert!(pace.may_continue());
         drop(caller);
         run(&pace);

@@ -117,7 +117,12 @@ impl Maintenance for MaintenanceService {
         // scrub can hold a compaction up for long, so the wait is bounded.
         let purged = self.member.replica.purged(self.member.reader().compact_revision());
         tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
-        if !self.member.replica.defragment().await {
+        let began = std::time::Instant::now();
+        let is_done = self.member.replica.defragment().await;
+        // The engine's own threads do this work, so its duration stands for it.
+        let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
+        kat_core::replica::Meter::current().add(nanos, 0);
+        if !is_done {
             return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
         }
         Ok(Response::new(pb::DefragmentResponse { header: None }))

@@ -2,8 +2,12 @@
 //! and fill in the header of the response.
 //!
 //! - `validate.rs` checks the fields of requests, with `ranges.rs` for keys that a txn writes
-//!   twice. `txn_size.rs` counts the operations of a txn before it is decoded, and `outline.rs`
-//!   detects whether it writes. `quorum.rs` decides which members may be added and removed.
+//!   twice. `txn_size.rs` counts the operations of a txn before it is decoded.
+//!   `quorum.rs` decides which members may be added and removed.
+//! - `kv_call.rs` reserves the memory of a call of `kv.rs`; `kv_tonic.rs` adapts it to tonic.
+//! - `fit.rs` refuses a request that is too large for the memory limit.
+//! - Streams with large messages are `encoded.rs` without tonic: `events.rs` has those of watchers,
+//!   and `listing.rs` reads rows while they are sent.
 //! - `prefix_quota.rs` refuses writes to a prefix that is over its quota.
 //! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`.
 //! - `leader.rs` passes calls on to the raft leader.
@@ -13,16 +17,21 @@
 pub(super) mod auth;
 pub(super) mod cluster;
 pub(super) mod election;
+pub(super) mod encoded;
+mod events;
+mod fit;
 pub(super) mod health;
 pub(super) mod known_passwords;
 pub(super) mod kv;
+pub(super) mod kv_call;
+mod kv_tonic;
 pub(super) mod leader;
 pub(super) mod lease;
+pub(super) mod listing;
 pub(super) mod lock;
 pub(super) mod long_read;
 pub(super) mod maintenance;
 pub(super) mod migration;
-pub(super) mod outline;
 pub(super) mod password_queue;
 mod prefix_quota;
 pub(super) mod query;

@@ -73,6 +73,8 @@ impl PasswordQueue {
     ) -> Result<T, Status> {
         let turn = self.take(user, connection).await?;
         let (sender, done) = oneshot::channel();
+        let meter = kat_core::replica::Meter::of_call();
+        let work = meter.wrap(work);
         let work = move || {
             let done = work();
             drop(turn);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
+use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use kat_proto::kat::query::query_server::Query;
 use kat_proto::kat::query::{QueryRequest, QueryResponse};
@@ -17,6 +18,9 @@ impl Query for QueryService {
     async fn ask(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
         let QueryService(member) = self;
         member.may_administer(&Credentials::of(&request)).await?;
+        if matches!(request.get_ref().name.as_str(), "ping" | "top") {
+            SharedTally::of(&request).leave_out();
+        }
         let QueryRequest { name, arguments } = request.into_inner();
         let answer = member.peers.queries().answer(&name, &arguments).await?;
         Ok(Response::new(QueryResponse { answer }))

@@ -12,7 +12,9 @@ use tonic::{Code, Status};
 
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
+use crate::api::memory::budget::Encoding;
 use crate::api::services::kv::KvService;
+use crate::api::services::kv_call::KvCall;
 use crate::api::status;
 use kat_core::replica::WatchStream;
 use kat_core::store;
@@ -83,7 +85,7 @@ impl Queue {
             success: vec![op(Op::RequestPut(put))],
             failure: vec![op(Op::RequestRange(get))],
         };
-        let (response, _) = self.keys.txn(&self.credentials, request, None, None).await?;
+        let response = self.keys.txn(&mut self.call(), request).await?;
         let found = response.responses.into_iter().find_map(|op| match op.response {
             Some(Reply::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
@@ -104,10 +106,12 @@ impl Queue {
         let mut has_waited = false;
         loop {
             let ahead = self.read_one(SortOrder::Descend, place.revision - 1).await?;
-            let Some(kv) = ahead.kvs.into_iter().next() else { return Ok(has_waited) };
+            // A copy, so that the value is freed during the wait.
+            let key = ahead.kvs.into_iter().next().map(|kv| Bytes::copy_from_slice(&kv.key));
+            let Some(key) = key else { return Ok(has_waited) };
             has_waited = true;
             let revision = ahead.header.map_or(0, |header| header.revision);
-            let mut changes = self.watch(kv.key, Bytes::new(), revision).await?;
+            let mut changes = self.watch(key, Bytes::new(), revision).await?;
             // If the watcher is cancelled, the queue is read again too.
             while let Some(events) = changes.next().await? {
                 if events.iter().any(is_deletion) {
@@ -132,7 +136,7 @@ impl Queue {
         let compare = vec![is_created_at(key, revision)];
         let success = vec![op(then)];
         let request = pb::TxnRequest { compare, success, failure: Vec::new() };
-        Ok(self.keys.txn(&self.credentials, request, None, None).await?.0)
+        self.keys.txn(&mut self.call(), request).await
     }
 
     /// Watches keys from a revision on, with the caller's permissions.
@@ -174,8 +178,11 @@ impl Queue {
     }
 
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
-        let is_small = self.keys.is_small(&request);
-        Ok(self.keys.range(&self.credentials, request, is_small, None, None).await?.0)
+        Ok(self.keys.range(&mut self.call(), request).await?.0)
+    }
+
+    fn call(&self) -> KvCall<'_> {
+        KvCall { has_budget: false, ..KvCall::new(&self.credentials, Encoding::Whole) }
     }
 
     /// The end of the range of all keys. The prefix ends with a slash, and the next byte is

@@ -16,12 +16,14 @@ use bytes::Bytes;
 use futures::Stream;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::api::memory::turns::Turns;
 use crate::api::status;
 use crate::net::chunked::Chunked;
-use kat_core::replica::Replica;
+use kat_core::budget;
+use kat_core::replica::{Meter, Replica};
 use kat_proto::etcdserverpb::SnapshotResponse;
 
 /// The size of a piece, as in etcd.
@@ -43,7 +45,7 @@ const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 
 /// The snapshots that are being sent.
 pub(crate) struct Snapshots {
-    room: Arc<Semaphore>,
+    room: Turns,
     running: Mutex<Vec<Weak<Mutex<PieceQueue>>>>,
 }
 
@@ -63,7 +65,10 @@ pub(crate) struct Pieces(Arc<Mutex<PieceQueue>>);
 impl Snapshots {
     /// No snapshots yet.
     pub(crate) fn new() -> Snapshots {
-        Snapshots { room: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), running: Mutex::default() }
+        Snapshots {
+            room: Turns::new(budget::scaled(4 * SNAPSHOTS_MAX).clamp(2, SNAPSHOTS_MAX)),
+            running: Mutex::default(),
+        }
     }
 
     /// Waits for a place, and begins a snapshot. `version` is that of the storage; the
@@ -74,20 +79,15 @@ impl Snapshots {
         version: String,
         hold: impl FnOnce() -> H,
     ) -> Result<Pieces, Status> {
-        let mut room = std::pin::pin!(Arc::clone(&self.room).acquire_owned());
-        let room = loop {
-            match tokio::time::timeout(RECLAIM_EVERY, &mut room).await {
-                Ok(room) => break room.map_err(|_closed| Status::from(status::STOPPED))?,
-                Err(_elapsed) => self.reclaim(Instant::now()),
-            }
-        };
+        let reclaim = || self.reclaim(Instant::now());
+        let room = self.room.acquire_or_reclaim(1, RECLAIM_EVERY, reclaim).await;
         let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
         let queue = PieceQueue { pieces: Some(pieces), until: Instant::now() + GRACE };
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().push(Arc::downgrade(&queue));
-        let held = hold();
+        let (held, meter) = (hold(), Meter::current());
         tokio::task::spawn_blocking(move || {
-            send(&replica, version, &out);
+            meter.run(|| send(&replica, version, &out));
             drop((held, room));
         });
         Ok(Pieces(queue))
@@ -166,6 +166,7 @@ impl Splitter {
     }
 
     fn send(&self, blob: Bytes, remaining_bytes: u64) -> io::Result<()> {
+        Meter::settle();
         let version = self.version.clone();
         let piece = SnapshotResponse { header: None, remaining_bytes, blob, version };
         self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())

@@ -4,10 +4,6 @@
 //! compresses many operations into few bytes. So a txn with too many operations is refused
 //! while it is still encoded. A malformed message passes: its error comes from the decoder.
 
-use std::io::Read as _;
-
-use flate2::read::GzDecoder;
-
 use crate::api::status::{self, Refusal};
 use kat_proto::varint;
 
@@ -25,32 +21,23 @@ const DEPTH_MAX: usize = 100;
 /// limits only each list, so it allows millions of operations in one request.
 const LISTS_MAX: usize = 128;
 
+/// The memory of a decoded operation, and of its response.
+const OP_BYTES: usize = 320;
+
 /// The most compares and operations of a txn, including its nested txns.
 pub(crate) fn total_max(ops_max: usize) -> usize {
     ops_max.saturating_mul(LISTS_MAX)
 }
 
 /// Refuses a txn with a list that is too long, or with too many operations in all its
-/// lists.
-pub(crate) fn txn(message: &[u8], ops_max: usize) -> Result<(), Refusal> {
+/// lists. Returns the memory that its operations take once they are decoded.
+pub(crate) fn txn(message: &[u8], ops_max: usize) -> Result<usize, Refusal> {
     let mut left = total_max(ops_max);
     if has_too_many(message, ops_max, &mut left, DEPTH_MAX) {
         Err(status::TOO_MANY_OPS)
     } else {
-        Ok(())
+        Ok(OP_BYTES * (total_max(ops_max) - left))
     }
-}
-
-/// Like `txn`, for a message compressed with gzip; only its first `bytes_max` bytes are
-/// counted.
-pub(crate) fn compressed_txn(
-    compressed: &[u8],
-    ops_max: usize,
-    bytes_max: usize,
-) -> Result<(), Refusal> {
-    let mut message = Vec::new();
-    let unpacked = GzDecoder::new(compressed).take(bytes_max as u64).read_to_end(&mut message);
-    if unpacked.is_err() { Ok(()) } else { txn(&message, ops_max) }
 }
 
 fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> bool {
@@ -101,7 +88,6 @@ impl<'a> Iterator for Fields<'a> {
 
 #[cfg(test)]
 mod tests {
-    use flate2::read::GzEncoder;
     use prost::Message as _;
 
     use super::*;
@@ -155,22 +141,6 @@ mod tests {
         let success = vec![op(Op::RequestTxn(txn)); 2];
         let message = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
         assert_eq!(super::txn(&message, 10), Err(status::TOO_MANY_OPS));
-    }
-
-    #[test]
-    fn the_operations_of_a_compressed_txn_are_counted() {
-        let compress = |bytes: &[u8]| {
-            let mut compressed = GzEncoder::new(bytes, flate2::Compression::best());
-            let mut all = Vec::new();
-            compressed.read_to_end(&mut all).unwrap();
-            all
-        };
-        let message = [0x12, 0].repeat(1 << 20);
-        let compressed = compress(&message);
-        assert!(compressed.len() < 4096, "{}", compressed.len());
-        assert_eq!(compressed_txn(&compressed, 128, 2 << 20), Err(status::TOO_MANY_OPS));
-        assert!(compressed_txn(&compress(&message[..200]), 128, 2 << 20).is_ok());
-        assert!(compressed_txn(&message, 128, 2 << 20).is_ok(), "the decoder refuses it");
     }
 
     #[test]

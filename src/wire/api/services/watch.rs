@@ -8,22 +8,27 @@
 //! - A client that ends its request stream keeps its watchers, because JSON gateways end
 //!   it.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::stream;
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
-use crate::api::load::demand::Target;
+use crate::api::load::counts::Counts;
+use crate::api::load::subject::{Subject, WATCH};
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
+use crate::api::memory::intake::Kept;
+use crate::api::memory::unsent::Unsent;
 use crate::api::methods::Kind;
 use crate::api::metrics::calls::Call;
+use crate::api::services::encoded::{self, Encoded};
+use crate::api::services::events;
 use crate::api::status;
-use kat_core::replica::WatchStream;
+use kat_core::replica::{Outgoing, WatchStream};
+use kat_core::store::EventRows;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::etcdserverpb::watch_server::Watch;
@@ -42,7 +47,7 @@ impl WatchService {
     }
 }
 
-type Responses = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
+type Responses = Encoded<pb::WatchResponse>;
 
 #[tonic::async_trait]
 impl Watch for WatchService {
@@ -53,7 +58,9 @@ impl Watch for WatchService {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Responses>, Status> {
         let options = self.member.watch_options();
+        let is_compressed = encoded::is_compressed(&request);
         let session = Session {
+            kept: Kept::new(Unsent::of(&request).and_then(|unsent| unsent.intake.clone()).as_ref()),
             credentials: Credentials::of(&request),
             tally: SharedTally::of_stream(&request),
             requests: Some(request.into_inner()),
@@ -62,7 +69,8 @@ impl Watch for WatchService {
             member: Arc::clone(&self.member),
             call: Arc::clone(&self.call),
         };
-        Ok(Response::new(Box::pin(stream::try_unfold(session, Session::step))))
+        let responses = stream::try_unfold(Box::new(session), Session::step);
+        Ok(encoded::respond(events::encode(responses, Arc::clone(&self.member), is_compressed)))
     }
 }
 
@@ -70,6 +78,8 @@ impl Watch for WatchService {
 struct Session {
     credentials: Credentials,
     tally: SharedTally,
+    /// The memory of the watchers.
+    kept: Kept,
     /// `None` once the client has ended its stream of requests.
     requests: Option<Streaming<pb::WatchRequest>>,
     /// The last step read a request, so the next one prefers responses.
@@ -80,39 +90,44 @@ struct Session {
 }
 
 impl Session {
-    async fn step(mut self) -> Result<Option<(pb::WatchResponse, Session)>, Status> {
+    async fn step(mut self: Box<Session>) -> Result<Option<(Outgoing, Box<Session>)>, Status> {
         let response = loop {
-            let Some(requests) = &mut self.requests else { break self.responses.next().await };
+            let Some(requests) = &mut self.requests else {
+                break self.responses.next_outgoing().await;
+            };
             // Requests and responses take turns if both are ready, so that neither has to
             // wait for ever.
             let request = if self.prefers_responses {
                 tokio::select! {
                     biased;
-                    response = self.responses.next() => break response,
+                    response = self.responses.next_outgoing() => break response,
                     request = requests.message() => request,
                 }
             } else {
                 tokio::select! {
                     biased;
                     request = requests.message() => request,
-                    response = self.responses.next() => break response,
+                    response = self.responses.next_outgoing() => break response,
                 }
             };
-            self.take(request).await?;
+            Box::pin(self.take(request)).await?;
         };
-        let Some(mut response) = response else {
+        let Some(mut outgoing) = response else {
             let is_logged_out = self.responses.is_logged_out();
             return Err(if is_logged_out { status::LOGGED_OUT } else { status::STOPPED }.into());
         };
         self.prefers_responses = false;
-        self.member.fill_header(&mut response.header);
+        self.member.fill_header(&mut outgoing.response.header);
         self.call.sent.inc();
         // Progress of the whole stream and the ends of watchers have no range, and are not counted.
-        if let Some(range) = self.responses.range_of(response.watch_id) {
-            let target = Target::range(&range.from, range.to.as_deref().unwrap_or(&[0]));
-            self.tally.count_events(&target, response.events.len(), response.encoded_len());
+        if let Some(range) = self.responses.range_of(outgoing.response.watch_id) {
+            let subject = Subject::new(WATCH, &range.from, range.to.as_deref().unwrap_or(&[0]));
+            let bytes = outgoing.response.encoded_len()
+                + outgoing.rows.as_ref().map_or(0, EventRows::bytes);
+            let (events, bytes_out) = (outgoing.events() as u64, bytes as u64);
+            self.tally.count_watch(subject, Counts { events, bytes_out, ..Counts::default() });
         }
-        Ok(Some((response, self)))
+        Ok(Some((outgoing, self)))
     }
 
     async fn take(
@@ -124,15 +139,20 @@ impl Session {
         match request.map_err(|error| status::from_decoder(error, Kind::BidiStream, bytes_max))? {
             Some(request) => {
                 self.call.received.inc();
-                let permission = self.check_permission(&request).await;
+                let mut permission = self.check_permission(&request).await;
                 if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    let target = Target::range(&create.key, &create.range_end);
-                    self.tally.count_watcher(&target, request.encoded_len());
+                    let (subject, bytes) =
+                        (Subject::new(WATCH, &create.key, &create.range_end), create.encoded_len());
+                    let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
+                    self.tally.count_watch(subject, counts);
+                    let more = self.responses.watcher_bytes() + 2 * bytes + 1;
+                    permission = permission.and_then(|()| self.kept.grow_to(more));
                 }
                 match permission {
                     Ok(()) => self.responses.request(request),
                     Err(status) => self.responses.refuse(status::grpc_go_text(&status)),
                 }
+                self.kept.resize(self.responses.watcher_bytes());
             }
             None => self.requests = None,
         }

@@ -6,6 +6,7 @@
 //! watchers cost, and `turns` is about many that read history.
 
 mod joins;
+mod large;
 mod random;
 mod rights;
 mod rules;

@@ -230,7 +230,8 @@ fn write_down(
 }
 
 async fn run(seed: u64) {
-    let mut world = World::new();
+    // With the last seed, most revisions of several keys get no memory.
+    let mut world = if seed < 4 { World::new() } else { World::with_memory(8 << 10, 600) };
     let truth = Truth::default();
     let (ends, end) = tokio::sync::watch::channel(None);
     let clients = (1..=6).map(|number| {

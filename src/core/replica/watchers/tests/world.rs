@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::task::coop::unconstrained;
 
 use crate::engine::Memory;
+use crate::replica::watchers::batch::BatchMemory;
 use crate::replica::watchers::{WatchOptions, WatchStream, Watchers};
 use crate::store::{
     Applied, Caller, ENGINE, Genesis, Options, Reader, Request, Store, append_command, begin_entry,
@@ -43,6 +44,13 @@ impl World {
         let store = Store::open(engine, &Options::default()).unwrap();
         let hub = Watchers::new(store.reader());
         World { store, index, hub }
+    }
+
+    /// A world whose streams have so little memory that they read events while they send them.
+    pub(super) fn with_memory(bytes: usize, free_bytes: usize) -> World {
+        let world = World::new();
+        let hub = Watchers::with_memory(world.store.reader(), BatchMemory::new(bytes, free_bytes));
+        World { hub, ..world }
     }
 
     /// Applies requests in one entry, and does not publish them.

@@ -2,9 +2,11 @@
 //! many.
 
 use super::super::counts::Address;
-use super::super::demand::{CALL_WORK, WATCH};
+use super::super::subject::WATCH;
 use super::super::tables::KEPT;
 use super::*;
+
+const CALL_WORK: u64 = 15_000;
 use kat_core::store::group_of;
 
 fn client(number: u32) -> Client {

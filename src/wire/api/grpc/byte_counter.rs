@@ -1,4 +1,4 @@
-//! [`Meter`]: counts the bytes of the gRPC messages in a body.
+//! [`ByteCounter`]: counts the bytes of the gRPC messages in a body.
 //!
 //! As in etcd, the prefixes of messages and the frames of HTTP/2 do not count. A compressed
 //! message counts with its compressed size.
@@ -8,18 +8,27 @@ use prometheus::IntCounter;
 use crate::api::memory::chunks::PREFIX_BYTES;
 
 /// Follows the messages of one body, whose chunks may end anywhere.
-pub(crate) struct Meter {
+pub(crate) struct ByteCounter {
     counter: IntCounter,
     /// Bytes of the next prefix that have passed.
     prefix_len: usize,
     /// The bytes left of the current message, or its length so far while its prefix passes.
     left: u32,
+    /// The longest message so far, and whether any was compressed.
+    pub(crate) longest: u32,
+    pub(crate) has_compressed: bool,
 }
 
-impl Meter {
+impl ByteCounter {
     /// Starts at the beginning of a body.
-    pub(crate) fn new(counter: &IntCounter) -> Meter {
-        Meter { counter: counter.clone(), prefix_len: 0, left: 0 }
+    pub(crate) fn new(counter: &IntCounter) -> ByteCounter {
+        ByteCounter {
+            counter: counter.clone(),
+            prefix_len: 0,
+            left: 0,
+            longest: 0,
+            has_compressed: false,
+        }
     }
 
     /// Counts the next chunk.
@@ -27,11 +36,13 @@ impl Meter {
         let mut bytes = 0;
         while let Some((first, rest)) = chunk.split_first() {
             if self.prefix_len < PREFIX_BYTES {
+                self.has_compressed |= self.prefix_len == 0 && *first == 1;
                 // The four bytes of the length shift out the flag for compression.
                 self.left = self.left << 8 | u32::from(*first);
                 self.prefix_len += 1;
                 chunk = rest;
             } else {
+                self.longest = self.longest.max(self.left);
                 let taken = u32::try_from(chunk.len()).unwrap_or(u32::MAX).min(self.left);
                 self.left -= taken;
                 bytes += u64::from(taken);
@@ -54,8 +65,8 @@ mod tests {
         let body = [&b"\0\0\0\0\x02ab\0\0\0\0\0\x01\0\0\x01\x01"[..], &[0; 257]].concat();
         for size in 1..=body.len() {
             let counter = IntCounter::new("bytes", "Bytes.").unwrap();
-            let mut meter = Meter::new(&counter);
-            body.chunks(size).for_each(|chunk| meter.count(chunk));
+            let mut bytes = ByteCounter::new(&counter);
+            body.chunks(size).for_each(|chunk| bytes.count(chunk));
             assert_eq!(counter.get(), 259, "{size}");
         }
     }

@@ -1,0 +1,385 @@
+//! [`Estimate`]: the cost of a request before it runs, from one walk of its operations.
+//!
+//! The index knows the length of every row, so no row is read. The caller allows a number of steps
+//! in the index. A range that needs more counts with the sums of the tree, which are an upper
+//! bound. All compares are taken to hold, and the costlier branch of a txn to run.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use bytes::Bytes;
+
+use super::prices::{COMMAND, Cost, DELETED_KEY_BYTES, WRITTEN_COPIES};
+use crate::store::command::{Request, read_entry};
+use crate::store::index::keyspace::Wants;
+use crate::store::key_range::KeyRange;
+use crate::store::read::range::{Plan, keys_looked_at};
+use crate::store::reader::Reader;
+use crate::store::schema::{ROW_BYTES, signed};
+use crate::store::stock::is_etcd_entry;
+use kat_proto::etcdserverpb::compare::CompareTarget;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use kat_proto::ids::LeaseId;
+
+/// The steps of an estimate on the thread of a connection.
+const QUICK_STEPS: usize = 128;
+/// Costlier commands are applied one at a time anyway.
+const EFFORT_MAX: usize = 64 << 20;
+
+/// A request of the service KV, or an operation of a txn.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the variants are etcd's methods")]
+pub enum Operation<'a> {
+    Range(&'a RangeRequest),
+    Put(&'a PutRequest),
+    Delete(&'a DeleteRangeRequest),
+    Txn(&'a TxnRequest),
+}
+
+/// The cost of a request, and the properties that decide how it is served.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Estimate {
+    /// The most that it costs in the current store.
+    pub cost: Cost,
+    /// Whether more steps could give a lower cost.
+    pub is_loose: bool,
+    /// Whether any branch writes.
+    pub writes: bool,
+    /// Whether any range must be linearizable.
+    pub is_linearizable: bool,
+    /// Whether a txn has nested txns.
+    pub is_nested: bool,
+}
+
+/// The costliest part of a branch of a txn, its compares included.
+#[derive(Clone, Copy, Debug)]
+pub struct Heaviest<'a> {
+    /// `put` or `delete` for a write, and otherwise `txn`.
+    pub op: &'static str,
+    /// The first key.
+    pub key: &'a Bytes,
+    /// etcd's `range_end`.
+    pub end: &'a [u8],
+    price: usize,
+}
+
+impl Reader {
+    /// Estimates a request in a few microseconds for each operation.
+    #[doc(hidden)]
+    pub fn estimate(&self, operation: Operation<'_>) -> Estimate {
+        self.estimate_within(operation, QUICK_STEPS)
+    }
+
+    /// Estimates a request, and looks at about so many keys for that.
+    #[doc(hidden)]
+    pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
+        let mut walk = Walk::new(self, steps);
+        let cost = walk.operation(operation);
+        Estimate { cost, ..walk.estimate }
+    }
+
+    /// Estimates a txn, and finds its costliest part if it succeeds, and if it fails.
+    #[doc(hidden)]
+    pub fn estimate_txn<'a>(&self, txn: &'a TxnRequest) -> (Estimate, [Option<Heaviest<'a>>; 2]) {
+        let mut walk = Walk::new(self, QUICK_STEPS);
+        let (cost, heaviest) = walk.txn(txn);
+        (Estimate { cost, ..walk.estimate }, heaviest)
+    }
+
+    /// Estimates the end of a lease.
+    #[doc(hidden)]
+    pub fn estimate_revocation(&self, id: LeaseId) -> Cost {
+        let (keys, key_bytes) = self.shared().state.read().leases.size(id);
+        Cost::of_deleting(keys, key_bytes)
+    }
+
+    /// Estimates the work of a command for the log and the applier. Returns `None` for the rare
+    /// commands of operators and of members, and for checkpoints, which renewals wait for.
+    pub(crate) fn effort(&self, request: &Request) -> Option<u32> {
+        let bytes = request.encoded_len();
+        let cost = match (request, Operation::of(request)) {
+            (_, Some(operation)) => self.estimate(operation).cost,
+            (Request::LeaseGrant(_), _) => Cost { writes: 1, ..Cost::default() },
+            (Request::LeaseRevoke(revoke), _) => self.estimate_revocation(LeaseId(revoke.id)),
+            _ => (bytes > COMMAND).then(Cost::default)?,
+        };
+        // All bytes of the request are in the log, whichever branch runs.
+        let written_bytes = cost.written_bytes.max(bytes);
+        u32::try_from(Cost { written_bytes, ..cost }.price().min(EFFORT_MAX)).ok()
+    }
+
+    /// Returns the costliest key and the user of a command in an entry that was applied. An entry
+    /// in etcd's form is not read.
+    pub(crate) fn key_and_user(&self, entry: &Bytes, place: usize) -> Option<(Bytes, String)> {
+        let commands = (!is_etcd_entry(entry)).then(|| read_entry(entry))?;
+        let (caller, request) = commands.into_iter().nth(place)?.1?;
+        let mut walk = Walk::new(self, QUICK_STEPS);
+        walk.operation(Operation::of(&request)?);
+        Some((walk.heaviest?.key.clone(), caller.user))
+    }
+}
+
+impl Cost {
+    /// The cost of deleting keys of so many bytes together.
+    pub(in crate::store) fn of_deleting(keys: usize, key_bytes: usize) -> Cost {
+        let applier_bytes = DELETED_KEY_BYTES * keys + WRITTEN_COPIES * key_bytes;
+        Cost { writes: keys, applier_bytes, ..Cost::default() }
+    }
+}
+
+impl<'a> Operation<'a> {
+    /// Returns a copy that another thread can have.
+    pub fn to_op(self) -> Op {
+        match self {
+            Operation::Range(range) => Op::RequestRange(range.clone()),
+            Operation::Put(put) => Op::RequestPut(put.clone()),
+            Operation::Delete(deletion) => Op::RequestDeleteRange(deletion.clone()),
+            Operation::Txn(txn) => Op::RequestTxn(txn.clone()),
+        }
+    }
+
+    fn of(request: &'a Request) -> Option<Operation<'a>> {
+        match request {
+            Request::Put(put) => Some(Operation::Put(put)),
+            Request::DeleteRange(deletion) => Some(Operation::Delete(deletion)),
+            Request::Txn(txn) => Some(Operation::Txn(txn)),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> From<&'a Op> for Operation<'a> {
+    fn from(op: &'a Op) -> Operation<'a> {
+        match op {
+            Op::RequestRange(range) => Operation::Range(range),
+            Op::RequestPut(put) => Operation::Put(put),
+            Op::RequestDeleteRange(deletion) => Operation::Delete(deletion),
+            Op::RequestTxn(txn) => Operation::Txn(txn),
+        }
+    }
+}
+
+struct Walk<'r, 'a> {
+    reader: &'r Reader,
+    steps: usize,
+    estimate: Estimate,
+    heaviest: Option<Heaviest<'a>>,
+    /// The earlier puts of a txn, which its later ranges find, and their bytes.
+    puts: Vec<&'a PutRequest>,
+    put_bytes: usize,
+    /// The keys of its earlier deletions.
+    deleted: i64,
+}
+
+impl<'r, 'a> Walk<'r, 'a> {
+    fn new(reader: &'r Reader, steps: usize) -> Walk<'r, 'a> {
+        let (estimate, heaviest, puts, put_bytes, deleted) = Default::default();
+        Walk { reader, steps, estimate, heaviest, puts, put_bytes, deleted }
+    }
+
+    fn operation(&mut self, operation: Operation<'a>) -> Cost {
+        let (op, key, end, cost) = match operation {
+            Operation::Range(range) => {
+                self.estimate.is_linearizable |= !range.serializable;
+                // After a deletion, a limit reaches that many keys further.
+                let limit = range.limit.saturating_add(self.deleted * i64::from(range.limit > 0));
+                let further =
+                    (limit > range.limit).then(|| RangeRequest { limit, ..range.clone() });
+                let cost = self.range(further.as_ref().unwrap_or(range)) + self.own_puts(range);
+                ("txn", &range.key, &range.range_end[..], cost)
+            }
+            Operation::Put(put) => ("put", &put.key, &[][..], self.put(put)),
+            Operation::Delete(it) => ("delete", &it.key, &it.range_end[..], self.deletion(it)),
+            // The decoder bounds the nesting.
+            Operation::Txn(txn) => return self.txn(txn).0,
+        };
+        self.note(Heaviest { op, key, end, price: cost.price() });
+        cost
+    }
+
+    fn note(&mut self, part: Heaviest<'a>) {
+        // A read of one key never hides a write: Kubernetes compares or gets the key that it
+        // writes.
+        let rank = |it: &Heaviest<'_>| (it.op != "txn" || !it.end.is_empty(), it.price);
+        if self.heaviest.is_none_or(|known| rank(&known) < rank(&part)) {
+            self.heaviest = Some(part);
+        }
+    }
+
+    fn txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<Heaviest<'a>>; 2]) {
+        let compares = txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.compare(it));
+        let (before, known) = (self.heaviest, self.puts.len());
+        let [failure, success] = [&txn.failure, &txn.success].map(|ops| {
+            let mut cost = Cost::default();
+            for op in ops.iter().filter_map(|op| op.request.as_ref()) {
+                cost = cost + self.operation(op.into());
+                self.estimate.is_nested |= matches!(op, Op::RequestTxn(_));
+                if let Op::RequestPut(put) = op {
+                    self.puts.push(put);
+                    self.put_bytes += put.key.len() + put.value.len();
+                }
+            }
+            (cost, std::mem::replace(&mut self.heaviest, before), self.puts.split_off(known))
+        });
+        self.puts.extend(success.2.into_iter().chain(failure.2));
+        let heaviest = [success.1, failure.1];
+        heaviest.into_iter().flatten().for_each(|part| self.note(part));
+        (compares + success.0.or(failure.0), heaviest)
+    }
+
+    fn compare(&mut self, compare: &'a Compare) -> Cost {
+        let Compare { key, range_end: end, .. } = compare;
+        let keys_only = compare.target != i32::from(CompareTarget::Value);
+        let cost = match keys_only && end.is_empty() {
+            true => Cost { looks: 1, ..Cost::default() },
+            false => Cost { held: 0, held_bytes: 0, ..self.keys(key, end, keys_only) },
+        };
+        self.note(Heaviest { op: "txn", key, end, price: cost.price() });
+        cost
+    }
+
+    fn put(&mut self, put: &PutRequest) -> Cost {
+        self.estimate.writes = true;
+        let reads = put.prev_kv || put.ignore_value || put.ignore_lease;
+        let mut old =
+            if reads { self.keys(&put.key, &Bytes::new(), false) } else { Cost::default() };
+        if !put.prev_kv {
+            (old.held, old.held_bytes) = (0, 0);
+        }
+        // A put that keeps its value writes it again.
+        let kept = if put.ignore_value { old.read_bytes } else { 0 };
+        let written_bytes = put.key.len() + put.value.len() + kept;
+        Cost { writes: 1, written_bytes, applier_bytes: WRITTEN_COPIES * kept, ..old }
+    }
+
+    fn deletion(&mut self, deletion: &DeleteRangeRequest) -> Cost {
+        self.estimate.writes = true;
+        let DeleteRangeRequest { key, range_end, prev_kv } = deletion;
+        let old = if *prev_kv { self.keys(key, range_end, false) } else { Cost::default() };
+        if range_end.is_empty() {
+            self.deleted += 1;
+            return old + Cost::of_deleting(1, 0);
+        }
+        let Cost { looks, held, held_bytes, .. } = self.keys(key, range_end, true);
+        // Deletions may overlap, but each key is deleted once.
+        if self.deleted.unsigned_abs() > self.reader.keys_total() {
+            return old;
+        }
+        self.deleted += signed(held as u64);
+        Cost { looks, ..old } + Cost::of_deleting(held, held_bytes)
+    }
+
+    /// Returns what the earlier puts of its txn add to a range.
+    fn own_puts(&mut self, request: &RangeRequest) -> Cost {
+        if self.puts.is_empty() || request.count_only {
+            return Cost::default();
+        }
+        let (mut held, mut held_bytes) = (self.puts.len(), self.put_bytes);
+        if let Some(left) = self.steps.checked_sub(held) {
+            let range = KeyRange::new(&request.key, &request.range_end);
+            let found = self.puts.iter().filter(|put| range.holds(&put.key));
+            let bytes = found.clone().map(|put| put.key.len() + put.value.len()).sum();
+            (self.steps, held, held_bytes) = (left, found.count(), bytes);
+        } else {
+            self.estimate.is_loose = true;
+        }
+        Cost { looks: held, reads: held, held, held_bytes, ..Cost::default() }
+    }
+
+    fn keys(&mut self, key: &Bytes, range_end: &Bytes, keys_only: bool) -> Cost {
+        let (key, range_end) = (key.clone(), range_end.clone());
+        self.range(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
+    }
+
+    fn range(&mut self, request: &RangeRequest) -> Cost {
+        let one = Cost { looks: 1, ..Cost::default() };
+        let shared = self.reader.shared();
+        let state = shared.state.read();
+        let (keyspace, newest) = (&state.keyspace, state.published.revision);
+        // A future revision may have arrived by the time that the request runs.
+        let at = state.published.resolve(request.revision.min(newest));
+        let (Ok(plan), Ok(at)) = (Plan::new(request), at) else { return one };
+        let holding = |looks, held, held_bytes| {
+            let reads_rows = plan.shows_values() || at < newest;
+            let (reads, read_bytes) = if reads_rows { (held, held_bytes) } else { (0, 0) };
+            Cost { looks, reads, read_bytes, held, held_bytes, ..Cost::default() }
+        };
+        if request.range_end.is_empty() {
+            let pick = keyspace.pick(&request.key, at).filter(|_| !request.count_only);
+            let key_bytes = (!plan.shows_values()).then_some(request.key.len());
+            return pick.map_or(one, |pick| holding(1, 1, key_bytes.unwrap_or(pick.row_len())));
+        }
+        if request.count_only && request.revision <= 0 {
+            return one;
+        }
+        let range = KeyRange::new(&request.key, &request.range_end);
+        let (live, sums) = keyspace.tree().sum(&range.from, range.to.as_deref());
+        let [live_bytes, old_bytes] =
+            [sums.live, sums.history].map(|it| it.try_into().unwrap_or(0));
+        // Deleted keys stay in the index until a compaction, and a walk has to pass them.
+        let dead = usize::min(old_bytes / ROW_BYTES, keyspace.tree().len() - keyspace.len());
+        drop(state);
+        let (keys, bytes) = if at < newest { (live + dead, old_bytes) } else { (live, 0) };
+        let wanted = keys.min(keys_looked_at(request));
+        // Only the newest revision has its count in the tree.
+        let counted = Cost { looks: if request.revision > 0 { live + dead } else { 1 }, ..one };
+        if request.count_only || range.is_empty() {
+            return counted;
+        }
+        let bound = holding(wanted + dead, wanted, bytes + live_bytes - live * ROW_BYTES);
+        if at == newest && dead == 0 && plan.holds_all_rows() {
+            return bound.or(counted);
+        }
+        let may_walk = wanted <= self.steps;
+        let walked = Cost::uncounted(|| may_walk.then(|| self.walk(&plan, request, range, at))?);
+        self.estimate.is_loose |= walked.is_none();
+        walked.unwrap_or(bound).or(counted)
+    }
+
+    /// Follows the plan in the index, unless the steps run out. With a limit, the longest rows
+    /// count: any of them may come first in the order.
+    fn walk(
+        &mut self,
+        plan: &Plan<'_>,
+        request: &RangeRequest,
+        KeyRange { from, to }: KeyRange,
+        at: i64,
+    ) -> Option<Cost> {
+        let (mut cost, mut longest) = (Cost::default(), BinaryHeap::new());
+        let (mut next, mut left) = (Some(from), keys_looked_at(request));
+        let wants = Wants { keys: !plan.shows_values(), bodies: false };
+        while let Some(from) = next.filter(|_| left > 0) {
+            if self.steps == 0 || !self.reader.pace()() {
+                return None;
+            }
+            let (before, shared) = (Cost::done(), self.reader.shared());
+            let within = (&*from, to.as_deref());
+            let picks;
+            (picks, next) =
+                shared.state.read().keyspace.slice(within, at, (left, usize::MAX), wants);
+            let looks = Cost::done_since(before).looks;
+            (self.steps, left) = (self.steps.saturating_sub(looks), left - picks.len());
+            cost.looks += looks;
+            for pick in picks.iter().filter(|pick| plan.holds_mod(pick.version.main)) {
+                if plan.sorts_values() || pick.head.is_none() {
+                    (cost.reads, cost.read_bytes) =
+                        (cost.reads + 1, cost.read_bytes + pick.row_len());
+                }
+                if pick.head.is_some_and(|head| !plan.holds_create(head.create_revision)) {
+                    continue;
+                }
+                let bytes = if wants.keys { pick.key.len() } else { pick.row_len() };
+                (cost.held, cost.held_bytes) = (cost.held + 1, cost.held_bytes + bytes);
+                longest.extend((plan.keys_held() < usize::MAX).then_some(Reverse(bytes)));
+                if cost.held > plan.keys_held()
+                    && let Some(Reverse(shortest)) = longest.pop()
+                {
+                    (cost.held, cost.held_bytes) = (cost.held - 1, cost.held_bytes - shortest);
+                }
+            }
+        }
+        let (reads, read_bytes) = if wants.keys { (0, 0) } else { (cost.held, cost.held_bytes) };
+        Some(cost.or(Cost { reads, read_bytes, ..cost }))
+    }
+}

@@ -1,0 +1,187 @@
+//! [`EventRows`]: the events of one large revision, measured first and read while they are sent.
+//!
+//! A watcher gets a whole revision in one message, unless it has asked for fragments. With the
+//! previous values of a deleted prefix, that message can be larger than the memory. So it is made
+//! like a long list (`range_rows.rs`): the index has the lengths, and a purge keeps the rows.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use prost::encoding::encode_varint;
+
+use super::hash::parse;
+use super::history::event;
+use super::range_rows::framed;
+use crate::store::events::Previous;
+use crate::store::index::keyspace::Pick;
+use crate::store::key_range::KeyRange;
+use crate::store::reader::Reader;
+use crate::store::rejection::Rejection;
+use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::view::{ListRead, ListView, Source};
+use kat_proto::mvccpb::Event;
+
+/// The tags of `events` in a `WatchResponse`, and of `prev_kv` in an event.
+const EVENTS: u8 = 0x5a;
+const PREV_KV: u8 = 0x1a;
+
+/// Rows and bytes that one scan looks at.
+const SCAN_ROWS: usize = 256;
+const SCAN_BYTES: usize = 128 << 10;
+
+/// The events that a watcher wants.
+#[derive(Clone, Debug)]
+pub(crate) struct EventFilter {
+    pub(crate) range: KeyRange,
+    pub(crate) puts: bool,
+    pub(crate) deletes: bool,
+    pub(crate) prev_kv: bool,
+}
+
+/// The events of one response. A clone reads the same bytes from the same place.
+#[derive(Clone)]
+pub struct EventRows {
+    revision: Arc<Pinned>,
+    /// The place of the next row in its revision.
+    sub: u32,
+    /// The events and the bytes that are not read yet.
+    events: usize,
+    bytes: usize,
+    longest: usize,
+}
+
+struct Pinned {
+    filter: EventFilter,
+    after: ListView,
+    /// The revision before, unless it is compacted. It also keeps the rows of deletions.
+    before: Option<ListView>,
+}
+
+/// Takes the place of an event, the event, its previous version, and its encoded length.
+type Visit<'a> = dyn FnMut(u32, Event, Option<(Source<'_>, Pick)>, usize) -> ControlFlow<()> + 'a;
+
+impl Reader {
+    /// Measures the events of a revision, in fragments of less than so many bytes. One event is
+    /// never split.
+    pub(crate) fn event_rows(
+        &self,
+        revision: i64,
+        filter: EventFilter,
+        fragment_bytes: usize,
+    ) -> Result<Vec<EventRows>, Rejection> {
+        let view = self.view(revision)?;
+        let before = view.shared().view(revision - 1).ok().map(|view| ListView::new(&view));
+        let revision = Arc::new(Pinned { filter, after: ListView::new(&view), before });
+        let mut fragments = Vec::<EventRows>::new();
+        revision.visit(0, &mut |sub, _, _, len| {
+            let bytes = framed(len);
+            match fragments.last_mut().filter(|last| last.bytes + bytes < fragment_bytes) {
+                Some(last) => {
+                    (last.events, last.bytes) = (last.events + 1, last.bytes + bytes);
+                    last.longest = last.longest.max(bytes);
+                }
+                None => {
+                    let revision = Arc::clone(&revision);
+                    fragments.push(EventRows { revision, sub, events: 1, bytes, longest: bytes });
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(fragments)
+    }
+}
+
+impl EventRows {
+    /// The events that are not read yet.
+    pub fn events(&self) -> usize {
+        self.events
+    }
+
+    /// Their length in a response.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The length of the longest event.
+    pub fn longest(&self) -> usize {
+        self.longest
+    }
+
+    /// Appends the next events as encoded in a response, about so many bytes of them; false if
+    /// those were the last.
+    ///
+    /// # Errors
+    /// A purge has removed rows of the revision.
+    pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
+        let (begin, mut has_enough) = (out.len(), false);
+        self.revision.visit(self.sub, &mut |sub, event, previous, len| {
+            out.push(EVENTS);
+            encode_varint(len as u64, out);
+            event.encode_raw(out);
+            if let Some((source, pick)) = previous {
+                out.push(PREV_KV);
+                encode_varint(pick.row_len.into(), out);
+                out.extend_from_slice(&source.body(pick));
+            }
+            (self.sub, self.events) = (sub + 1, self.events - 1);
+            has_enough = self.events == 0 || out.len() - begin >= bytes_target;
+            if has_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        let left = self.bytes.checked_sub(out.len() - begin);
+        let left = left.filter(|left| has_enough && (*left == 0) == (self.events == 0));
+        self.bytes = left.ok_or(Rejection::Compacted { oldest: self.revision.compacted()? })?;
+        Ok(self.events > 0)
+    }
+}
+
+impl Pinned {
+    fn compacted(&self) -> Result<i64, Rejection> {
+        Ok(self.after.read()?.source().shared.state.read().published.compacted)
+    }
+
+    /// Visits the wanted events from a place on.
+    fn visit(&self, mut sub: u32, visit: &mut Visit<'_>) -> Result<(), Rejection> {
+        let (after, before) = (self.after.read()?, self.before.as_ref().map(ListView::read));
+        let (before, filter) = (before.transpose()?, &self.filter);
+        let before = before.as_ref().filter(|_| filter.prev_kv).map(ListRead::source);
+        let Source { shared, at: main, .. } = after.source();
+        loop {
+            let (from, to) =
+                (Version { main, sub, deleted: false }.key(), revision_start(main + 1));
+            let (mut rows, mut seen, mut bytes, mut has_gap) = (Vec::new(), 0, 0, false);
+            shared.engine.scan(REVISIONS, &from, Some(&to), &mut |key, row| {
+                let (version, body) = parse(key, row);
+                has_gap |= version.sub != sub;
+                (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
+                let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
+                if is_wanted && filter.range.holds(body.key) {
+                    rows.push((version.sub, event(version, Bytes::copy_from_slice(row))));
+                }
+                let has_room = seen < SCAN_ROWS && bytes < SCAN_BYTES;
+                if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            // A purge keeps no row that a txn has overwritten itself, and no deletion of a version
+            // that is gone.
+            let oldest = self.compacted()?;
+            if has_gap && main < oldest {
+                return Err(Rejection::Compacted { oldest });
+            }
+            for (sub, found) in rows {
+                let source = before.filter(|_| found.previous != Previous::None);
+                let previous = source.and_then(|it| Some((it, it.pick(&found.kv.key)?)));
+                let event =
+                    Event { r#type: found.deleted.into(), kv: Some(found.kv), prev_kv: None };
+                let more = previous.as_ref().map_or(0, |(_, pick)| framed(pick.row_len()));
+                let len = event.encoded_len() + more;
+                if visit(sub, event, previous, len).is_break() {
+                    return Ok(());
+                }
+            }
+            if seen == 0 {
+                return Ok(());
+            }
+        }
+    }
+}

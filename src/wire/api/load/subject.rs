@@ -1,0 +1,121 @@
+//! [`Subject`]: the operation and the keys under which a call is counted.
+
+use bytes::Bytes;
+
+use kat_core::store::{Heaviest, group_of};
+use kat_proto::etcdserverpb as pb;
+
+/// Longer keys are cut.
+pub(super) const KEY_BYTES_MAX: usize = 256;
+
+/// The operation of watchers.
+pub(crate) const WATCH: &str = "watch";
+/// The operations that may store values.
+pub(super) const STORES: [&str; 2] = ["put", "txn"];
+
+/// One key, or all keys with a prefix.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Target {
+    pub(super) key: Bytes,
+    pub(super) is_prefix: bool,
+}
+
+impl Target {
+    /// One key.
+    pub(crate) fn key(key: &Bytes) -> Target {
+        Target { key: key.slice(..key.len().min(KEY_BYTES_MAX)), is_prefix: false }
+    }
+
+    /// The longest prefix that covers a range, which has etcd's two fields.
+    pub(crate) fn range(key: &Bytes, end: &[u8]) -> Target {
+        if end == [0] {
+            return Target { key: Bytes::new(), is_prefix: true };
+        }
+        if end.is_empty() || end.strip_prefix(&key[..]) == Some(&[0][..]) {
+            return Target::key(key);
+        }
+        let common = key.iter().zip(end).take_while(|(first, last)| first == last).count();
+        // The range of a prefix ends at that prefix with its last byte raised by one.
+        let is_raised = end.len() == common + 1
+            && key.get(common).and_then(|byte| byte.checked_add(1)) == Some(end[common]);
+        let len = common + usize::from(is_raised);
+        Target { key: key.slice(..len.min(KEY_BYTES_MAX)), is_prefix: true }
+    }
+
+    /// The prefix under which it is counted.
+    pub(super) fn group(&self) -> &[u8] {
+        let group = group_of(&self.key);
+        if !self.is_prefix || self.key.ends_with(b"/") || group.len() == self.key.len() {
+            return group;
+        }
+        // The last part of `/jobs` is not the name of a key: its group is `/jobs`, not `/`.
+        let below = group_of(&[&self.key[..], &b"/"[..]].concat()).len();
+        if below > self.key.len() { &self.key } else { group }
+    }
+}
+
+/// An operation, and its keys if it has any.
+#[derive(Clone, Debug)]
+pub(crate) struct Subject {
+    pub(super) op: &'static str,
+    pub(super) target: Option<Target>,
+}
+
+impl Subject {
+    /// A call that names no key.
+    pub(crate) fn named(op: &'static str) -> Subject {
+        Subject { op, target: None }
+    }
+
+    /// An operation on a range, which has etcd's two fields.
+    pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> Subject {
+        Subject { op, target: Some(Target::range(key, end)) }
+    }
+
+    /// A call of a lock or an election, which keeps a queue of keys below a name.
+    pub(crate) fn queue(op: &'static str, name: &[u8]) -> Subject {
+        let name = &name[..name.len().min(KEY_BYTES_MAX - 1)];
+        let target = Target { key: [name, &b"/"[..]].concat().into(), is_prefix: true };
+        Subject { op, target: Some(target) }
+    }
+
+    /// A range.
+    pub(crate) fn range(range: &pb::RangeRequest) -> Subject {
+        let op = match (range.range_end.is_empty(), range.count_only) {
+            (true, _) => "get",
+            (false, true) => "count",
+            (false, false) => "list",
+        };
+        Subject::new(op, &range.key, &range.range_end)
+    }
+
+    /// A branch of a txn, which counts as its costliest part.
+    pub(crate) fn branch(part: Option<Heaviest<'_>>) -> Subject {
+        part.map_or(Subject::named("txn"), |part| Subject::new(part.op, part.key, part.end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_counts_under_the_prefix_that_covers_it() {
+        let cases = [
+            ("/registry/pods/", "/registry/pods0", "/registry/pods/"),
+            ("/registry/pods/ns/web\0", "/registry/pods0", "/registry/pods/"),
+            ("/registry/pods/ns/", "/registry/pods/ns0", "/registry/pods/"),
+            ("/registry/pods/ns/web", "", "/registry/pods/"),
+            ("/jobs", "/jobt", "/jobs"),
+            ("/a/1", "/z/9", "/"),
+            ("/a/", "\0", ""),
+            ("\0", "\0", ""),
+        ];
+        for (key, end, group) in cases {
+            let target = Target::range(&key.into(), end.as_bytes());
+            assert_eq!(target.group(), group.as_bytes(), "{key:?} {end:?}");
+        }
+        assert!(!Target::range(&"a".into(), b"a\0").is_prefix);
+        assert_eq!(Target::key(&vec![7; 1 << 20].into()).key.len(), KEY_BYTES_MAX);
+    }
+}

@@ -1,0 +1,128 @@
+//! [`Pool`]: the memory that clients may hold together, under a memory limit.
+//!
+//! The program and the caches have a fixed part of the limit. Three uses share the rest. Each may
+//! take much of it alone, and gets less while the others hold some.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tokio::sync::Semaphore;
+
+use super::turns::Turns;
+
+/// The program's code, its threads, and the least sizes of its buffers.
+const PROGRAM_BYTES: usize = 48 << 20;
+/// The unit in which shares are counted.
+pub(crate) const UNIT_BYTES: usize = 1024;
+
+/// A use of the pool.
+#[derive(Clone, Copy)]
+pub(crate) enum Use {
+    /// Calls that are read or served, and could not wait for a share.
+    Calls,
+    /// Connections, open streams and watchers.
+    Lasting,
+    /// Responses and writes that have a share of the budget.
+    Large,
+}
+
+/// The memory of all connections.
+pub(crate) struct Pool {
+    limit: usize,
+    used: [AtomicUsize; 3],
+    /// The shares of large requests that are read.
+    pub(crate) shares: Turns,
+    /// The bytes of long lines of JSON that are sent as one chunk.
+    pub(crate) lines: Arc<Semaphore>,
+}
+
+/// Bytes of the pool, until this is dropped.
+pub(crate) struct Counted {
+    pool: Arc<Pool>,
+    purpose: Use,
+    pub(crate) bytes: usize,
+}
+
+impl Pool {
+    /// The pool under a limit.
+    pub(crate) fn new(limit: u64) -> Arc<Pool> {
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let lines = Arc::new(Semaphore::new(limit / 32));
+        Arc::new(Pool {
+            limit,
+            lines,
+            used: <_>::default(),
+            shares: Turns::new(limit / 16 / UNIT_BYTES),
+        })
+    }
+
+    /// The least that each use may have, whatever the others hold.
+    pub(crate) fn least(&self) -> usize {
+        self.limit / 16
+    }
+
+    /// A quarter of the limit is for the caches and queues.
+    fn bytes(&self) -> usize {
+        (self.limit / 4 * 3).saturating_sub(PROGRAM_BYTES).max(self.limit / 4)
+    }
+
+    pub(crate) fn used(&self, purpose: Use) -> usize {
+        self.used[purpose as usize].load(Relaxed)
+    }
+
+    /// The most that calls may hold now.
+    pub(crate) fn calls_max(&self) -> usize {
+        let others = self.used(Use::Lasting) + self.used(Use::Large);
+        self.bytes().saturating_sub(others).clamp(self.least(), self.limit / 4)
+    }
+
+    /// The most that connections, streams and watchers may hold.
+    pub(crate) fn lasting_max(&self) -> usize {
+        (self.bytes() - self.least()).max(self.limit / 8 * 3)
+    }
+
+    /// The most that one request may take beside an index of so many bytes.
+    pub(crate) fn large_max(&self, index_bytes: usize) -> usize {
+        let left =
+            self.bytes().saturating_sub(self.used(Use::Lasting) + self.least() + index_bytes / 2);
+        left.min(self.limit.saturating_sub(index_bytes) / 5 * 2).max(self.least())
+    }
+
+    pub(crate) fn count(self: &Arc<Pool>, purpose: Use, bytes: usize) -> Counted {
+        let mut counted = Counted { pool: Arc::clone(self), purpose, bytes: 0 };
+        counted.resize(bytes);
+        counted
+    }
+}
+
+impl Counted {
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        let more = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        self.pool.used[self.purpose as usize].fetch_add(more, Relaxed);
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_use_leaves_the_others_less_but_never_nothing() {
+        let pool = Pool::new(256 << 20);
+        let large = |index: usize| pool.large_max(index << 20) >> 20;
+        assert_eq!(([0, 128, 1000].map(large), pool.calls_max() >> 20), ([102, 51, 16], 64));
+        let _watchers = pool.count(Use::Lasting, 100 << 20);
+        assert_eq!((large(0), pool.calls_max() >> 20), (28, 44));
+        let response = pool.count(Use::Large, 50 << 20);
+        assert_eq!(pool.calls_max() >> 20, 16);
+        drop(response);
+        assert_eq!(pool.calls_max() >> 20, 44);
+    }
+}

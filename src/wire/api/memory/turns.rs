@@ -1,0 +1,50 @@
+//! [`Turns`]: a semaphore whose waiters take turns by connection.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use kat_core::replica::{Flow, Lane};
+
+/// Permits, of which all connections that wait get equally many.
+pub(crate) struct Turns {
+    /// Lets one caller at a time wait for the permits.
+    order: Lane,
+    pub(super) permits: Arc<Semaphore>,
+    total: u32,
+}
+
+impl Turns {
+    /// So many permits.
+    pub(crate) fn new(total: usize) -> Turns {
+        let total = u32::try_from(total).unwrap_or(u32::MAX).max(1);
+        Turns { order: Lane::new(1, 0), permits: Arc::new(Semaphore::new(total as usize)), total }
+    }
+
+    /// Waits for permits, or for all if there are fewer.
+    pub(crate) async fn acquire(&self, count: usize) -> OwnedSemaphorePermit {
+        let count = u32::try_from(count).unwrap_or(u32::MAX).min(self.total);
+        let _first = self.order.enter(Flow::current(), count).await;
+        let permits = Arc::clone(&self.permits).acquire_many_owned(count).await;
+        permits.expect("the semaphore is never closed")
+    }
+
+    /// The same, which calls `reclaim` at intervals while it waits.
+    pub(crate) async fn acquire_or_reclaim(
+        &self,
+        count: usize,
+        every: Duration,
+        reclaim: impl Fn(),
+    ) -> OwnedSemaphorePermit {
+        let mut waiting = pin!(self.acquire(count));
+        loop {
+            match timeout(every, &mut waiting).await {
+                Ok(permits) => return permits,
+                Err(_elapsed) => reclaim(),
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Encodes the responses of a watch stream.
+//!
+//! tonic would give each stream its own copy of an event, and keep a buffer of that size until the
+//! stream ends. Here small responses are joined into one chunk. A large one is encoded while it is
+//! sent, from the keys and values that all its watchers share, or from the store.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use tonic::Status;
+
+use crate::api::member::Member;
+use crate::api::memory::chunks::{self, CHUNK_BYTES, PREFIX_BYTES, begin, take_chunk};
+use crate::api::services::encoded::Chunks;
+use crate::api::services::listing::Listing;
+use kat_core::replica::Outgoing;
+use kat_core::store::EventRows;
+use kat_proto::mvccpb::{Event, KeyValue};
+
+/// Returns the bytes of a stream. The next response is asked for once the last is handed on.
+pub(crate) fn encode(
+    responses: impl Stream<Item = Result<Outgoing, Status>> + Send + 'static,
+    member: Arc<Member>,
+    is_compressed: bool,
+) -> Chunks {
+    let (mut responses, mut large) = (Box::pin(responses.fuse()), None::<Chunks>);
+    let small_max = if member.pool.is_some() { CHUNK_BYTES } else { 2 * CHUNK_BYTES };
+    let chunks = stream::poll_fn(move |cx| {
+        let mut small = Vec::new();
+        while small.len() < small_max {
+            if let Some(chunks) = &mut large {
+                if !small.is_empty() {
+                    break;
+                }
+                match ready!(chunks.poll_next_unpin(cx)) {
+                    None => large = None,
+                    chunk => return Poll::Ready(chunk),
+                }
+            }
+            let outgoing = match responses.poll_next_unpin(cx) {
+                Poll::Ready(Some(outgoing)) => outgoing,
+                _ if !small.is_empty() => break,
+                end => return end.map(|_| None),
+            };
+            if let Ok(Outgoing { response, rows: None }) = &outgoing
+                && let bytes = response.encoded_len()
+                && bytes <= small_max
+                && !is_compressed
+            {
+                small.reserve(PREFIX_BYTES + bytes);
+                // The first byte says that the message is not compressed.
+                small.put_uint(bytes as u64, PREFIX_BYTES);
+                response.encode_raw(&mut small);
+                continue;
+            }
+            let chunks = outgoing.and_then(|it| encode_large(it, &member, is_compressed));
+            large = Some(chunks.unwrap_or_else(|status| stream::iter([Err(status)]).boxed()));
+        }
+        Poll::Ready(Some(Ok(small.into())))
+    });
+    chunks.boxed()
+}
+
+/// gRPC lets a sender leave any message uncompressed. A large one is, under a memory limit: its
+/// length comes first, so it would have to be in memory.
+fn encode_large(
+    Outgoing { mut response, rows }: Outgoing,
+    member: &Arc<Member>,
+    is_compressed: bool,
+) -> Result<Chunks, Status> {
+    let bytes = response.encoded_len() + rows.as_ref().map_or(0, EventRows::bytes);
+    if is_compressed && rows.is_none() && (member.pool.is_none() || bytes <= CHUNK_BYTES) {
+        return Ok(stream::iter([chunks::encode(&response, true)]).boxed());
+    }
+    // The events are the last field.
+    let (events, mut buffer) = (std::mem::take(&mut response.events).into_iter(), begin(bytes, 0)?);
+    response.encode_raw(&mut buffer);
+    let Some(rows) = rows else {
+        let (parts, copies) = (VecDeque::new(), member.pool.is_some());
+        return Ok(stream::iter(Events { events, buffer, parts, copies }.map(Ok)).boxed());
+    };
+    let (bytes, longest, member) = (rows.bytes(), rows.longest(), Arc::clone(member));
+    let listing = Listing { rows, read: EventRows::read, bytes, longest, member, unsent: None };
+    // Clients watch again after this code, or after a message that breaks off, and then learn of
+    // the compaction.
+    let rest = listing.chunks().map_err(|lost| Status::unavailable(lost.message()));
+    Ok(stream::iter([Ok(buffer.freeze())]).chain(rest).boxed())
+}
+
+/// The chunks of events that are in memory.
+struct Events {
+    events: std::vec::IntoIter<Event>,
+    /// Encoded bytes and long values, and the encoded bytes after them.
+    parts: VecDeque<Bytes>,
+    buffer: BytesMut,
+    /// Whether the connection gets copies, so that it holds no value once the response has ended.
+    copies: bool,
+}
+
+impl Iterator for Events {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        while self.parts.is_empty()
+            && self.buffer.len() < CHUNK_BYTES
+            && let Some(event) = self.events.next()
+        {
+            self.add(event);
+        }
+        let Some(mut part) = self.parts.pop_front() else {
+            return Some(std::mem::take(&mut self.buffer).freeze()).filter(|it| !it.is_empty());
+        };
+        let chunk = if self.copies { take_chunk(&mut part) } else { std::mem::take(&mut part) };
+        if !part.is_empty() {
+            self.parts.push_front(part);
+        }
+        Some(chunk)
+    }
+}
+
+// The numbers are those of the fields of `WatchResponse`, `Event` and `KeyValue`.
+impl Events {
+    fn add(&mut self, event: Event) {
+        self.begin_field(11, event.encoded_len());
+        Event { r#type: event.r#type, ..Event::default() }.encode_raw(&mut self.buffer);
+        for (number, kv) in [(2, event.kv), (3, event.prev_kv)] {
+            let Some(kv) = kv else { continue };
+            self.begin_field(number, kv.encoded_len());
+            self.add_bytes(1, kv.key);
+            let (key, value) = Default::default();
+            KeyValue { key, value, lease: 0, ..kv }.encode_raw(&mut self.buffer);
+            self.add_bytes(5, kv.value);
+            KeyValue { lease: kv.lease, ..KeyValue::default() }.encode_raw(&mut self.buffer);
+        }
+    }
+
+    fn add_bytes(&mut self, number: u32, bytes: Bytes) {
+        if !bytes.is_empty() {
+            self.begin_field(number, bytes.len());
+        }
+        if bytes.len() < CHUNK_BYTES {
+            self.buffer.extend_from_slice(&bytes);
+        } else {
+            self.parts.extend([std::mem::take(&mut self.buffer).freeze(), bytes]);
+        }
+    }
+
+    fn begin_field(&mut self, number: u32, len: usize) {
+        encode_key(number, WireType::LengthDelimited, &mut self.buffer);
+        encode_varint(len as u64, &mut self.buffer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::etcdserverpb::WatchResponse;
+
+    #[test]
+    fn the_chunks_are_the_encoded_events_and_share_long_values() {
+        let long = Bytes::from(vec![7; 300_000]);
+        let kv = |key: usize, value: usize| {
+            let (key, value) = (long.slice(..key), long.slice(..value));
+            Some(KeyValue {
+                key,
+                value,
+                create_revision: 2,
+                mod_revision: 9,
+                version: 3,
+                lease: -1,
+            })
+        };
+        let events = vec![
+            Event { r#type: 0, kv: kv(3, 300_000), prev_kv: kv(3, 10) },
+            Event { r#type: 1, kv: kv(20_000, 0), prev_kv: kv(20_000, 16_383) },
+            Event { r#type: 0, kv: kv(1, 1), prev_kv: None },
+        ];
+        let whole = WatchResponse { events: events.clone(), ..<_>::default() }.encode_to_vec();
+        for copies in [false, true] {
+            let (events, (parts, buffer)) = (events.clone().into_iter(), Default::default());
+            let chunks: Vec<_> = Events { events, parts, buffer, copies }.collect();
+            assert!(chunks.concat() == whole);
+            assert_eq!(chunks.iter().any(|chunk| chunk.as_ptr() == long.as_ptr()), !copies);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Reserves the memory of a large request, and refuses one that cannot fit under the memory limit
+//! even if it runs alone.
+
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+
+use crate::api::member::Member;
+use crate::api::memory::budget::{Share, large_bytes_min};
+use crate::api::memory::intake::{self, count_refusal};
+use crate::api::memory::pool::Use;
+use crate::api::memory::unsent::Unsent;
+use kat_core::budget;
+use kat_core::store::Cost;
+use kat_proto::units::size;
+
+/// How long a large request waits for other calls to free their memory, and how often it looks.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
+
+impl Member {
+    /// Returns the most bytes that one request may take, if a request of so many exceeds them.
+    pub(crate) fn lacks_room_for(&self, bytes: usize) -> Option<usize> {
+        let pool = self.pool.as_ref().filter(|pool| bytes > pool.least())?;
+        let index_bytes = usize::try_from(self.reader().index_bytes()).unwrap_or(usize::MAX);
+        Some(pool.large_max(index_bytes)).filter(|room| *room < bytes)
+    }
+
+    /// Waits for a share of the budget, unless so many bytes need none.
+    pub(crate) async fn reserve(
+        &self,
+        bytes: usize,
+        unsent: Option<&Unsent>,
+    ) -> Result<Option<Share>, Status> {
+        if bytes < large_bytes_min() {
+            return Ok(None);
+        }
+        if let Some(room) = self.lacks_room_for(bytes) {
+            return Err(refusal(room));
+        }
+        let mut share = self.budget.reserve(bytes).await;
+        let Some(pool) = &self.pool else { return Ok(Some(share)) };
+        // Each response that is not read leaves its first chunks on the connection.
+        while let Some(unsent) = unsent.filter(|unsent| unsent.is_backed_up()) {
+            drop(share);
+            unsent.has_room().await;
+            share = self.budget.reserve(bytes).await;
+        }
+        // From now on, further calls get less memory.
+        share.counted = Some(pool.count(Use::Large, bytes));
+        let began = Instant::now();
+        while bytes > pool.least() && pool.used(Use::Calls) > pool.calls_max() + pool.least() {
+            if began.elapsed() > DRAIN_TIMEOUT {
+                return Err(intake::refusal());
+            }
+            tokio::time::sleep(DRAIN_LOOK_EVERY).await;
+        }
+        Ok(Some(share))
+    }
+}
+
+/// The error for a request that does not fit.
+fn refusal(room: usize) -> Status {
+    count_refusal();
+    let (room, limit) = (size(room as u64), size(budget::limit().unwrap_or(0)));
+    Status::resource_exhausted(format!(
+        "etcdserver: the request needs more than {room}, which is too much for the member's \
+         memory limit of {limit}: use a smaller range or a limit"
+    ))
+}
+
+/// The error for a write whose rows do not fit. The advice leaves a margin, because the room
+/// changes with the load.
+pub(crate) fn write_refusal(cost: Cost, room: usize) -> Status {
+    count_refusal();
+    let keys = (room - room / 8) / cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);
+    let is_deletion = cost.written_bytes < cost.applier_bytes / 8;
+    let (what, verb) = if is_deletion { ("deletion", "delete") } else { ("txn", "write") };
+    let limit = size(budget::limit().unwrap_or(0));
+    Status::resource_exhausted(format!(
+        "etcdserver: the {what} is too large for the member's memory limit of {limit}: \
+         {verb} at most {keys} keys in one request"
+    ))
+}

@@ -1,0 +1,162 @@
+//! [`KvCall`]: one call of the service `KV`, and the memory that it waits for before it runs.
+
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
+
+use crate::api::client::Credentials;
+use crate::api::load::subject::Subject;
+use crate::api::member::Member;
+use crate::api::memory::budget::{Encoding, Share, large_bytes_min};
+use crate::api::memory::chunks::CHUNK_BYTES;
+use crate::api::memory::intake::Held;
+use crate::api::memory::unsent::Unsent;
+use crate::api::services::fit;
+use crate::api::services::long_read::long_read;
+use crate::api::status;
+use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
+
+/// How many rows a txn that goes through the log may look at, besides each key once. All
+/// writes wait while it is applied.
+const TXN_LOOKS_MAX: usize = 4 << 20;
+/// How many bytes it may find: no gRPC message is larger.
+const TXN_FOUND_BYTES_MAX: usize = i32::MAX as usize;
+
+/// A call, whichever way it has arrived.
+pub(crate) struct KvCall<'a> {
+    pub(crate) credentials: &'a Credentials,
+    /// How its response is encoded.
+    pub(crate) encoding: Encoding,
+    /// Whether it reserves memory. The gateway has done that for its calls.
+    pub(crate) has_budget: bool,
+    /// The unsent bytes of its connection.
+    pub(crate) unsent: Option<&'a Unsent>,
+    /// Gets the operation and the keys, for the load.
+    pub(crate) describe: Option<&'a mut (dyn FnMut(Subject) + Send)>,
+    /// The memory of a large response or write, and that of a small one under a memory limit.
+    pub(crate) share: Option<Share>,
+    pub(crate) held: Option<Reserved>,
+}
+
+/// The memory of a response without a share, and the turn of a list.
+pub(crate) type Reserved = (Held, Option<OwnedSemaphorePermit>);
+
+impl<'a> KvCall<'a> {
+    /// A call of this caller.
+    pub(crate) fn new(credentials: &'a Credentials, encoding: Encoding) -> KvCall<'a> {
+        let (unsent, describe, share, held) = Default::default();
+        KvCall { credentials, encoding, has_budget: true, unsent, describe, share, held }
+    }
+
+    pub(super) fn describe(&mut self, subject: Subject) {
+        if let Some(describe) = &mut self.describe {
+            describe(subject);
+        }
+    }
+
+    /// Waits until the client has read enough of the earlier responses.
+    pub(super) async fn has_room(&mut self) {
+        if let Some(unsent) = self.unsent {
+            unsent.has_room().await;
+        }
+    }
+
+    /// Counts a small response from now on, under a memory limit: many may be made at once.
+    async fn hold(&mut self, member: &Member, bytes: usize) -> Result<(), Status> {
+        match self.unsent.and_then(|it| it.intake.as_ref()).filter(|_| bytes > 2 << 10) {
+            Some(intake) if intake.is_busy() => {
+                self.share = Some(Box::pin(member.budget.reserve(bytes)).await);
+            }
+            Some(intake) => self.held = Some((intake.hold(bytes)?, None)),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Waits for the turn of a list on its connection, and counts the chunks that it leaves there.
+    pub(super) async fn hold_chunks(&mut self) -> Result<(), Status> {
+        if let Some(intake) = self.unsent.and_then(|it| it.intake.as_ref()) {
+            let turn = Arc::clone(&intake.lists).acquire_owned().await.ok();
+            self.held = Some((intake.hold(3 * CHUNK_BYTES)?, turn));
+        }
+        Ok(())
+    }
+
+    /// Reserves the memory of a request, or refuses one that is too costly.
+    pub(crate) async fn reserve(
+        &mut self,
+        member: &Member,
+        operation: Operation<'_>,
+        estimate: Estimate,
+    ) -> Result<(), Status> {
+        let bytes = self.bytes(member, estimate.cost);
+        if bytes < large_bytes_min() && !delays_writers(estimate, TXN_LOOKS_MAX) {
+            return self.hold(member, bytes).await;
+        }
+        // Boxed, so that small calls do not carry its state.
+        Box::pin(self.reserve_large(member, operation, estimate)).await
+    }
+
+    async fn reserve_large(
+        &mut self,
+        member: &Member,
+        operation: Operation<'_>,
+        mut estimate: Estimate,
+    ) -> Result<(), Status> {
+        // A caller without the permission learns no size, and delays no other call. This member may
+        // not have the newest permissions yet.
+        if member.permit(self.credentials, operation).await.is_err() {
+            member.replica.linearize().await?;
+            member.permit(self.credentials, operation).await?;
+        }
+        let keys = usize::try_from(member.reader().keys_total()).unwrap_or(usize::MAX);
+        let steps = keys.saturating_add(TXN_LOOKS_MAX);
+        if estimate.is_loose {
+            let op = operation.to_op();
+            let exact = move |reader: &Reader| reader.estimate_within((&op).into(), steps);
+            estimate = long_read(member.reader(), None, exact).await?.0;
+        }
+        if matches!(operation, Operation::Txn(_)) && delays_writers(estimate, steps) {
+            return Err(status::TOO_MANY_OPS.into());
+        }
+        let cost = estimate.cost;
+        if let Some(room) = member.lacks_room_for(cost.applier_bytes).filter(|_| self.has_budget) {
+            return Err(fit::write_refusal(cost, room));
+        }
+        let bytes = self.bytes(member, cost);
+        self.share = member.reserve(bytes, self.unsent).await?;
+        self.hold(member, if self.share.is_none() { bytes } else { 0 }).await
+    }
+
+    fn bytes(&self, member: &Member, cost: Cost) -> usize {
+        // The window of the admission bounds the memory of smaller writes.
+        let counts = member.pool.is_some() && cost.applier_bytes >= 4 * large_bytes_min();
+        let applier_bytes = if counts { cost.applier_bytes } else { 0 };
+        if self.has_budget { self.encoding.bytes(cost).saturating_add(applier_bytes) } else { 0 }
+    }
+}
+
+/// Whether a write reads so much that all other writers would have to wait for it.
+fn delays_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> bool {
+    writes && (cost.looks >= looks_max || cost.held_bytes >= TXN_FOUND_BYTES_MAX)
+}
+
+impl Member {
+    /// Checks that the caller may see all that the response to a request can have.
+    pub(super) async fn permit(
+        &self,
+        credentials: &Credentials,
+        operation: Operation<'_>,
+    ) -> Result<Caller, Status> {
+        let check = |reader: &Reader, caller: &Caller| match operation {
+            Operation::Range(range) => reader.may_read(caller, &range.key, &range.range_end),
+            Operation::Put(put) => {
+                reader.admits(caller, &kat_core::store::Request::Put(put.clone()))
+            }
+            Operation::Delete(deletion) => reader.may_delete(caller, deletion),
+            Operation::Txn(txn) => reader.may_txn(caller, txn),
+        };
+        self.admit(credentials, check).await
+    }
+}

@@ -1,0 +1,158 @@
+//! The calls of the service `KV` that tonic serves: compressed ones, RangeStream and Compact.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tonic::{Request, Response, Status};
+
+use crate::api::client::Credentials;
+use crate::api::load::subject::Subject;
+use crate::api::load::tally::SharedTally;
+use crate::api::member::{Member, expect_reply};
+use crate::api::memory::budget::{Encoding, with_share};
+use crate::api::memory::chunks::encode;
+use crate::api::memory::unsent::{CountsAhead, Unsent};
+use crate::api::services::encoded::{self, Chunks, Encoded};
+use crate::api::services::kv::KvService;
+use crate::api::services::kv_call::KvCall;
+use crate::api::services::long_read::{long_read, read_piece};
+use crate::api::services::validate;
+use kat_core::budget;
+use kat_core::store::{self, Caller, Operation, RangeStream, Reader};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_server::Kv;
+
+/// Serves a call with the function of its method.
+macro_rules! serve {
+    ($service:expr, $method:ident, $request:expr) => {{
+        let tally = SharedTally::describe(&$request, |_| Subject::named("invalid"));
+        let mut describe = |subject| _ = tally.with(|tally| tally.subject = subject);
+        let (credentials, unsent) = (Credentials::of(&$request), Unsent::of(&$request));
+        let mut call = KvCall::new(&credentials, Encoding::Compressed);
+        call.unsent = unsent.as_deref();
+        call.describe = Some(&mut describe);
+        let response = KvService::$method($service, &mut call, $request.into_inner()).await?;
+        with_share(response, call.share)
+    }};
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
+        Ok(serve!(self, range, request).map(|(response, _)| response))
+    }
+
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
+        Ok(serve!(self, put, request))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        Ok(serve!(self, delete_range, request))
+    }
+
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        Ok(serve!(self, txn, request))
+    }
+
+    type RangeStreamStream = Encoded<pb::RangeStreamResponse>;
+
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        SharedTally::describe(&request, Subject::range);
+        let (credentials, unsent) = (Credentials::of(&request), Unsent::of(&request));
+        let (is_compressed, request) = (encoded::is_compressed(&request), request.into_inner());
+        validate::range_stream(&request)?;
+        let (call, member) =
+            (&mut KvCall::new(&credentials, Encoding::Whole), Arc::clone(&self.member));
+        let caller =
+            self.begin_read(call, Operation::Range(&request), !request.serializable).await?;
+        member.replica.counters().ranges.inc();
+        let bytes_target = budget::scaled(member.options.request_bytes_max);
+        let begin = move |reader: &Reader| reader.range_stream(&request, bytes_target);
+        let pieces = long_read(member.reader(), None, begin).await?.0?;
+        let call = Arc::new(StreamCall { member, caller, unsent, bytes_target, is_compressed });
+        let messages = stream::try_unfold(pieces, move |pieces| Arc::clone(&call).next(pieces));
+        let mut response = encoded::respond(messages.try_flatten().boxed());
+        response.extensions_mut().insert(CountsAhead);
+        Ok(response)
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactionRequest>,
+    ) -> Result<Response<pb::CompactionResponse>, Status> {
+        self.member.may_administer(&Credentials::of(&request)).await?;
+        let pb::CompactionRequest { revision, physical } = request.into_inner();
+        let request = store::Request::Compact(pb::CompactionRequest { revision, physical });
+        let mut reply = expect_reply!(self.member.propose(request).await?, Compact);
+        if physical {
+            self.member.replica.purged(revision).await;
+        }
+        self.member.fill_header(&mut reply.header);
+        Ok(Response::new(reply))
+    }
+}
+
+/// An open RangeStream.
+struct StreamCall {
+    member: Arc<Member>,
+    caller: Caller,
+    unsent: Option<Arc<Unsent>>,
+    bytes_target: usize,
+    is_compressed: bool,
+}
+
+impl StreamCall {
+    /// Makes the next message once its connection has room for it. Under a memory limit it also
+    /// needs a share: any number of connections may have room.
+    async fn next(
+        self: Arc<Self>,
+        mut pieces: RangeStream,
+    ) -> Result<Option<(Chunks, RangeStream)>, Status> {
+        // A piece ends with the value that makes it larger than twice the target.
+        let bytes_max = self.bytes_target.saturating_mul(3);
+        let _room = match &self.unsent {
+            Some(unsent) => Some(unsent.reserve(bytes_max).await),
+            None => None,
+        };
+        let member = Arc::clone(&self.member);
+        let share = async move {
+            member.pool.as_ref()?;
+            Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
+        };
+        read_piece(share, move |share| {
+            let Some(piece) = pieces.next_piece()? else { return Ok(None) };
+            let message = self.encode(piece)?;
+            let chunks = match share {
+                Some(share) => share.send(message).into_stream().boxed(),
+                None => stream::iter([Ok(message)]).boxed(),
+            };
+            Ok(Some((chunks, pieces)))
+        })
+        .await
+    }
+
+    fn encode(&self, mut piece: pb::RangeResponse) -> Result<Bytes, Status> {
+        self.member.check_admission_is_current(&self.caller)?;
+        if piece.header.is_some() {
+            self.member.fill_header(&mut piece.header);
+        }
+        self.member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
+        encode(&pb::RangeStreamResponse { range_response: Some(piece) }, self.is_compressed)
+    }
+}

@@ -1,0 +1,98 @@
+//! Sends a long list or a large revision, which is read from the store while it is sent.
+//!
+//! The next piece is read when the connection can send it, so a client that does not read takes
+//! the memory of one piece. Under a memory limit it loses that too when other clients wait, and the
+//! piece is read again. If the store runs out of space in the meantime, the rest may be lost.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _, stream};
+use tonic::Status;
+
+use crate::api::member::Member;
+use crate::api::memory::budget::{LargeResponse, Next};
+use crate::api::memory::chunks::{CHUNK_BYTES, PIECE_BYTES, take_chunk};
+use crate::api::memory::unsent::Unsent;
+use crate::api::services::long_read::read_piece;
+use kat_core::store::Rejection;
+
+/// Appends about so many more bytes of some rows, and returns whether any are left.
+type Read<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
+
+/// Rows in the store. A clone reads the same bytes from the same place.
+pub(crate) struct Listing<R> {
+    pub(crate) rows: R,
+    pub(crate) read: Read<R>,
+    /// The bytes of all rows, and those of the longest.
+    pub(crate) bytes: usize,
+    pub(crate) longest: usize,
+    pub(crate) member: Arc<Member>,
+    pub(crate) unsent: Option<Arc<Unsent>>,
+}
+
+/// A piece that is being sent.
+struct Piece<R> {
+    /// Its bytes that were sent, and the others.
+    sent: usize,
+    rest: Option<LargeResponse>,
+    /// The rows after it, if there are any.
+    after: Option<R>,
+}
+
+impl<R: Clone + Send + Sync + 'static> Listing<R> {
+    /// Returns the encoded rows.
+    pub(crate) fn chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+        let first = Piece { sent: 0, rest: None, after: Some(self.rows.clone()) };
+        stream::try_unfold((self, first), |(mut listing, piece)| async move {
+            Ok(listing.next(piece).await?.map(|(chunk, piece)| (chunk, (listing, piece))))
+        })
+        .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
+    }
+
+    async fn next(&mut self, piece: Piece<R>) -> Result<Option<(Bytes, Piece<R>)>, Status> {
+        Ok(Some(match piece.rest.as_ref().map(LargeResponse::next) {
+            Some(Next::Piece(chunk)) => {
+                let sent = piece.sent + chunk.len();
+                (chunk, Piece { sent, ..piece })
+            }
+            Some(Next::Last(chunk)) => (chunk, Piece { rest: None, ..piece }),
+            Some(Next::Reclaimed) => self.read(Some(piece.sent)).await?,
+            None => {
+                let Some(rows) = piece.after else { return Ok(None) };
+                self.rows = rows;
+                self.read(None).await?
+            }
+        }))
+    }
+
+    /// Reads a new piece, or again one of which so many bytes were sent. Then its next chunk is
+    /// taken at once, so that even the slowest client gets on; otherwise the chunk may be empty.
+    async fn read(&self, again: Option<usize>) -> Result<(Bytes, Piece<R>), Status> {
+        let sent = again.unwrap_or(0);
+        let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));
+        let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_short_pieces());
+        let target = if is_short { CHUNK_BYTES } else { PIECE_BYTES }.max(sent + 1);
+        let capacity = self.bytes.min(target + self.longest + CHUNK_BYTES);
+        // The engine has a copy of the rows while they are read.
+        let memory = 2 * capacity.max(self.longest);
+        let share = async move {
+            member.pool.as_ref()?;
+            Some(member.budget.reserve_chunk(memory).await)
+        };
+        read_piece(share, move |share| {
+            let mut piece = Vec::with_capacity(capacity.min(target + CHUNK_BYTES));
+            let after = read(&mut rows, &mut piece, target)?.then_some(rows);
+            let Some(share) = share else {
+                return Ok((piece.into(), Piece { sent, rest: None, after }));
+            };
+            piece.drain(..sent.min(piece.len()));
+            let mut piece = Bytes::from(piece.into_boxed_slice());
+            let chunk = if again.is_some() { take_chunk(&mut piece) } else { Bytes::new() };
+            let (sent, rest) =
+                (sent + chunk.len(), (!piece.is_empty()).then(|| share.send_chunk(piece)));
+            Ok((chunk, Piece { sent, rest, after }))
+        })
+        .await
+    }
+}
