@@ -102,10 +102,6 @@ impl Jobs {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
             let is_space_short = shared.exceeds(50);
-            // The status advises one compaction from here on, and that one has to free the space.
-            if shared.exceeds(80) {
-                shared.pins.lock().give_up_lists();
-            }
             job.listed = shared.pins.lock().begin_purge(job.to, is_space_short);
             if job.listed.is_none() {
                 return true;

@@ -75,11 +75,6 @@ impl Pins {
         self.lists.get_mut(&at).expect("a list that reads keeps its rows").reading -= 1;
     }
 
-    /// Makes the next purge treat all lists as idle, unless they read before it.
-    pub(super) fn give_up_lists(&mut self) {
-        self.lists.values_mut().for_each(|lists| lists.is_idle = true);
-    }
-
     /// Begins a purge up to a compact revision: the revisions below it whose rows
     /// must stay, ascending; `None` while there are views below it.
     ///
