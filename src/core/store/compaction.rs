@@ -101,7 +101,7 @@ impl Jobs {
     pub(super) fn purge(&mut self, shared: &Arc<Shared>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
-            let is_space_short = shared.exceeds(50);
+            let is_space_short = shared.is_space_short();
             job.listed = shared.pins.lock().begin_purge(job.to, is_space_short);
             if job.listed.is_none() {
                 return true;

@@ -70,7 +70,7 @@ impl Dice {
     }
 
     fn range(&mut self, prefix: usize) -> pb::RangeRequest {
-        let end = format!("{}{}", PREFIXES[prefix].0, self.pick(&["z", "z", "00012", "00001"]));
+        let end = format!("{}{}", PREFIXES[prefix].0, self.pick(&["9", "9", "00012", "00001"]));
         let is_sorted = i32::from(self.flip());
         pb::RangeRequest {
             key: key(prefix, 0).into(),

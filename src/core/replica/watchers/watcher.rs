@@ -94,7 +94,8 @@ impl Watcher {
     /// Estimates its memory, with its entries in the maps of the stream and the hub.
     pub(super) fn bytes(&self) -> usize {
         let KeyRange { from, to } = &self.interest.range;
-        4 * size_of::<Watcher>() + from.len() + to.as_ref().map_or(0, bytes::Bytes::len)
+        // The allocator rounds a size up by at most a quarter.
+        4 * size_of::<Watcher>() + (from.len() + to.as_ref().map_or(0, bytes::Bytes::len)) * 5 / 4
     }
 
     /// A response of this watcher without events.

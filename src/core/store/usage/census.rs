@@ -56,7 +56,7 @@ impl Census {
                 };
                 self.sums.insert(prefix.to_vec(), sums);
                 self.vital.extend(is_vital(tree, prefix).then(|| prefix.to_vec()));
-                // A name is told from its parent only if that spares other keys.
+                // A name is distinguished from its parent only if that spares other keys.
                 if !is_last || parent.is_empty() || sums != self.sums[parent] {
                     self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
                 }

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::memory::chunks::PREFIX_BYTES;
-use crate::api::memory::intake::{Held, Intake, Kept};
+use crate::api::memory::intake::{Held, Intake, Kept, stream_window_bytes};
 use crate::api::methods::Kind;
 use crate::api::services::txn_size;
 use crate::api::status;
@@ -277,6 +277,12 @@ fn poll_message(
     Poll::Ready(Some(message))
 }
 
+/// The memory of a stream's requests beyond that of short ones. tonic's buffer doubles when it
+/// grows, and a few long messages fill the window of HTTP/2.
+fn stream_bytes(longest: usize) -> usize {
+    if longest <= TONIC_CALL_BYTES { 0 } else { 2 * longest + stream_window_bytes() as usize }
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
@@ -297,9 +303,10 @@ impl Body for RequestBody {
             if let Form::Stream(kept, max) = form
                 && counter.longest as usize <= *max
             {
-                let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 1 };
-                let bytes = (counter.longest as usize * ratio).min(2 * *max);
-                kept.grow_to(bytes.saturating_sub(TONIC_CALL_BYTES))?;
+                let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 0 };
+                let longest = counter.longest as usize;
+                let unpacked = (longest * ratio).min(2 * *max).saturating_sub(TONIC_CALL_BYTES);
+                kept.grow_to(stream_bytes(longest) + unpacked)?;
             }
         }
         polled.map_ok(Frame::data)

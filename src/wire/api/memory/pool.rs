@@ -77,9 +77,11 @@ impl Pool {
         self.bytes().saturating_sub(others).clamp(self.least(), self.limit / 4)
     }
 
-    /// The most that connections, streams and watchers may hold.
+    /// The most that connections, streams and watchers may hold now.
     pub(crate) fn lasting_max(&self) -> usize {
-        (self.bytes() - self.least()).max(self.limit / 8 * 3)
+        let others = self.used(Use::Calls) + self.used(Use::Large);
+        let alone = (self.bytes() - self.least()).max(self.limit / 8 * 3);
+        alone.saturating_sub(others).max(alone / 2)
     }
 
     /// The most that one request may take beside an index of so many bytes.
@@ -121,7 +123,7 @@ mod tests {
         let _watchers = pool.count(Use::Lasting, 100 << 20);
         assert_eq!((large(0), pool.calls_max() >> 20), (28, 44));
         let response = pool.count(Use::Large, 50 << 20);
-        assert_eq!(pool.calls_max() >> 20, 16);
+        assert_eq!((pool.calls_max() >> 20, pool.lasting_max() >> 20), (16, 78));
         drop(response);
         assert_eq!(pool.calls_max() >> 20, 44);
     }
