@@ -134,7 +134,15 @@ impl EndpointArgs {
             environment.remove(&variable(name));
         }
         let mut values = self.values(&environment)?;
-        values.0.entry("endpoints").or_default();
+        // They also took a host without a port.
+        let scheme = if values.is_secure()? { "https" } else { "http" };
+        let as_url = |host: &str| {
+            let (host, url) = (host.trim(), format!("{scheme}://{}", host.trim()));
+            let is_bare = !host.contains(':') || host.starts_with('[');
+            if is_bare && Endpoint::parse_or_port(&url, 80).is_ok() { url } else { host.to_owned() }
+        };
+        let listed = values.0.entry("endpoints").or_default();
+        *listed = Vec::from_iter(listed.split(',').map(as_url)).join(",");
         values.connect()
     }
 
@@ -274,11 +282,15 @@ impl Values {
             .ok_or_else(|| Report::usage(format!("{text:?} is not a value of --{name}"), fix))
     }
 
+    fn is_secure(&self) -> Result<bool, Report> {
+        Ok(["cacert", "cert", "key"].iter().any(|name| self.0.contains_key(name))
+            || self.parse("insecure-skip-tls-verify", parse_boolean, false)?
+            || !self.parse("insecure-transport", parse_boolean, true)?)
+    }
+
     /// The endpoints as URLs. With a TLS flag, sockets and endpoints without a scheme use TLS.
     fn urls(&self) -> Result<Vec<String>, Report> {
-        let is_secure = ["cacert", "cert", "key"].iter().any(|name| self.0.contains_key(name))
-            || self.parse("insecure-skip-tls-verify", parse_boolean, false)?
-            || !self.parse("insecure-transport", parse_boolean, true)?;
+        let is_secure = self.is_secure()?;
         let fix =
             "name client URLs such as https://10.0.0.1:2379 in --endpoints or ETCDCTL_ENDPOINTS";
         let mut urls = Vec::new();
@@ -357,6 +369,13 @@ mod tests {
         assert!(is_remote("ETCDCTL_ENDPOINTS=a:1", false) && is_remote("--endpoints a:1", true));
         assert!(is_remote("ETCDCTL_CACERT=ca.crt", false), "etcdctl has a default endpoint");
         assert!(!is_remote("ETCDCTL_ENDPOINTS= ETCDCTL_API=3", false));
+    }
+
+    #[test]
+    fn named_members_need_no_port() {
+        let remote = parse("--endpoints a,b:1,[::1],").0.named_members().unwrap();
+        let urls = Vec::from_iter(remote.connections.iter().map(|it| &it.url[..]));
+        assert_eq!(urls, ["http://a", "http://b:1", "http://[::1]"]);
     }
 
     #[test]
