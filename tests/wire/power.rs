@@ -17,8 +17,9 @@ use crate::skip::skip;
 use crate::wait::{block_on, until, until_async};
 
 const WRITERS: usize = 4;
-/// Writes before each cut: from hardly any to several segments of the log.
-const WRITES: [usize; 6] = [1, 300, 30, 500, 5, 250];
+/// Writes before each cut: from hardly any to several segments of the log. The last rounds have
+/// small values, whose syncs replace zeros.
+const WRITES: [usize; 9] = [1, 300, 30, 500, 5, 250, 1, 70, 1200];
 
 struct Image {
     folder: Folder,
@@ -63,7 +64,8 @@ impl Drop for Image {
 }
 
 fn content(key: &str) -> String {
-    key.repeat(1 + usize::from(*key.as_bytes().last().unwrap()) % 4 * 4000)
+    let step = if key < "6" { 4000 } else { 800 };
+    key.repeat(1 + usize::from(*key.as_bytes().last().unwrap()) % 4 * step)
 }
 
 /// Puts until the server fails, and returns the acknowledged keys.

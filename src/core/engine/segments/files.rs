@@ -96,7 +96,11 @@ impl Segments {
         last.sync()?;
         last.keep(&self.directory)?;
         let (number, head) = (last.preamble.number, self.rows.read().head());
-        *last = Last::create(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
+        let mut next =
+            Last::begin(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
+        next.follow(last, self.segment_bytes);
+        next.publish(&self.directory)?;
+        *last = next;
         // The next call of `guard` reports a missing file.
         unless_missing(names::seal(&self.directory, number))
     }

@@ -5,16 +5,12 @@ use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rustix::fs::{FallocateFlags, fallocate};
-
+use super::ahead::Ahead;
 use super::names::{self, NEW, OPEN};
 use super::record::{self, END, Marks, PREAMBLE_BYTES, Preamble};
 use super::recovery::Read;
 use crate::engine::pinned;
 use crate::engine::{Batch, synced};
-
-/// The least space that is allocated ahead.
-const ALLOCATED_BYTES_MIN: usize = 256 << 10;
 
 /// The open file of a segment. The position of the file is `end`.
 pub(super) struct Last {
@@ -22,7 +18,7 @@ pub(super) struct Last {
     pub(super) preamble: Preamble,
     pub(super) marks: Marks,
     pub(super) end: usize,
-    allocated: usize,
+    ahead: Ahead,
     /// The end when [`Last::keep`] last found the file whole.
     checked: usize,
     /// Whether the start has removed a torn write from it.
@@ -64,12 +60,17 @@ impl Last {
         let mut file = create_new(directory)?;
         file.write_all(&preamble.encode())?;
         let marks = Marks { synced: 0, oldest };
-        let end = PREAMBLE_BYTES;
-        let mut last =
-            Last { file, preamble, marks, end, allocated: 0, checked: 0, was_torn: false };
+        let (end, ahead) = (PREAMBLE_BYTES, Ahead::default());
+        let mut last = Last { file, preamble, marks, end, ahead, checked: 0, was_torn: false };
         last.append(head, 0)?;
         last.checked = last.end;
         Ok(last)
+    }
+
+    /// Prepares space as the previous segment did, so that the sync of the head carries the zeros.
+    pub(super) fn follow(&mut self, previous: &Last, limit: usize) {
+        self.ahead = previous.ahead.of_next();
+        self.ahead.allocate(&self.file, (self.end, self.end), limit);
     }
 
     /// Makes a new segment durable under its name.
@@ -94,21 +95,16 @@ impl Last {
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
         file.sync_all()?;
-        let allocated = if is_torn { end } else { bytes.len() };
+        let ahead = Ahead::default();
         let marks = Marks { synced: end, ..marks };
-        Ok(Last { file, preamble, marks, end, allocated, checked: end, was_torn: is_torn })
+        Ok(Last { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
     }
 
-    /// Writes a record, and returns its header and table. Space is allocated ahead up to `ahead`.
-    pub(super) fn append(&mut self, batch: &Batch, ahead: usize) -> io::Result<Vec<u8>> {
+    /// Writes a record, and returns its header and table. Space is allocated ahead up to `limit`.
+    pub(super) fn append(&mut self, batch: &Batch, limit: usize) -> io::Result<Vec<u8>> {
         let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
         let end = self.end + record::length(batch);
-        if end > self.allocated && end < ahead {
-            self.allocated = (4 * end).max(ALLOCATED_BYTES_MIN).min(ahead);
-            // Without the space, or the call, the file grows with each write.
-            let (start, length) = (self.end as u64, (self.allocated - self.end) as u64);
-            fallocate(&self.file, FallocateFlags::empty(), start, length).ok();
-        }
+        self.ahead.allocate(&self.file, (self.end, end), limit);
         let mut parts = [&encoded[..], &batch.bytes, &END].map(IoSlice::new);
         let mut parts = &mut parts[..];
         while !parts.is_empty() {
@@ -125,6 +121,7 @@ impl Last {
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.marks.synced < self.end {
+            self.ahead.before_sync(&self.file, (self.marks.synced, self.end));
             self.file.sync_data()?;
             self.marks.synced = self.end;
         }
@@ -150,7 +147,9 @@ impl Last {
         pinned::check(directory)?;
         let file = path.display().to_string();
         match self.copy(directory) {
-            Ok(copy) => (self.file, self.allocated, self.marks.synced) = (copy, self.end, self.end),
+            Ok(copy) => {
+                (self.file, self.ahead, self.marks.synced) = (copy, self.ahead.of_next(), self.end);
+            }
             Err(error) => {
                 pinned::remove_file(directory.join(NEW)).ok();
                 let text = "another program has deleted a file of the raft log; cannot restore it";

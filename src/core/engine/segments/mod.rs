@@ -1,4 +1,4 @@
-//! The raft log in append-only files, called segments. Each byte is written once.
+//! The raft log in append-only files, called segments. Each record is written once.
 //!
 //! ```text
 //! segment-0000000007.sealed   segment-0000000008.sealed   segment-0000000009.log
@@ -14,10 +14,11 @@
 //!
 //! - A segment gets its name when its preamble and head are durable, and after the previous one is.
 //!   Only the last segment can have a torn write.
-//! - Space is allocated ahead, which makes a sync faster. Files are never reused, so what was not
-//!   written reads as zeros.
+//! - Space is prepared ahead, which makes a sync faster (`ahead.rs`). Files are never reused, so
+//!   what was not written reads as zeros.
 //! - The keys of the first family have eight bytes.
 
+mod ahead;
 mod files;
 mod found;
 #[cfg(any(test, feature = "testing"))]

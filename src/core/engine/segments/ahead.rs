@@ -1,0 +1,116 @@
+//! [`Ahead`]: prepares the space after the last record, so that a sync is one write to the volume.
+//!
+//! The first sync of a block must also commit the file system's journal, even if the block is
+//! allocated: three writes, one after the other. So a record that needs new blocks is followed by
+//! zeros, and its sync pays for all records that will replace them.
+//!
+//! - Zeros replace allocated space, which reads as zeros too. So a power cut leaves the same
+//!   bytes with or without them, and they need no space that the log has not allocated.
+//! - An idle member writes none, and neither does a flood: they would double its bytes.
+//! - Only ext4 and XFS get them. A file system that copies on write would gain nothing.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use rustix::fs::{FallocateFlags, FsWord, fallocate, fstatfs};
+
+/// The least space that is allocated ahead.
+const ALLOCATED_BYTES_MIN: usize = 256 << 10;
+/// The zeros that one sync carries.
+const ZEROS_BYTES: usize = 512 << 10;
+/// The mean bytes of a sync up to which zeros save more than they cost.
+const SYNC_BYTES_MAX: usize = 64 << 10;
+/// Zeros are written page by page. A larger write makes a large folio, which the kernel would walk
+/// and count as written at each sync.
+const PAGE: [u8; 4096] = [0; 4096];
+/// The magic numbers of ext4 and XFS.
+const OVERWRITING: [FsWord; 2] = [0xef53, 0x5846_5342];
+
+/// The prepared part of a segment.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Ahead {
+    /// The end of the last allocation, and that of the last one that has succeeded.
+    requested: usize,
+    allocated: usize,
+    /// The end of the zeros.
+    zeroed: usize,
+    /// The moving mean of the bytes of a sync.
+    sync_bytes: usize,
+}
+
+impl Ahead {
+    /// Returns the state for another file of the same log.
+    pub(super) fn of_next(self) -> Ahead {
+        Ahead { sync_bytes: self.sync_bytes, ..Ahead::default() }
+    }
+
+    /// Allocates space for a record from `start` to `end`, and for later ones up to `limit`.
+    pub(super) fn allocate(&mut self, file: &File, (start, end): (usize, usize), limit: usize) {
+        if end > self.requested && end < limit {
+            self.requested =
+                (4 * end).max(ALLOCATED_BYTES_MIN).next_multiple_of(PAGE.len()).min(limit);
+            let length = (self.requested - start) as u64;
+            // Without the space, or the call, the file grows with each write.
+            if fallocate(file, FallocateFlags::empty(), start as u64, length).is_ok() {
+                self.allocated = self.requested;
+            }
+        }
+    }
+
+    /// Writes zeros after the records from `start` to `end`, if their sync needs new blocks.
+    pub(super) fn before_sync(&mut self, file: &File, (start, end): (usize, usize)) {
+        self.sync_bytes = (7 * self.sync_bytes + end - start) / 8;
+        if end <= self.zeroed || self.sync_bytes > SYNC_BYTES_MAX {
+            return;
+        }
+        let from = end.next_multiple_of(PAGE.len());
+        self.zeroed = (from + ZEROS_BYTES).min(self.allocated / PAGE.len() * PAGE.len());
+        if from < self.zeroed && fstatfs(file).is_ok_and(|it| OVERWRITING.contains(&it.f_type)) {
+            let mut pages = (from..self.zeroed).step_by(PAGE.len());
+            // The records do not need the zeros.
+            pages.try_for_each(|at| file.write_all_at(&PAGE, at as u64)).ok();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: usize = 4 << 20;
+
+    /// Syncs records in a file of ones, so that zeros show. Returns how many records did not
+    /// replace zeros alone.
+    fn unprepared(file: &File, bytes: usize) -> usize {
+        file.write_all_at(&vec![1; LIMIT], 0).unwrap();
+        let (mut ahead, mut found, mut count) = (Ahead::default(), vec![0; bytes], 0);
+        let starts = (0..LIMIT - bytes).step_by(bytes);
+        for start in starts.clone() {
+            ahead.allocate(file, (start, start + bytes), LIMIT);
+            // The kernel clears the rest of a page.
+            let fresh = &mut found[start.next_multiple_of(PAGE.len()) - start..];
+            file.read_exact_at(fresh, (start + bytes - fresh.len()) as u64).unwrap();
+            count += usize::from(fresh.contains(&1));
+            file.write_all_at(&vec![2; bytes], start as u64).unwrap();
+            ahead.before_sync(file, (start, start + bytes));
+        }
+        let mut records = vec![0; starts.len() * bytes];
+        file.read_exact_at(&mut records, 0).unwrap();
+        assert!(records == vec![2; records.len()], "zeros have replaced a record");
+        assert_eq!(file.metadata().unwrap().len(), LIMIT as u64);
+        count
+    }
+
+    #[test]
+    fn small_syncs_get_zeros_where_they_help_and_a_flood_gets_none() {
+        for parent in [std::env::temp_dir(), "/dev/shm".into()] {
+            let file = tempfile::tempfile_in(parent).unwrap();
+            let overwrites = OVERWRITING.contains(&fstatfs(&file).unwrap().f_type);
+            for bytes in [4096, 4200, 30_001] {
+                let expected = if overwrites { 1..=10 } else { LIMIT / bytes - 1..=LIMIT / bytes };
+                assert!(expected.contains(&unprepared(&file, bytes)), "{bytes}");
+            }
+            assert!(unprepared(&file, 200_000) >= LIMIT / 200_000 - 3);
+        }
+    }
+}
