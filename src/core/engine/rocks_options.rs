@@ -26,9 +26,11 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 /// The list of files, which grows with every flush; beyond this size it begins
 /// again. RocksDB's own limit is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// Table files reach the disk 1 MiB at a time, each piece after the one before. A file that is
-/// written out at once fills the disk's queue, and the syncs of the raft log wait behind it.
-const PACED_WRITEBACK: &str = "bytes_per_sync=1048576;strict_bytes_per_sync=true";
+/// Table files reach the disk 256 KiB at a time, but for their last MiB. A file that is written out
+/// at once fills the disk's queue, and the syncs of the raft log wait behind it.
+const PACED_WRITEBACK: &str = "bytes_per_sync=262144;strict_bytes_per_sync=true";
+/// The buffer of a table that is written. RocksDB's own grows to 1 MiB, in new pages for each file.
+const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
 pub(super) fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamilyDescriptor> {
     // RocksDB always has the family `default`, whose own options would depend on its build.
@@ -51,6 +53,7 @@ pub(super) fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_max_open_files(open_files_max(wal));
+    options.set_writable_file_max_buffer_size(FILE_BUFFER_BYTES);
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
     options.set_stats_dump_period_sec(0);
