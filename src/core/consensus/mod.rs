@@ -62,6 +62,7 @@ pub use self::forks::held_by_sender;
 pub use self::history::{History, set_first_boot};
 pub use self::log::Log;
 pub use self::options::Options;
+pub(crate) use self::options::UNCOMMITTED_BYTES_MAX;
 pub(crate) use self::rebase::{check_alone, rebase};
 pub(crate) use self::remains::replay_remains;
 pub use self::retention::Retention;

@@ -11,7 +11,7 @@ pub(super) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages on their way to one peer; with the bytes of each, 256 MiB.
 const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// Entries that are not yet committed; a proposal beyond is refused.
-const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
+pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 /// Committed entries that one ready carries.
 const COMMITTED_BYTES_MAX: usize = 16 << 20;
 

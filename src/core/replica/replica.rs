@@ -204,7 +204,8 @@ impl Replica {
             return Ok(());
         }
         Meter::add_round_trip();
-        self.await_read_index().await
+        // Boxed, so that the many calls that rarely need it do not carry its state.
+        Box::pin(self.await_read_index()).await
     }
 
     /// Returns whether a linearizable read would succeed now. It is not counted in etcd's metrics,

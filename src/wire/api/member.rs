@@ -13,9 +13,7 @@ use crate::api::options::{Options, TokenKind};
 use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::transport::Transport;
-use kat_core::replica::{
-    self, Failure, Flow, Holder, Meter, Replica, Ticket, Unavailable, WatchOptions,
-};
+use kat_core::replica::{self, Failure, Holder, Replica, Ticket, Unavailable, WatchOptions};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -217,8 +215,7 @@ impl Member {
         credentials: &Credentials,
         request: Request,
     ) -> Result<Reply, Status> {
-        let caller = self.proposer(credentials, &request).await?;
-        self.propose_for(&caller, request).await
+        self.propose_with(credentials, request, &mut None).await
     }
 
     async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
@@ -253,24 +250,15 @@ impl Member {
         request: Request,
         share: &mut Option<Share>,
     ) -> Result<Reply, Status> {
-        match share {
-            None => self.propose_as(credentials, request).await,
-            Some(_) => Box::pin(self.propose_in_task(credentials, request, share)).await,
-        }
-    }
-
-    async fn propose_in_task(
-        &self,
-        credentials: &Credentials,
-        request: Request,
-        share: &mut Option<Share>,
-    ) -> Result<Reply, Status> {
         let caller = self.proposer(credentials, &request).await?;
-        let (begin, replica) = (Begin::of(self), self.replica.clone());
+        let begin = Begin::of(self);
         let turn = self.await_turn(&caller, &request, &begin).await?;
+        let outcome = self.replica.propose_in_turn(&caller, request, turn);
+        if share.is_none() {
+            return outcome.await.map_err(|failure| self.explain(failure, &begin));
+        }
         let held = share.take();
-        let work = async move { (replica.propose_in_turn(&caller, request, turn).await, held) };
-        let done = tokio::spawn(Meter::current().scope(Flow::current().scope(work))).await;
+        let done = tokio::spawn(async move { (outcome.await, held) }).await;
         let (reply, held) = done.map_err(|error| Status::internal(error.to_string()))?;
         *share = held;
         reply.map_err(|failure| self.explain(failure, &begin))

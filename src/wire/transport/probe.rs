@@ -17,6 +17,9 @@ use kat_proto::ids::MemberId;
 /// How often a member is asked; etcd's number.
 const PROBE_EVERY: Duration = Duration::from_secs(4);
 
+/// A slower probe is repeated on the open connection, for a round trip without the handshakes.
+const NEAR: Duration = Duration::from_millis(5);
+
 /// How far clocks may be apart; etcd's number. Certificates and the logs of several members
 /// need clocks that agree, raft does not.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
@@ -31,12 +34,20 @@ struct Health {
 }
 
 /// Asks a member again and again.
-pub(super) async fn probe(local: Arc<Local>, id: MemberId, urls: Arc<Urls>) {
-    let id = id.to_string();
+pub(super) async fn probe(local: Arc<Local>, member: MemberId, urls: Arc<Urls>) {
+    let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
     let mut was_apart = false;
     loop {
-        match probe_once(&local, &urls).await {
+        let probed = probe_once(&local, &urls).await;
+        let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
+        if shortest > Some(NEAR)
+            && let Ok((again, _)) = probe_once(&local, &urls).await
+        {
+            shortest = shortest.min(Some(again));
+        }
+        local.replica.on_probed(member, shortest);
+        match probed {
             Ok((round_trip, drift)) => {
                 seconds.observe(round_trip.as_secs_f64());
                 let is_apart = drift > CLOCK_DRIFT_MAX;

@@ -21,6 +21,7 @@ pub struct Ticket {
 /// Wakes a waiter when it is dropped.
 struct Signal {
     _sender: oneshot::Sender<()>,
+    flow: Flow,
     /// The runtime of the waiter's task.
     runtime: Option<Handle>,
 }
@@ -39,13 +40,18 @@ impl Lane {
         ticket
     }
 
+    /// Changes the window. Waiters get its new room when work ends.
+    pub(in crate::replica) fn set_window(&self, window: u32) {
+        self.0.lock().window = window.max(1).into();
+    }
+
     /// Takes a place, which may be one in the queue.
     pub(in crate::replica) fn join(&self, flow: Flow, cost: u32) -> Ticket {
         let mut waiting = None;
         let place = self.0.lock().enter(flow, cost, || {
             let (sender, receiver) = oneshot::channel();
             waiting = Some(receiver);
-            Signal { _sender: sender, runtime: Handle::try_current().ok() }
+            Signal { _sender: sender, flow, runtime: Handle::try_current().ok() }
         });
         Ticket { schedule: Arc::clone(&self.0), place, waiting }
     }
@@ -69,6 +75,8 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut signals = self.schedule.lock().leave(&self.place);
+        // The calls of a connection run together: a thread reads its clock at each change.
+        signals.sort_by_key(|signal| signal.flow);
         // Each wake-up from another thread is a system call, so a runtime wakes its own waiters.
         while signals.len() > 1 {
             let Some(runtime) = signals[0].runtime.clone() else { return };

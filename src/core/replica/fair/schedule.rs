@@ -71,7 +71,7 @@ enum Entry {
 ///   That work does not count for the window, so it cannot starve the waiters.
 /// - While work waits, other work runs in the window, whose end admits it.
 pub(super) struct Schedule<T> {
-    window: u64,
+    pub(super) window: u64,
     running: u64,
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,

@@ -10,7 +10,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
+use super::round_trips::RoundTrips;
 use crate::budget;
+use crate::consensus::UNCOMMITTED_BYTES_MAX;
 use crate::replica::clock::Clock;
 use crate::replica::failure::Unavailable;
 use crate::replica::fair::{Flow, Lane, Ticket};
@@ -21,6 +25,8 @@ use crate::store::Request;
 const LARGE: u32 = 64 << 10;
 /// Small proposals under way: about 1,300 short puts, so that a slow disk still gets large batches.
 const SMALL_WINDOW: u32 = 3 << 20;
+/// The round trip up to which that window keeps the members busy.
+const WINDOW_MILLIS: u32 = 10;
 const SMALL_RESERVE: u32 = 4 << 20;
 /// Large proposals under way. The reserve has room for the largest put of etcd's default.
 const LARGE_WINDOW: u32 = 4 << 20;
@@ -36,6 +42,7 @@ const WAITING_BYTES_MAX: usize = 512 << 20;
 pub(in crate::replica) struct Admission {
     small: Part,
     large: Part,
+    pub(super) round_trips: Mutex<RoundTrips>,
 }
 
 struct Part {
@@ -52,17 +59,30 @@ impl Drop for Waiting<'_> {
     }
 }
 
+/// Returns a window under the memory limit. A write is in memory several times until it is applied.
+fn scaled(cost: u32) -> u32 {
+    budget::scaled(4 * cost as usize).try_into().unwrap_or(cost).min(cost)
+}
+
 impl Admission {
     /// No proposal is under way.
     pub(in crate::replica) fn new() -> Admission {
         let part = |lane| Part { lane, waiting_bytes: AtomicUsize::new(0) };
-        // A write is in memory several times until it is applied.
-        let scaled =
-            |cost: u32| budget::scaled(4 * cost as usize).try_into().unwrap_or(cost).min(cost);
         Admission {
             small: part(Lane::new(scaled(SMALL_WINDOW), scaled(SMALL_RESERVE))),
             large: part(Lane::new(scaled(LARGE_WINDOW), LARGE_RESERVE)),
+            round_trips: Mutex::default(),
         }
+    }
+
+    /// Widens the window of small proposals where commits wait for the network. Those of all voters
+    /// must fit into two thirds of raft's limit, beyond which it drops proposals.
+    pub(super) fn follow(&self, round_trip: Duration, voters: usize) {
+        let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
+        let wanted = (SMALL_WINDOW / WINDOW_MILLIS).saturating_mul(millis);
+        let share = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / 3 * 2 / voters.max(3);
+        let most = u32::try_from(share).unwrap_or(u32::MAX).saturating_sub(SMALL_RESERVE);
+        self.small.lane.set_window(wanted.min(most).max(scaled(SMALL_WINDOW)));
     }
 
     /// Waits until the current flow may propose a request of this cost. The wait ends with an error
@@ -118,6 +138,19 @@ mod tests {
         assert_eq!(large.len(), 5, "the window, and one in the reserve");
         let small: Vec<_> = std::iter::from_fn(|| admit(2400)).collect();
         assert!(small.len() > 1000 && small.iter().all(Result::is_ok));
+    }
+
+    #[tokio::test]
+    async fn the_window_follows_the_round_trip_within_bounds() {
+        let (admission, progress) = (Admission::new(), Progress::new(LogIndex(1), Term(1)));
+        let request = put("a", 1);
+        let admitted_mib = |(millis, voters)| {
+            admission.follow(Duration::from_millis(millis), voters);
+            let admit = || admission.admit(&request, MIB / 32, &progress, &SystemClock, LONG);
+            Vec::from_iter(std::iter::from_fn(|| admit().now_or_never())).len() / 32
+        };
+        let clusters = [(0, 3), (30, 3), (u64::MAX, 3), (30, 5), (30, 9), (2, 3)];
+        assert_eq!(clusters.map(admitted_mib), [3, 9, 10, 4, 3, 3]);
     }
 
     #[tokio::test]

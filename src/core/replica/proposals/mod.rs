@@ -9,3 +9,4 @@ pub(super) mod batches;
 pub(super) mod forwarded;
 pub(super) mod pending;
 mod propose;
+mod round_trips;

@@ -1,5 +1,7 @@
 //! Proposes a command, and waits for its outcome.
 
+use std::time::Duration;
+
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -9,8 +11,18 @@ use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
 use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
+use kat_proto::ids::MemberId;
 
 impl Replica {
+    /// Takes the round trip of a probe to another member; `None` if it has failed.
+    #[doc(hidden)]
+    pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
+        let (admission, voters) = (&self.shared().admission, self.reader().voters());
+        let mut round_trips = admission.round_trips.lock();
+        round_trips.add(member, round_trip);
+        admission.follow(round_trips.of_commit(&voters, self.status().leader), voters.len());
+    }
+
     /// Puts a proposal into the inbox; the receiver is dropped unanswered only
     /// if the member dies.
     ///
@@ -81,17 +93,17 @@ impl Replica {
         Ok(Some(shared.admission.admit(request, cost, progress, &*shared.clock, limit).await?))
     }
 
-    /// The second half of [`Replica::propose`].
+    /// The second half of [`Replica::propose`]. It proposes at once, so that its future is small.
     ///
     /// # Errors
     /// A refusal of the store, or that nothing is known to have come of it.
     #[doc(hidden)]
-    pub async fn propose_in_turn(
+    pub fn propose_in_turn(
         &self,
         caller: &Caller,
         request: Request,
         ticket: Option<Ticket>,
-    ) -> Outcome {
+    ) -> impl Future<Output = Outcome> + use<> {
         let shared = self.shared();
         if let Ok(runtime) = Handle::try_current()
             && let Some(delay) = shared.inbox.delay_wake()
@@ -104,10 +116,11 @@ impl Replica {
             });
         }
         let meter = Meter::of_call();
-        match self.submit_with(caller, request, ticket, Some(meter.clone()))?.await {
-            Ok(outcome) => outcome,
-            // Its waiter went down with the member.
-            Err(_) => Err(Unavailable::Stopped.into()),
+        let submitted = self.submit_with(caller, request, ticket, Some(meter.clone()));
+        async move {
+            let _meter = meter;
+            // The waiter may have gone down with the member.
+            submitted?.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
         }
     }
 }

@@ -59,7 +59,7 @@ impl Services {
     pub(crate) async fn call_directly(
         &self,
         method: Direct,
-        request: http::Request<Incoming>,
+        request: Box<http::Request<Incoming>>,
         start: CallStart,
         has_budget: bool,
         (unsent, account): (&Arc<Unsent>, &Arc<Account>),
@@ -93,8 +93,8 @@ impl Services {
                 Direct::Txn => Box::pin(call.txn()).await,
                 Direct::DeleteRange => Box::pin(call.delete_range()).await,
             }
-        };
-        let outcome = outcome.await;
+        }
+        .await;
         outcome.unwrap_or_else(|status| {
             let took = call.tally.finish(0);
             if took > member.options.slow_after {

@@ -77,7 +77,7 @@ impl Dispatcher {
     }
 
     /// Serves a call.
-    pub(crate) async fn respond(&self, mut request: http::Request<Incoming>) -> GrpcResponse {
+    pub(crate) async fn respond(&self, mut request: Box<http::Request<Incoming>>) -> GrpcResponse {
         self.client.add_to(request.extensions_mut());
         let headers = Metadata::read(request.headers());
         if let Some(refused) = headers.refuse(&self.services.member.options.web.access) {
@@ -115,12 +115,17 @@ impl Dispatcher {
                     let work = Box::pin(work);
                     self.unary(open, work, start, call_options.timeout).await
                 }
-                None => Box::pin(self.tonic_unary(open, request, start, call_options)).await,
+                None => Box::pin(self.tonic_unary(open, *request, start, call_options)).await,
             };
         }
         let tally = self.add_tally(&mut request, method, Instant::now());
-        let request = self.tonic_request(request, method.kind);
-        Box::pin(self.stream(open, request, call_options, tally)).await
+        let stream = Box::pin(self.stream(
+            open,
+            self.tonic_request(*request, method.kind),
+            call_options,
+            tally,
+        ));
+        stream.await
     }
 
     /// Serves a unary call with tonic.

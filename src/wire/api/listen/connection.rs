@@ -194,7 +194,10 @@ impl Connection {
     }
 
     /// Responds to a request, once the client has read enough of the earlier responses.
-    async fn respond(&self, mut request: http::Request<Incoming>) -> http::Response<CountedBody> {
+    async fn respond(
+        &self,
+        mut request: Box<http::Request<Incoming>>,
+    ) -> http::Response<CountedBody> {
         let is_call = self.is_call(&request);
         if is_call {
             drop_unread(request.headers_mut());
@@ -213,7 +216,7 @@ impl Connection {
                 self.dispatcher.account.count_rest();
             }
             // In a box of its own, or every call would take as much memory as an HTTP request.
-            let page = self.shared.routes.respond(request, &self.gateway, &self.client);
+            let page = self.shared.routes.respond(*request, &self.gateway, &self.client);
             Box::pin(page).await
         });
         let mut response = count(&self.unsent, response.await);
@@ -264,6 +267,8 @@ pub(crate) async fn serve<I>(
     let io = responses.connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
+        // In a box, or each future on its way would hold two copies.
+        let request = Box::new(request);
         async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
     });
     let io = Filtered { io, filter: AuthorityRewriter::default() };

@@ -1,0 +1,56 @@
+//! [`RoundTrips`]: how long a commit waits for the network.
+//!
+//! The samples come from probes on connections of their own. The time of a commit would not do: it
+//! grows with the window of the admission, which would then widen itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use kat_proto::ids::MemberId;
+
+/// The samples of a member, of which the shortest counts: a busy member responds late.
+const SAMPLES: usize = 8;
+
+/// The recent round trips to the other voters.
+#[derive(Default)]
+pub(in crate::replica) struct RoundTrips(BTreeMap<MemberId, VecDeque<Duration>>);
+
+impl RoundTrips {
+    /// Adds a sample; `None` if the member has not responded.
+    pub(super) fn add(&mut self, member: MemberId, sample: Option<Duration>) {
+        let Some(sample) = sample else { return drop(self.0.remove(&member)) };
+        let samples = self.0.entry(member).or_default();
+        samples.push_front(sample);
+        samples.truncate(SAMPLES);
+    }
+
+    /// Returns the round trip to the raft leader, plus that to the nearest quorum. This member's
+    /// quorum stands in for the leader's.
+    pub(super) fn of_commit(&mut self, voters: &[MemberId], leader: Option<MemberId>) -> Duration {
+        self.0.retain(|member, _| voters.contains(member));
+        let shortest = |member: &MemberId| self.0.get(member)?.iter().min().copied();
+        let mut others: Vec<_> = voters.iter().filter_map(shortest).collect();
+        others.sort_unstable();
+        others.truncate(voters.len() / 2);
+        others.pop().unwrap_or_default() + leader.as_ref().and_then(shortest).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_distant_member_counts_only_while_commits_need_it() {
+        let (mut trips, voters) = (RoundTrips::default(), [1, 2, 3].map(MemberId));
+        let mut after = |member, millis: Option<u64>, leader| {
+            trips.add(MemberId(member), millis.map(Duration::from_millis));
+            trips.of_commit(&voters, Some(MemberId(leader))).as_millis()
+        };
+        assert_eq!([after(2, Some(1), 1), after(3, Some(30), 1), after(2, Some(90), 1)], [1; 3]);
+        assert_eq!(after(3, Some(30), 3), 31);
+        assert_eq!([after(2, None, 1), after(4, Some(1), 1)], [30; 2]);
+        let later: Vec<_> = (0..SAMPLES).map(|_| after(3, Some(50), 1)).collect();
+        assert_eq!(later[SAMPLES - 2..], [30, 50]);
+    }
+}
