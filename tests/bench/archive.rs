@@ -18,7 +18,7 @@ use crate::clients::{connect, fill_with, key, range_of};
 use crate::kubernetes::{self, object};
 use crate::load::MANY;
 use crate::rows::{Bench, Life, MIB, Measure, Metric, Row, Sample, Target, put_many, stores};
-use crate::servers::{Group, Setup, Side, program, rest, wait};
+use crate::servers::{Group, Setup, Side, profile_variable, program, rest, wait};
 
 pub(crate) const TITLE: &str = "archive:";
 const LOST: Metric = Metric::Labelled("age of the oldest lost write, s");
@@ -133,7 +133,12 @@ impl Archive {
     fn run(&self, arguments: &[&str]) -> Result<(Value, f64, f64)> {
         let (mut command, output) =
             (Command::new(program(Side::Kat)?.0), self.folder.join("output"));
-        command.args(arguments).arg("--json").env_clear().current_dir(&self.folder);
+        command
+            .args(arguments)
+            .arg("--json")
+            .env_clear()
+            .envs(profile_variable())
+            .current_dir(&self.folder);
         let directories = ["HOME", "STATE_DIRECTORY", "CONFIGURATION_DIRECTORY", "TMPDIR"];
         command.envs(self.variables.clone()).envs(directories.map(|name| (name, &self.folder)));
         command.stdout(fs::File::create(&output)?).stderr(Stdio::piped());

@@ -16,8 +16,8 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, fairness, the archive and the migration have their own tables; one without a
-//!   measured row stays as it is.
+//!   workloads, volumes, fairness, the archive and the migration have their own tables; one without
+//!   a measured row stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
 
@@ -26,6 +26,7 @@
 mod accounts;
 mod archive;
 mod clients;
+mod cloud;
 mod cluster;
 mod cores;
 mod du;
@@ -44,6 +45,7 @@ mod stalls;
 mod table;
 mod tls;
 mod top;
+mod volumes;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -61,7 +63,7 @@ use table::Outcome;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The usual run ends before this: rounds are left out first, then rows.
-const RUN_MAX: Duration = Duration::from_secs(3000);
+const RUN_MAX: Duration = Duration::from_secs(5400);
 const RUN_MAX_FULL: Duration = Duration::from_secs(4 * 3600);
 
 struct Options {

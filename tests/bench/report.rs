@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, workloads};
+use crate::{archive, fairness, volumes, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -26,7 +26,7 @@ const SHOWN: &[(&str, &[Metric])] = &[
     ("three members: durable puts, 256 clients, 50000", &[Metric::Rate, Metric::Cpu]),
     ("three members: linearizable gets from a follower", &[Metric::Rate, Metric::Cpu]),
     ("three members: the leader is killed", &[Metric::Silence]),
-    ("workload: per core, three members", &[Metric::Rate]),
+    ("workload: per core", &[Metric::Rate]),
     ("workload: Kubernetes", &[Metric::Rate, Metric::Cpu, Metric::P99]),
     (fairness::TITLE, &[fairness::POLITE_PUT, Metric::Rate]),
     ("migration: takeover", &[Metric::Start]),
@@ -49,22 +49,18 @@ type Measured<'a> = (&'a Row, Outcome);
 /// table `performance.svg` beside it.
 pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>) -> Result<()> {
     let path = directory.join("performance.md");
-    let (migration, main): (Vec<_>, Vec<_>) =
+    let (migration, mut main): (Vec<_>, Vec<_>) =
         results.into_iter().partition(|(row, _)| row.starts_as_etcd);
-    let (workloads, main): (Vec<_>, Vec<_>) =
-        main.into_iter().partition(|(row, _)| row.title.starts_with(workloads::TITLE));
-    if !workloads.is_empty() {
-        replace_table(&path, "workloads", machine, &workloads)?;
-    }
-    let (fairness, main): (Vec<_>, Vec<_>) =
-        main.into_iter().partition(|(row, _)| row.title.starts_with(fairness::TITLE));
-    if !fairness.is_empty() {
-        replace_table(&path, "fairness", machine, &fairness)?;
-    }
-    let (archive, main): (Vec<_>, Vec<_>) =
-        main.into_iter().partition(|(row, _)| row.title.starts_with(archive::TITLE));
-    if !archive.is_empty() {
-        replace_table(&path, "archive", machine, &archive)?;
+    for (name, title) in [
+        ("workloads", workloads::TITLE),
+        ("volumes", volumes::TITLE),
+        ("fairness", fairness::TITLE),
+        ("archive", archive::TITLE),
+    ] {
+        let own: Vec<_> = main.extract_if(.., |(row, _)| row.title.starts_with(title)).collect();
+        if !own.is_empty() {
+            replace_table(&path, name, machine, &own)?;
+        }
     }
     if !main.is_empty() {
         replace_table(&path, "bench", machine, &main)?;
@@ -103,7 +99,9 @@ fn table(results: &[Measured<'_>]) -> Result<String> {
         "| load | figure | kat | etcd | kat : etcd |\n|---|---|--:|--:|--:|\n".to_owned();
     for (row, outcome) in results {
         let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
-        for (at, metric) in shown.flat_map(|(_, metrics)| *metrics).enumerate() {
+        let own = row.lines.iter().filter(|_| row.title.starts_with(volumes::TITLE));
+        let metrics = shown.flat_map(|(_, metrics)| *metrics).chain(own.map(|(metric, _)| metric));
+        for (at, metric) in metrics.enumerate() {
             let median = |side| middle(&outcome.values(side, *metric)).map_or("–".into(), short);
             let title = if at == 0 { &row.title } else { "" };
             let (label, kat, etcd) = (metric.label(), median(Side::Kat), median(Side::Etcd));

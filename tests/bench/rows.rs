@@ -227,8 +227,8 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend([crate::repair::rows, crate::archive::rows].into_iter().flat_map(|of| of(bench)));
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
-    rows.push(crate::du::row(bench));
-    rows.push(crate::top::row());
+    rows.extend(crate::volumes::rows());
+    rows.extend([crate::du::row(bench), crate::top::row()]);
     rows.extend(fairness::rows());
     rows.extend(migration::rows(bench));
     rows

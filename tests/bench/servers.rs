@@ -4,6 +4,7 @@
 //! Data and output lie in a folder under the target directory, which is on a
 //! real disk, and go with the process.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -17,6 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::cloud::{Cloud, Volume, pause_until};
 use crate::{cores, tls};
 
 /// How long a start or a stop may take.
@@ -68,6 +70,8 @@ pub(crate) enum Setup {
     OneCore,
     /// With mutual TLS for clients and peers.
     Tls,
+    /// On volumes of their own, and with a delay between them.
+    Cloud(Cloud),
 }
 
 /// Members of a group that clients use.
@@ -100,6 +104,8 @@ pub(crate) struct Group {
     pub(crate) members: Vec<Member>,
     /// The side that is measured.
     pub(crate) side: Side,
+    /// The volume of each member, in a cloud.
+    pub(crate) volumes: Vec<Volume>,
     folder: TempDir,
 }
 
@@ -137,13 +143,19 @@ impl Group {
         let ports = (1..).zip(ports.as_chunks::<3>().0);
         let peer = |(number, ports): (u32, &[u16; 3])| format!("bench{number}={}", url(ports[1]));
         let cluster = ports.clone().map(peer).collect::<Vec<_>>().join(",");
-        let mut group = Group { members: Vec::new(), side, folder };
+        let mut group = Group { members: Vec::new(), side, volumes: Vec::new(), folder };
         for (number, &[client_port, peer_port, spare_port]) in ports {
             let name = format!("bench{number}");
-            let data = group.folder.path().join(&name);
+            let (mut data, mut peer_ports) = (group.folder.path().join(&name), [peer_port; 2]);
+            if let Setup::Cloud(cloud) = setup {
+                let volume = cloud.volume(group.folder.path())?;
+                cloud.forward(peer_port, spare_port)?;
+                (data, peer_ports[0]) = (volume.path().join(&name), spare_port);
+                group.volumes.push(volume);
+            }
             let mut arguments = match side {
                 Side::Floor => vec![client_port.to_string()],
-                _ => flags(&name, &data, &url(client_port), &url(peer_port), &cluster),
+                _ => flags(&name, &data, &url(client_port), &peer_ports.map(url), &cluster),
             };
             let mut status_port = client_port;
             if let Some(flags) = &tls {
@@ -382,8 +394,13 @@ pub(crate) fn wait<T>(
         }
         ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         ensure!(begin.elapsed() < patience, "{what} took more than {} s", patience.as_secs());
-        std::thread::sleep(GLANCE_EVERY);
+        pause_until(Instant::now() + GLANCE_EVERY);
     }
+}
+
+/// The one variable that commands inherit: `make dist` collects their profiles too.
+pub(crate) fn profile_variable() -> impl Iterator<Item = (OsString, OsString)> {
+    std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE")
 }
 
 /// Leaves the servers alone for a while.
@@ -417,13 +434,14 @@ pub(crate) fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
     })
 }
 
-fn flags(name: &str, data: &Path, client: &str, peer: &str, cluster: &str) -> Vec<String> {
+fn flags(name: &str, data: &Path, client: &str, peer: &[String; 2], cluster: &str) -> Vec<String> {
+    let [listened, advertised] = peer;
     let flags = [
         ("--name", name),
         ("--listen-client-urls", client),
         ("--advertise-client-urls", client),
-        ("--listen-peer-urls", peer),
-        ("--initial-advertise-peer-urls", peer),
+        ("--listen-peer-urls", listened),
+        ("--initial-advertise-peer-urls", advertised),
         ("--initial-cluster", cluster),
         ("--quota-backend-bytes", QUOTA_BYTES),
         ("--log-level", "warn"),

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use crate::clients::endpoint;
 use crate::rows::{Bench, Life, Metric, Row, Sample, Target, stores};
-use crate::servers::{Group, Side, program, rest, wait};
+use crate::servers::{Group, Side, profile_variable, program, rest, wait};
 
 const CLIENTS: u32 = 1000;
 /// The time between two puts of a polite client.
@@ -90,7 +90,7 @@ fn measure(bench: &Bench, group: &mut Group) -> Result<Sample> {
 fn first_row(member: &str, by: &str) -> Result<Value> {
     let mut command = Command::new(program(Side::Kat)?.0);
     let arguments = ["top", "--endpoints", member, "--by", by, "-o", "json"];
-    let output = command.env_clear().args(arguments).output()?;
+    let output = command.env_clear().envs(profile_variable()).args(arguments).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(serde_json::from_slice::<Value>(&output.stdout)?["rows"][0].clone())
 }

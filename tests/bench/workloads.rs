@@ -27,17 +27,17 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// The rows, in their order.
 pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     let mut rows = vec![
-        per_core(1, "puts of 256 bytes", 4.0, |bench, group| puts(bench, group, 256)),
-        per_core(1, "puts of 4 KiB", 2.5, |bench, group| puts(bench, group, 4096)),
+        per_core(1, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
+        per_core(1, "puts of 4 KiB", 3.0, |bench, group| puts(bench, group, 4096)),
         per_core(1, "linearizable gets", 5.0, gets),
-        per_core(3, "puts of 256 bytes", 4.5, |bench, group| puts(bench, group, 256)),
-        per_core(3, "linearizable gets", 3.5, gets),
+        per_core(3, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
+        per_core(3, "linearizable gets", 5.0, gets),
     ];
     let shape = row(
         &format!("Kubernetes, three members, TLS, {} writes", writes(bench)),
         vec![
             (Metric::Rate, Target::None),
-            (Metric::Cpu, Target::TimesEtcdMax(0.35)),
+            (Metric::Cpu, Target::TimesEtcdMax(0.33)),
             (Metric::P99, Target::TimesEtcdMax(0.5)),
         ],
         kubernetes_shape,
