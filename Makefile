@@ -27,7 +27,7 @@ help:
 	@echo 'make run     build the agent, and start a node in the foreground'
 	@echo 'make quick   unit tests and house rules, incrementally (TESTS=words: a subset)'
 	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
-	@echo 'make dist    build a .deb and a .tar.gz in dist/'
+	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: faster, without a profile)'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
 	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
@@ -49,19 +49,12 @@ run: libraries
 	@echo '==> starting a node; Ctrl-C stops it'
 	exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
 
-# Everything is compiled from source and fully optimised, cold crates too. The paths of this machine
-# are remapped, so that the packages are reproducible.
-CARGO_SOURCES := $(or $(CARGO_HOME),$(HOME)/.cargo)
-
 dist: rocksdb
-	@echo '==> building the packages'
-	env -u JEMALLOC_OVERRIDE ROCKSDB_LIB_DIR='$(COMPILED)' ROCKSDB_STATIC=1 \
-	RUSTFLAGS='$(RUSTFLAGS) -C opt-level=3 --remap-path-prefix=$(CARGO_SOURCES)=cargo --remap-path-prefix=$(CURDIR)=kat' \
-		cargo build --locked --profile dist --bin kat-agent
+	@PGO='$(PGO)' sh .cargo/dist.sh '$(TARGET)' '$(COMPILED)'
 	@echo '==> packing'
 	@sh deploy/package.sh dist '$(TARGET)/dist/kat-agent'
 
-# Apart from `dist`, which needs no Go.
+# Apart from `dist`, which works without Go.
 dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
 	@sh deploy/etcd-tools.sh dist '$(PEERS)'
 
@@ -236,7 +229,7 @@ env:
 	@$(MAKE) --silent libraries >&2
 	@echo "export CARGO_TARGET_DIR='$(TARGET)'" && cat '$(LIBRARIES)/env'
 
-# Only the tests and the bench need Go. etcd is built without cgo, as its releases are.
+# The tests, the bench and the profile of `dist` need Go. etcd is built without cgo, as released.
 GO := $(shell sed -n 's/^go //p' tests/peers/go.mod)
 HAVE_GO = have=$$(cd tests/peers && go env GOVERSION 2>/dev/null); \
 	[ -n "$$have" ] && printf '%s\n' $(GO) "$${have\#go}" | sort -CV

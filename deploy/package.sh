@@ -3,8 +3,8 @@
 #
 #     deploy/package.sh DIRECTORY BINARY
 #
-# The packages are reproducible: every file's mtime is SOURCE_DATE_EPOCH, by default the time of
-# the last commit. The script does not need root.
+# The same binary gives the same packages: every file's mtime is SOURCE_DATE_EPOCH, by default the
+# time of the last commit. The script does not need root.
 set -eu
 umask 022
 export LC_ALL=C
