@@ -77,11 +77,10 @@ impl Pool {
         self.bytes().saturating_sub(others).clamp(self.least(), self.limit / 4)
     }
 
-    /// The most that connections, streams and watchers may hold now.
+    /// The most that connections, streams and watchers may hold now. Calls give way to them.
     pub(crate) fn lasting_max(&self) -> usize {
-        let others = self.used(Use::Calls) + self.used(Use::Large);
         let alone = (self.bytes() - self.least()).max(self.limit / 8 * 3);
-        alone.saturating_sub(others).max(alone / 2)
+        alone.saturating_sub(self.used(Use::Large)).max(alone / 2)
     }
 
     /// The most that one request may take beside an index of so many bytes.
