@@ -288,7 +288,7 @@ fn table_files_are_written_to_disk_in_pieces() {
         .filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-"))
         .map(|file| std::fs::read_to_string(file.path()).unwrap())
         .collect();
-    for setting in [" bytes_per_sync=1048576\n", " strict_bytes_per_sync=true\n"] {
+    for setting in [" bytes_per_sync=262144\n", " strict_bytes_per_sync=true\n"] {
         assert!(recorded.contains(setting), "{setting} in {recorded}");
     }
 }

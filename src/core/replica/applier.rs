@@ -35,8 +35,8 @@ pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// small ones.
 const UNFLUSHED_BYTES_MIN: usize = 2 << 20;
 const UNFLUSHED_BYTES_MAX: usize = 12 << 20;
-/// The lower bound where memory is not short. A flush takes several syncs, which delay those of the
-/// log, and the log frees no less than a segment.
+/// The lower bound with memory and disk to spare. A flush takes several syncs, which delay those of
+/// the log, and the log frees no less than a segment.
 const UNFLUSHED_BYTES_USUAL: usize = 8 << 20;
 
 /// The only owner of the store.
@@ -165,7 +165,9 @@ impl Applier {
         self.unflushed_entries >= self.flush_after.max(1)
             || self.unflushed >= UNFLUSHED_BYTES_MIN && {
                 let rows = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
-                let share = (rows / 64).max(budget::scaled(UNFLUSHED_BYTES_USUAL));
+                let has_disk = self.shared.progress.has_spare_disk.load(Ordering::Relaxed);
+                let least = if has_disk { budget::scaled(UNFLUSHED_BYTES_USUAL) } else { 0 };
+                let share = (rows / 64).max(least);
                 self.unflushed >= share.min(budget::scaled(UNFLUSHED_BYTES_MAX))
             }
     }

@@ -22,6 +22,9 @@ pub(super) const FLUSH_EVERY: Duration = Duration::from_secs(30);
 /// The size up to which the log is not cut while another member fetches the store for a repair.
 const HELD_BYTES_MAX: u64 = 4 << 30;
 
+/// With less free space, flushes are as small as they can be.
+const SPARE_BYTES: u64 = 256 << 20;
+
 /// Knows how far the state is durable.
 pub(super) struct Flusher {
     shared: Arc<Shared>,
@@ -44,7 +47,13 @@ impl Flusher {
     /// Notifies the driver of what was durable at the start. The member may stop before its first
     /// flush, at every run.
     pub(super) fn report_start(&self) {
-        self.shared.inbox.push(Input::Durable(self.durable, self.log.free_bytes()));
+        self.shared.inbox.push(Input::Durable(self.durable, self.free_bytes()));
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let free = self.log.free_bytes();
+        self.shared.progress.has_spare_disk.store(free >= SPARE_BYTES, Ordering::Relaxed);
+        free
     }
 
     /// Makes everything durable that is applied, if it is not.
@@ -58,7 +67,7 @@ impl Flusher {
             shared.reader.flush();
             drop(flushing);
             self.durable = applied;
-            let free = self.log.free_bytes();
+            let free = self.free_bytes();
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
                 && self.log.disk_bytes() < HELD_BYTES_MAX.min(free / 4);
             if !is_held {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -30,6 +30,8 @@ pub(super) struct Progress {
     pub(super) vitals: Vitals,
     /// It has one more owner for each `LogHold`.
     pub(super) log_holds: Arc<()>,
+    /// Whether the log's disk had space to spare at the last flush.
+    pub(super) has_spare_disk: AtomicBool,
 }
 
 /// The calls that wait, by the entry that each waits for and a number of its own.
