@@ -356,6 +356,7 @@ impl Driver {
         }
         self.core.tick();
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
+        self.shared.admission.on_tick(self.shared.timings.heartbeat);
         self.maybe_yield();
         self.count_late(now.saturating_sub(self.next_tick));
         self.next_tick += self.shared.timings.heartbeat;

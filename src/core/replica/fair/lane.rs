@@ -40,9 +40,11 @@ impl Lane {
         ticket
     }
 
-    /// Changes the window. Waiters get its new room when work ends.
-    pub(in crate::replica) fn set_window(&self, window: u32) {
-        self.0.lock().window = window.max(1).into();
+    /// Changes the window, given the cost that has ended since the last call. Waiters get its new
+    /// room when work ends.
+    pub(in crate::replica) fn resize(&self, window: impl FnOnce(u64) -> u64) {
+        let mut schedule = self.0.lock();
+        schedule.window = window(std::mem::take(&mut schedule.done)).max(1);
     }
 
     /// Takes a place, which may be one in the queue.

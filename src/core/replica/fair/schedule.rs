@@ -73,6 +73,8 @@ enum Entry {
 pub(super) struct Schedule<T> {
     pub(super) window: u64,
     running: u64,
+    /// The cost that has left the window, until its user takes it.
+    pub(super) done: u64,
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,
     waiting: BTreeMap<(Flow, u64), Waiter<T>>,
@@ -95,6 +97,7 @@ impl<T> Schedule<T> {
         Schedule {
             window,
             running: 0,
+            done: 0,
             reserve_left: reserve,
             in_reserve: BTreeSet::new(),
             waiting: BTreeMap::new(),
@@ -139,6 +142,7 @@ impl<T> Schedule<T> {
             }
             Entry::Window | Entry::Queue(_) => {
                 self.running -= cost;
+                self.done = self.done.saturating_add(cost);
                 self.admit()
             }
         }

@@ -7,7 +7,7 @@
 //!
 //! A follower admits what it forwards, so the raft leader gets one window from each member.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -27,6 +27,8 @@ const LARGE: u32 = 64 << 10;
 const SMALL_WINDOW: u32 = 3 << 20;
 /// The round trip up to which that window keeps the members busy.
 const WINDOW_MILLIS: u32 = 10;
+/// A wider window holds no more than has ended in about this time.
+const PROVEN_MILLIS: u64 = 500;
 const SMALL_RESERVE: u32 = 4 << 20;
 /// Large proposals under way. The reserve has room for the largest put of etcd's default.
 const LARGE_WINDOW: u32 = 4 << 20;
@@ -43,6 +45,9 @@ pub(in crate::replica) struct Admission {
     small: Part,
     large: Part,
     pub(super) round_trips: Mutex<RoundTrips>,
+    /// The window that the round trip asks for, and the cost that has ended recently.
+    wanted: AtomicU64,
+    proven: AtomicU64,
 }
 
 struct Part {
@@ -72,17 +77,30 @@ impl Admission {
             small: part(Lane::new(scaled(SMALL_WINDOW), scaled(SMALL_RESERVE))),
             large: part(Lane::new(scaled(LARGE_WINDOW), LARGE_RESERVE)),
             round_trips: Mutex::default(),
+            wanted: 0.into(),
+            proven: 0.into(),
         }
     }
 
-    /// Widens the window of small proposals where commits wait for the network. Those of all voters
-    /// must fit into two thirds of raft's limit, beyond which it drops proposals.
+    /// Allows a wider window of small proposals where commits wait for the network. Those of all
+    /// voters must fit into two thirds of raft's limit, beyond which it drops proposals.
     pub(super) fn follow(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_WINDOW / WINDOW_MILLIS).saturating_mul(millis);
         let share = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / 3 * 2 / voters.max(3);
         let most = u32::try_from(share).unwrap_or(u32::MAX).saturating_sub(SMALL_RESERVE);
-        self.small.lane.set_window(wanted.min(most).max(scaled(SMALL_WINDOW)));
+        self.wanted.store(wanted.min(most).into(), Ordering::Relaxed);
+    }
+
+    /// Widens that window as far as the recent rate fills it. On a narrow link, more proposals
+    /// under way would only time out.
+    pub(in crate::replica) fn on_tick(&self, tick: Duration) {
+        let kept = PROVEN_MILLIS.saturating_sub(tick.as_millis().try_into().unwrap_or(u64::MAX));
+        self.small.lane.resize(|done| {
+            let proven = self.proven.load(Ordering::Relaxed) / PROVEN_MILLIS * kept + done;
+            self.proven.store(proven, Ordering::Relaxed);
+            proven.min(self.wanted.load(Ordering::Relaxed)).max(scaled(SMALL_WINDOW).into())
+        });
     }
 
     /// Waits until the current flow may propose a request of this cost. The wait ends with an error
@@ -141,13 +159,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_window_follows_the_round_trip_within_bounds() {
+    async fn the_window_follows_the_round_trip_as_far_as_the_rate_fills_it() {
         let (admission, progress) = (Admission::new(), Progress::new(LogIndex(1), Term(1)));
         let request = put("a", 1);
-        let admitted_mib = |(millis, voters)| {
-            admission.follow(Duration::from_millis(millis), voters);
+        let fill_after = |ticks| {
+            (0..ticks).for_each(|_| admission.on_tick(Duration::from_millis(100)));
             let admit = || admission.admit(&request, MIB / 32, &progress, &SystemClock, LONG);
             Vec::from_iter(std::iter::from_fn(|| admit().now_or_never())).len() / 32
+        };
+        admission.follow(Duration::from_millis(30), 3);
+        assert_eq!([1, 10, 10, 10].map(fill_after), [3; 4], "a window takes a second");
+        let admitted_mib = |(millis, voters)| {
+            admission.follow(Duration::from_millis(millis), voters);
+            [1; 5].map(fill_after)[4]
         };
         let clusters = [(0, 3), (30, 3), (u64::MAX, 3), (30, 5), (30, 9), (2, 3)];
         assert_eq!(clusters.map(admitted_mib), [3, 9, 10, 4, 3, 3]);
