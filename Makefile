@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help deps libraries env run dist dist-etcd quick test suites kubernetes bench fuzz lint
-.PHONY: clippy deny peers clients buckets rocksdb
+.PHONY: clippy deny peers clients buckets rocksdb image chart helm
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
@@ -29,6 +29,9 @@ help:
 	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: faster, without a profile)'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
+	@echo 'make image   build an image in dist/, without a container engine (PROGRAM=path: of that kat)'
+	@echo 'make chart   lint the Helm chart, and check what it renders'
+	@echo 'make helm    install the image and the chart under a real kubelet (HELM=name: a subset)'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
 	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
@@ -57,6 +60,10 @@ dist: rocksdb
 # Apart from `dist`, which works without Go.
 dist-etcd: $(PEERS)/etcdctl $(PEERS)/etcdutl dist
 	@sh deploy/etcd-tools.sh dist '$(PEERS)'
+
+image: $(PEERS)/etcdctl $(PEERS)/etcdutl $(if $(PROGRAM),,dist)
+	@echo '==> packing the image'
+	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(TARGET)/dist/kat-agent)' '$(PEERS)'
 
 # Tests that cannot run here append their names to this file (tests/wire/skip.rs).
 SKIPPED := $(TARGET)/skipped-tests
@@ -127,6 +134,14 @@ $(KUBERNETES)/bin/kube-apiserver:
 		echo '  fix: install micromamba, or put both programs into $(@D)' >&2; exit 1; }
 	micromamba create --yes --quiet --prefix '$(KUBERNETES)' --override-channels \
 		--channel conda-forge kubernetes-server=1.34.3
+
+chart:
+	@echo '==> checking the Helm chart'
+	@sh tests/chart/run.sh '$(TARGET)/helm'
+
+helm: libraries peers buckets
+	$(LINKED) cargo build --release
+	@sh tests/helm/run.sh '$(TARGET)' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(HELM)'
 
 bench: libraries peers buckets
 	@echo '==> kat, stock etcd and an empty handler, in turn'
