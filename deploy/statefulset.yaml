@@ -1,10 +1,12 @@
-# Three members on Kubernetes, from the image of Containerfile.etcd. Push it to your registry, set
+# Three members on Kubernetes, from the image of `make image`. Push it to your registry, set
 # `image` below, then:
 #
 #   kubectl apply --filename statefulset.yaml
 #
-# Clients in the same namespace use http://kat:2379. There is no TLS and no authentication.
-# Changing `replicas` does not add or remove members.
+# Clients in the same namespace use http://kat:2379. There is no TLS and no authentication;
+# the Helm chart has both. The members follow `replicas`, from 1 to 9:
+#
+#   kubectl scale statefulset kat --replicas 5
 
 apiVersion: v1
 kind: Service
@@ -56,6 +58,35 @@ spec:
       from: [{podSelector: {matchLabels: {app.kubernetes.io/name: kat}}}]
     - ports: [{port: 2381}]
 ---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: kat
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: kat
+rules:
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    resourceNames: [kat]
+    verbs: [get]
+  # The first pod bootstraps no empty cluster beside the volume of a pod above the size.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames:
+      [data-kat-1, data-kat-2, data-kat-3, data-kat-4, data-kat-5, data-kat-6, data-kat-7, data-kat-8]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: kat
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kat}
+subjects:
+  - {kind: ServiceAccount, name: kat}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -73,7 +104,10 @@ spec:
       labels:
         app.kubernetes.io/name: kat
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: kat
+      automountServiceAccountToken: true
+      # After a scale-down, a pod waits for its removal from the cluster.
+      terminationGracePeriodSeconds: 60
       # A service named etcd would otherwise set ETCD_* variables.
       enableServiceLinks: false
       affinity:
@@ -96,18 +130,8 @@ spec:
         - name: etcd
           image: localhost/kat-etcd
           imagePullPolicy: IfNotPresent
-          command:
-            - /usr/local/bin/etcd
-            - --name=$(POD)
-            - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls=http://$(POD).$(DOMAIN):2379
-            - --initial-advertise-peer-urls=http://$(POD).$(DOMAIN):2380
-            - --initial-cluster=kat-0=http://kat-0.$(DOMAIN):2380,kat-1=http://kat-1.$(DOMAIN):2380,kat-2=http://kat-2.$(DOMAIN):2380
-            - --initial-cluster-state=new
-            - --auto-compaction-retention=1h
+          command: [/usr/local/bin/etcd]
+          # Variables, not flags: `kat-agent status` in the pod reads them too.
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -115,10 +139,27 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: kat-peers.$(NAMESPACE).svc
-            # A pod that has lost its volume rejoins under a new member id. The first start then
-            # waits for all three pods.
-            - name: KAT_REPAIR
-              value: replace
+            # The members follow `replicas`, and a pod that has lost its volume rejoins.
+            - name: KAT_STATEFULSET
+              value: kat
+            - name: TMPDIR
+              value: /tmp
+            - name: ETCD_NAME
+              value: $(POD)
+            - name: ETCD_DATA_DIR
+              value: /var/lib/etcd/data
+            - name: ETCD_LISTEN_CLIENT_URLS
+              value: http://0.0.0.0:2379
+            - name: ETCD_LISTEN_PEER_URLS
+              value: http://0.0.0.0:2380
+            - name: ETCD_LISTEN_METRICS_URLS
+              value: http://0.0.0.0:2381
+            - name: ETCD_ADVERTISE_CLIENT_URLS
+              value: http://$(POD).$(DOMAIN):2379
+            - name: ETCD_INITIAL_ADVERTISE_PEER_URLS
+              value: http://$(POD).$(DOMAIN):2380
+            - name: ETCD_AUTO_COMPACTION_RETENTION
+              value: 1h
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -146,6 +187,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data
