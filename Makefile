@@ -92,7 +92,7 @@ CARGO_TEST = $(LINKED) KAT_SKIPPED='$(SKIPPED)' \
 
 # `peers` comes first, so that a missing Go is reported before RocksDB is compiled. The lints use
 # the time in which the tests wait. They begin late, because cargo locks the build directory.
-test: deps peers clients buckets libraries $(if $(KAT_SLOW),$(PREVIOUS) $(KAT_0_2))
+test: deps peers clients buckets chart libraries $(if $(KAT_SLOW),$(PREVIOUS) $(KAT_0_2))
 	cargo fmt --check
 	@echo '==> building the tests'
 	$(CARGO_TEST) --no-run
