@@ -55,7 +55,7 @@ const ORDER: &[(&str, &[&str])] = &[
     (
         "wire::net",
         &[
-            "agent_client forwarder outside",
+            "agent_client connection forwarder outside",
             "channel client proxy",
             "connector",
             "dial",

@@ -6,10 +6,9 @@
 //!
 //! `server.rs` listens on the socket, and `client.rs` sends requests to it. Commands that
 //! work for every kind of member ask queries of a `target.rs`: this socket, or the endpoints of
-//! `remote.rs`, each with a `connection.rs`. `probe.rs` finds out which member serves one.
+//! `remote.rs`. `probe.rs` finds out which member serves one.
 
 mod client;
-mod connection;
 mod probe;
 mod remote;
 mod server;
@@ -17,8 +16,8 @@ mod target;
 
 pub use client::Admin;
 pub(super) use client::TIMEOUT;
-pub(super) use connection::is_denied;
-pub use connection::{Connection, Login, cause, lacks_quorum};
+pub(super) use kat_wire::net::connection::is_denied;
+pub use kat_wire::net::connection::{Connection, Login, cause, lacks_quorum};
 pub(super) use probe::{Probe, query, read, status};
 pub use remote::Remote;
 pub(super) use remote::{Refusals, of_handler, report};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use super::connection::Connection;
+use super::Connection;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::query::{QueryRequest, QueryResponse};

@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::connection::{Connection, Login, cause, is_denied, is_unidentified, lacks_quorum};
 use super::probe::Probe;
 use kat_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::ClientTls;
+use kat_wire::net::connection::{
+    Connection, Login, cause, is_denied, is_unidentified, lacks_quorum,
+};
 
 /// The time for which a query waits for further endpoints, which may be of another cluster.
 const STRAGGLERS: Duration = Duration::from_millis(300);

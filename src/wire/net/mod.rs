@@ -2,7 +2,7 @@
 //! responses. It does not depend on the store or on cluster membership.
 //!
 //! ```text
-//!               forwarder ── channel ─┬─ connector ─┬─ dial ── resolver
+//!   connection, forwarder ── channel ─┬─ connector ─┬─ dial ── resolver
 //!             agent_client ── client ─┘             └─ tls/ ── dns
 //! ```
 //!
@@ -19,6 +19,7 @@ pub mod blocking;
 pub mod channel;
 pub mod chunked;
 pub(crate) mod client;
+pub mod connection;
 pub(crate) mod connector;
 pub(crate) mod dial;
 pub mod dns;

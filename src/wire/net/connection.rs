@@ -1,4 +1,4 @@
-//! [`Connection`]: the gRPC calls of a command to one client URL, with the login of its user.
+//! [`Connection`]: gRPC calls to one client URL, with the login of a user.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
+use super::channel::connect_to;
+use super::tls::ClientTls;
 use kat_core::refusals;
 use kat_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use kat_proto::report::causes;
-use kat_wire::api::{ClientTls, connect_to};
 
 /// The size limit of a response.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -46,7 +47,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(url: String, tls: Option<ClientTls>, login: Login) -> Connection {
+    /// Prepares the connection.
+    pub fn new(url: String, tls: Option<ClientTls>, login: Login) -> Connection {
         Connection { url, tls, login, channel: Mutex::default(), token: Mutex::default() }
     }
 
@@ -87,7 +89,7 @@ impl Connection {
     }
 
     /// Uses the token of another member of the cluster, unless this one has its own.
-    pub(crate) fn share_token(&self, other: &Connection) {
+    pub fn share_token(&self, other: &Connection) {
         let token = other.token.lock().clone();
         let mut own = self.token.lock();
         *own = own.take().or(token);
@@ -161,12 +163,12 @@ pub fn lacks_quorum(why: &Status) -> bool {
 }
 
 /// Tells whether the member does not accept the user, or its token or password.
-pub(super) fn is_unidentified(why: &Status) -> bool {
+pub fn is_unidentified(why: &Status) -> bool {
     is_stale(why) || is(why, refusals::AUTH_FAILED)
 }
 
 /// Tells whether the member refuses a call because of the user who makes it.
-pub(crate) fn is_denied(why: &Status) -> bool {
+pub fn is_denied(why: &Status) -> bool {
     why.code() == Code::PermissionDenied
         || is_unidentified(why)
         || is(why, refusals::USER_EMPTY)
