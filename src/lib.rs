@@ -21,7 +21,7 @@
 //!  wire     api · state          etcd's gRPC services and HTTP routes · the client of the store
 //!           transport            the peer protocol: raft messages and snapshots
 //!           net                  TLS, dialling, HTTP and gRPC clients
-//!  upkeep                        repair, replacement, scrub: no runtime, clock, file or socket
+//!  upkeep                        repair, replacement, scrub, scale: no runtime, file or socket
 //!  core     replica              the running member: threads, clock, watchers, leases
 //!           consensus · store    raft and its log · the state machine; both are deterministic
 //!           engine               sorted rows on disk: RocksDB, and the segments of the raft log
@@ -101,6 +101,7 @@
 //! | the scrub | `upkeep/scrub/`, `core/replica/scrub.rs` |
 //! | the repair of a store | `upkeep/repair/procedure.rs`; its files: `server/member/repair/` |
 //! | the replacement of a member | `upkeep/replacement.rs`, `upkeep/succession.rs` |
+//! | the size of a StatefulSet | `upkeep/sizing.rs`, `upkeep/scale/`, `server/dropin/pod/` |
 //! | an exit code | `proto/report.rs`; of a crash: `server/process/panic.rs` |
 //! | `du`, and quotas for prefixes | `core/store/usage/` |
 //! | what `top` counts | `wire/api/load/`, `core/replica/fair/meter.rs` |

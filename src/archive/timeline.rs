@@ -92,6 +92,11 @@ impl Timeline {
         number_of(&self.name).map_or(0, |(number, _)| number.into())
     }
 
+    /// The id of the cluster that writes it.
+    pub fn cluster(&self) -> Option<u64> {
+        number_of(&self.name).map(|(_, cluster)| cluster)
+    }
+
     pub(crate) fn add(&mut self, entry: Entry) {
         if entry.name.kind == Kind::Origin && !entry.name.is_damage {
             self.origin = Some(entry.clone());

@@ -3,7 +3,7 @@
 //! As in etcdctl, each of its flags has a variable `ETCDCTL_*`, an empty variable is unset, and a
 //! variable that contradicts its flag is an error. `kat-agent env` also sets the variables on a
 //! node, whose commands use the admin socket. So without a flag, the variables count only where the
-//! data directory holds no node.
+//! data directory holds no node. In a pod of a StatefulSet, the default is the pod's own member.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use kat_node::admin::{Login, Remote, Target};
 use kat_node::place_of;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::Kind as ConfigKind;
-use kat_server::dropin::{parse_boolean, parse_duration};
+use kat_server::dropin::{client_variables, parse_boolean, parse_duration};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::migration::TlsFiles;
 use kat_wire::api::{ClientTls, TlsOptions};
@@ -101,12 +101,12 @@ impl EndpointArgs {
 
     /// Returns the member on etcdctl's default endpoint.
     pub(crate) fn default_target(&self) -> Result<Target, Report> {
-        Ok(Target::Remote(Arc::new(self.values(&environment())?.connect()?)))
+        Ok(Target::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
     }
 
     /// Returns the members that the flags or the variables name; `None` for the node.
     pub(crate) fn remote(&self, global: &Global) -> Result<Option<Remote>, Failure> {
-        let environment = environment();
+        let environment = self.environment()?;
         let means_node = || {
             let inputs = global.inputs();
             // A configuration is not read twice: it may be standard input.
@@ -129,7 +129,7 @@ impl EndpointArgs {
     /// Returns the members for a command that never asks the node and has no default endpoint.
     /// A flag overrides its variable: earlier releases of that command read no variables.
     pub(crate) fn named_members(&self) -> Result<Remote, Report> {
-        let mut environment = environment();
+        let mut environment = self.environment()?;
         for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
             environment.remove(&variable(name));
         }
@@ -144,6 +144,24 @@ impl EndpointArgs {
         let listed = values.0.entry("endpoints").or_default();
         *listed = Vec::from_iter(listed.split(',').map(as_url)).join(",");
         values.connect()
+    }
+
+    /// Returns the variables. Unless endpoints are named, it adds those for the member of this pod
+    /// that the operator has not set: the pod's credentials go to no other server.
+    fn environment(&self) -> Result<BTreeMap<String, String>, Report> {
+        let (mut environment, flags) = (environment(), self.flags());
+        let is_set = |name: &&str| {
+            flags.iter().any(|(flag, value)| flag == name && value.is_some())
+                || environment.get(&variable(name)).is_some_and(|value| !value.is_empty())
+        };
+        if !is_set(&"endpoints") {
+            let has_login =
+                self.password_file.is_some() || ["password", "auth-jwt-token"].iter().any(is_set);
+            let mut own = client_variables(&environment)?;
+            own.retain(|(name, _)| !(is_set(name) || *name == "user" && has_login));
+            environment.extend(own.into_iter().map(|(name, value)| (variable(name), value)));
+        }
+        Ok(environment)
     }
 
     fn flags(&self) -> [(&'static str, Option<String>); 11] {

@@ -33,7 +33,13 @@ pub(crate) const VARIABLES: &str = "Variables:
   KAT_ARCHIVE_CREDENTIALS ''
     File with the bucket's credentials, or metadata; by default AWS_* variables.
   KAT_ARCHIVE_RETENTION_DAYS '7'
-    Days that can be restored.";
+    Days that can be restored.
+  KAT_STATEFULSET ''
+    Name of the pod's StatefulSet: the members follow its replicas.
+  KAT_RESTORE ''
+    With that, a new cluster restores from the archive: latest, a time or a revision.
+  KAT_ROOT_PASSWORD_FILE ''
+    File with the password of root: authentication is on before clients are served.";
 
 /// Parses etcd's arguments, and serves until the process is asked to stop.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {

@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 
 use crate::messages::{Announcement, Introduction};
+use crate::statefulset::StatefulSet;
 use crate::turns::State;
 use kat_core::replica::{Clock, Identity, Replica};
 
@@ -37,8 +38,11 @@ pub struct Beacon {
     callers: Mutex<Vec<String>>,
     /// One transfer of the store runs at a time; further ones are refused.
     pub(crate) transfers: Arc<Semaphore>,
-    /// The leader works on one claim at a time. Others wait, each on its connection.
+    /// The leader works on one claim or one step towards its size at a time. Other claims wait,
+    /// each on its connection.
     pub(crate) claims: Semaphore,
+    /// Set if the members follow the size of a StatefulSet.
+    pub statefulset: OnceLock<Arc<StatefulSet>>,
     /// Set when the watch for an old cluster begins, with the time.
     pub(crate) bootstrapped: OnceLock<(Bootstrapped, Duration)>,
     /// The time of the last warning about an old cluster. It is held while a caller is checked;
@@ -84,6 +88,7 @@ impl Beacon {
             callers: Mutex::default(),
             transfers: Arc::new(Semaphore::new(1)),
             claims: Semaphore::new(1),
+            statefulset: OnceLock::new(),
             bootstrapped: OnceLock::new(),
             warned: <_>::default(),
             old_cluster: <_>::default(),

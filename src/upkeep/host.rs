@@ -40,6 +40,10 @@ pub enum Place {
     OldCluster,
     /// Exists if the operator has confirmed a new cluster with `--force-new-cluster`.
     Forced,
+    /// The ids of a pod's member that its cluster has removed.
+    Removed,
+    /// The directory with the files of such a member, after its pod has returned.
+    Former,
 }
 
 /// The files that a repair replaces.
@@ -90,6 +94,9 @@ pub trait Host: Send + Sync {
     fn set_aside(&self, files: Files, began: i64) -> Result<Option<PathBuf>, Report>;
     /// Moves the files of a cluster that began by accident aside. They are never deleted.
     fn keep_new_cluster(&self) -> Result<(), Report>;
+    /// Moves the directory of a removed member into [`Place::Former`], atomically and with its side
+    /// files. It replaces the one that is there.
+    fn keep_removed_member(&self) -> Result<(), Report>;
     /// Creates a learner with an empty log, atomically.
     fn create(&self, identity: Identity) -> Result<(), Report>;
 }

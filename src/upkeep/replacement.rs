@@ -1,6 +1,7 @@
 //! The request with which a member that has lost its raft log has itself replaced.
 //!
-//! The raft leader decides (`succession.rs`), and other members name the leader.
+//! The raft leader decides (`succession.rs`), and other members name the leader. A new pod of a
+//! StatefulSet joins with the same request (`sizing.rs`).
 //! The claimant passes the checks of a peer: the TLS of the peer port, and the cluster's id. It
 //! also has to answer at the member's peer URL, so a process elsewhere with a copy of the flags or
 //! of the directory removes no member. Users and roles do not apply, as for raft messages.
@@ -14,11 +15,12 @@ use futures::stream::FuturesUnordered;
 
 use crate::messages::{Asked, Call, Decision, Introduction, Reply};
 use crate::network::Network;
+use crate::sizing;
 use crate::states::{Surveyed, survey};
 use crate::succession::{self, Claim, Cluster, Denial, Step, decide, find};
 use crate::turns::State::Older;
 use kat_core::replica::{Identity, Replica};
-use kat_core::store::Caller;
+use kat_core::store::{Caller, Request};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// How long the process at a peer URL may take to answer. A silent one counts as gone.
@@ -27,7 +29,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const DECIDE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The time for a follower to apply what the leader has.
-const LAG: Duration = Duration::from_millis(250);
+pub(crate) const LAG: Duration = Duration::from_millis(250);
 
 const NO_LEADER: &str = "the other members have no raft leader";
 const OLDER: &str = "the raft leader runs stock etcd, or a release of kat that replaces no member";
@@ -150,6 +152,8 @@ pub async fn answer(
         });
     }
     let decision = match view(network, replica, &[], &[], |it| find(&claim, it).map(drop)) {
+        // A leader would add an unknown pod.
+        Err(Denial::Unknown) if network.beacon().statefulset.get().is_some() => no_leader,
         // A new learner has no list yet.
         Err(denial) if leader.is_none() && !replica.reader().members().is_empty() => denial.into(),
         _ => no_leader,
@@ -170,6 +174,15 @@ async fn judge(
     loop {
         replica.linearize().await.map_err(|_unavailable| no_leader())?;
         let matched = replica.matched().await.ok_or_else(no_leader)?;
+        match Box::pin(admit_pod(network, replica, (&claim, number), &matched)).await? {
+            Some(Step::Admit(id)) => return Ok(id.0),
+            Some(Step::Change(add)) => {
+                tracing::info!(event = "adding_member", name = claim.name, "a new pod joins");
+                change_members(replica, add).await?;
+                continue;
+            }
+            None => {}
+        }
         let old = view(network, replica, &[], &matched, |cluster| find(&claim, cluster).cloned())?;
         let old_id = MemberId(old.id);
         let claimants = claimants_at(network, &old.peer_ur_ls).await;
@@ -202,9 +215,38 @@ async fn judge(
         let (name, old) = (claim.name.as_str(), old_id.to_string());
         let text = "changing the members for one that has lost its raft log";
         tracing::warn!(event = "replacing_member", name, old, "{text}");
-        let changed = replica.change_members(&Caller::agent(), change).await;
-        changed.map_err(|why| Decision::Wait(format!("the members were not changed: {why}")))?;
+        change_members(replica, change).await?;
     }
+}
+
+/// Decides on the claim of a pod that has never been a member, or whose member was removed.
+/// Returns `None` for any other claim.
+async fn admit_pod(
+    network: &dyn Network,
+    replica: &Replica,
+    (claim, number): (&Claim, u64),
+    matched: &[(MemberId, LogIndex)],
+) -> Result<Option<Step>, Decision> {
+    let set = network.beacon().statefulset.get();
+    let set = set.filter(|_| claim.old.is_none() && !replica.reader().is_compatible());
+    let Some((set, pod)) = set.and_then(|set| Some((set, set.pod_at(&claim.peer_urls)?))) else {
+        return Ok(None);
+    };
+    let step = view(network, replica, &[], matched, |cluster| sizing::admit(set, pod, cluster));
+    if step.is_some() {
+        let urls = set.urls(pod);
+        if claimants_at(network, &urls).await.iter().all(|it| it.number != number) {
+            let text = format!("the raft leader does not reach this pod at {}", urls.join(","));
+            return Err(Decision::Wait(text));
+        }
+        set.size_with(pod).await.map_err(|wait| Decision::Wait(wait.reason))?;
+    }
+    Ok(step)
+}
+
+async fn change_members(replica: &Replica, change: Request) -> Result<(), Decision> {
+    let changed = replica.change_members(&Caller::agent(), change).await;
+    changed.map(drop).map_err(|why| Decision::Wait(format!("the members were not changed: {why}")))
 }
 
 /// Checks the stores of the cluster, because the member `needy` needs a copy. A leader that must

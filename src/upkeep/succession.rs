@@ -236,10 +236,13 @@ impl<'a> Cluster<'a> {
     /// Tells whether a successor can begin with an empty log. It cannot have voted: it publishes
     /// its client URLs before it promotes itself.
     fn is_unused(&self, member: &Member) -> bool {
+        is_joining(member, self.removed) && self.is_unstarted(member)
+    }
+
+    /// Tells whether a member has published no client URLs, and acknowledged no entry.
+    pub(crate) fn is_unstarted(&self, member: &Member) -> bool {
         let has_entries = |(id, last): &(MemberId, LogIndex)| id.0 == member.id && last.0 > 0;
-        is_joining(member, self.removed)
-            && member.client_ur_ls.is_empty()
-            && !self.matched.iter().any(has_entries)
+        member.client_ur_ls.is_empty() && !self.matched.iter().any(has_entries)
     }
 
     fn minute(&self) -> u64 {

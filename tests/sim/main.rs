@@ -6,6 +6,7 @@
 //! | a fault of disk, network or process | `world.rs` (`maybe_fault`); how often: `plan.rs` |
 //! | a member that stands still | `world/stalls.rs` |
 //! | an accident that members repair | `world/accidents.rs`; their machines: `upkeep/` |
+//! | the size of a StatefulSet | `world/sizes.rs` |
 //! | the archive: its writer, retention and restore | `archive/`, a world of its own |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | a change of members | `operator.rs` |
@@ -75,6 +76,9 @@ const STALL_SHARE: u64 = 16;
 /// The same for repairs, and their limit.
 const REPAIR_SHARE: u64 = 2;
 const REPAIR_SEEDS_MAX: u64 = 10_000;
+/// The same for the sizes of a StatefulSet.
+const SIZE_SHARE: u64 = 4;
+const SIZE_SEEDS_MAX: u64 = 10_000;
 /// The same for the archive.
 const ARCHIVE_SHARE: u64 = 8;
 const ARCHIVE_SEEDS_MAX: u64 = 2000;
@@ -210,6 +214,32 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
 }
 
 #[test]
+fn the_members_follow_the_size_of_their_statefulset_and_lose_nothing() {
+    if let Ok(seed) = std::env::var("SEED") {
+        return explain(seed.parse().expect("SEED is a number"), Scenario::Sizes);
+    }
+    let Range { start, end } = chosen_seeds();
+    let seeds = (end - start).div_ceil(SIZE_SHARE).min(SIZE_SEEDS_MAX);
+    let all = try_seeds(start..start + seeds, Scenario::Sizes);
+    println!("{seeds} seeds: {all:?}");
+    let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
+    assert!(
+        count("joined") > 2 * seeds && count("removed") > seeds && all.answers > 50 * seeds,
+        "{all:?}"
+    );
+    let rare = [
+        "set aside",
+        "voter lost",
+        "rolled",
+        "API absent",
+        "advice followed",
+        "first volumes lost",
+    ];
+    assert!(rare.iter().all(|it| count(it) >= seeds / 25), "{all:?}");
+    assert!(count("no quorum can exist") <= seeds / 25, "{all:?}");
+}
+
+#[test]
 fn the_archive_restores_all_that_its_status_offers() {
     if let Ok(seed) = std::env::var("SEED") {
         let (trace, outcome) = archive::run(seed.parse().expect("SEED is a number"));
@@ -247,7 +277,8 @@ fn no_regression_comes_back() {
 #[test]
 fn a_seed_determines_the_whole_run() {
     let faults = [3, 14, 15].map(|seed| (seed, Scenario::Faults));
-    for (seed, scenario) in faults.into_iter().chain([(1, Scenario::Repairs)]) {
+    for (seed, scenario) in faults.into_iter().chain([(1, Scenario::Repairs), (1, Scenario::Sizes)])
+    {
         let [first, second] = [(); 2].map(|()| run(seed, scenario, Trace::kept()).0);
         let differ = first.lines().iter().zip(second.lines()).find(|(a, b)| a != b);
         assert_eq!(differ, None, "SEED={seed}");

@@ -29,6 +29,8 @@ pub enum Scenario {
     StallsWithoutWatchdog,
     /// Faults of all kinds, and accidents that the members repair (`world/accidents.rs`).
     Repairs,
+    /// Faults of all kinds in a StatefulSet whose size changes (`world/sizes.rs`).
+    Sizes,
 }
 
 /// The parameters of one run; chances are in thousandths.
@@ -40,6 +42,8 @@ pub struct Plan {
     pub change_every: Option<Duration>,
     /// The longest time between two accidents; none if there are none.
     pub damage_every: Option<Duration>,
+    /// The longest time between two events of the StatefulSet; none if there is none.
+    pub resize_every: Option<Duration>,
     /// When members cut their logs, and how much of them they keep.
     pub retention: Retention,
     /// Whether the disks of the logs are full, so that hardly any entries are kept for members
@@ -99,6 +103,7 @@ impl Plan {
             members,
             change_every: millis(change_every),
             damage_every: None,
+            resize_every: None,
             retention,
             // Another draw would change what all seeds do.
             is_disk_full: retention.cut_after.is_multiple_of(4),
@@ -125,7 +130,7 @@ impl Plan {
 
     /// Tells whether the members repair and scrub themselves.
     pub fn has_upkeep(&self) -> bool {
-        self.damage_every.is_some()
+        self.damage_every.or(self.resize_every).is_some()
     }
 
     /// Returns the ids of the initial members.
@@ -152,6 +157,16 @@ impl Plan {
                 damage_every: Some(Duration::from_secs(1 << (seed % 4))),
                 migrates: false,
                 clients: self.clients % 3 + 2,
+                ..self
+            },
+            Scenario::Sizes => Plan {
+                members: 5,
+                change_every: None,
+                resize_every: Some(Duration::from_secs(3 << (seed % 4))),
+                fault_every: self.fault_every.map(|every| 2 * every),
+                migrates: false,
+                clients: 2,
+                pause: 3 * self.pause,
                 ..self
             },
             Scenario::Stalls => Plan {

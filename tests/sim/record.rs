@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::checkers::{Agreement, Harm, Kept, Leases, Linear, Order, Value, Watches};
+use crate::checkers::{Agreement, Harm, Kept, Leases, Linear, Order, Sizes, Value, Watches};
 use crate::trace::Trace;
 
 /// The checkers, the trace, and the values that clients read or wrote last.
@@ -18,6 +18,8 @@ pub struct Record {
     pub agreement: Agreement,
     /// The actions that members take by themselves.
     pub harm: Harm,
+    /// The changes of members that follow a StatefulSet.
+    pub sizes: Sizes,
     /// Leases.
     pub leases: Leases,
     /// What watchers were told.

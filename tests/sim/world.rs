@@ -6,6 +6,7 @@
 
 mod accidents;
 mod repairs;
+mod sizes;
 mod stalls;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 use self::accidents::Accident;
 use self::repairs::Repairs;
+use self::sizes::{NO_QUORUM, Pods};
 use crate::audience::Audience;
 use crate::member::Member;
 use crate::network::{self, Network};
@@ -47,12 +49,20 @@ const LEAVE_AFTER: Duration = Duration::from_secs(1);
 /// What a checker found.
 pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, String>) {
     let mut world = World::new(seed, scenario, trace);
-    if world.plan.has_upkeep() {
-        world.install();
+    match scenario {
+        Scenario::Repairs => world.install(),
+        Scenario::Sizes => world.install_pods(),
+        _ => {}
     }
     let stalls = matches!(scenario, Scenario::Stalls | Scenario::StallsWithoutWatchdog);
     let stalled = if stalls { world.stall_members() } else { Ok(()) };
-    let outcome = stalled.and_then(|()| world.live());
+    let mut outcome = stalled.and_then(|()| world.live());
+    if outcome.as_ref().is_err_and(|why| why == NO_QUORUM) {
+        world.repairs.count(NO_QUORUM);
+        outcome = Ok(());
+    } else if scenario == Scenario::Sizes {
+        outcome = outcome.and_then(|()| world.lose_first_volumes());
+    }
     // The entry that finishes a migration is the only one that sets a version.
     let is_finished = world.newest().is_some_and(|reader| reader.cluster_version().is_some());
     let record = world.record;
@@ -90,6 +100,7 @@ struct World {
     workload: Workload,
     operator: Operator,
     repairs: Repairs,
+    pods: Pods,
     audience: Audience,
     record: Record,
     crashes: usize,
@@ -128,6 +139,7 @@ impl World {
             workload: Workload::new(rng.fork(), &plan),
             operator: Operator::new(rng.fork(), &plan),
             repairs: Repairs::default(),
+            pods: Pods::default(),
             audience: Audience::new(rng.fork()),
             fates: vec![Fate::default(); members.len()],
             membership: Default::default(),
@@ -172,7 +184,7 @@ impl World {
             self.record.leases.check_over(member.id(), reader)?;
         }
         self.check()?;
-        if self.plan.has_upkeep() {
+        if self.plan.damage_every.is_some() {
             self.check_repaired()?;
         }
         for at in self.places() {
@@ -225,7 +237,9 @@ impl World {
         for turn in 0..self.members.len() {
             self.step_member((first + turn) % self.members.len())?;
         }
-        if self.plan.has_upkeep() {
+        if self.plan.resize_every.is_some() {
+            self.step_pods()?;
+        } else if self.plan.has_upkeep() {
             self.step_repairs()?;
         }
         self.workload.step(self.now, &self.members, &mut self.record)?;
@@ -377,6 +391,7 @@ impl World {
             }
             return false;
         }
+        self.record.sizes.on_message(message, self.now);
         self.network.send(self.now, message);
         match message.r#type() {
             MessageType::MsgRequestVoteResponse => self.rng.chance(self.plan.crash_after_vote),
@@ -527,6 +542,9 @@ impl World {
 
     fn start(&mut self, at: usize) {
         self.fates[at].restarts = None;
+        if self.plan.resize_every.is_some() {
+            return self.launch_pod(at);
+        }
         if let Some(site) = self.repairs.sites.get(at) {
             if site.process.is_none() {
                 self.repairs.sites[at].process = Some(self.launch(&site.machine, at));

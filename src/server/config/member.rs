@@ -14,6 +14,9 @@ pub use kat_upkeep::repair::Repair;
 pub(super) const REPAIR: &str = "KAT_REPAIR";
 pub(super) const PREFIX_QUOTAS: &str = "KAT_PREFIX_QUOTAS";
 const MEMORY_LIMIT: &str = "KAT_MEMORY_LIMIT";
+pub(crate) const STATEFULSET: &str = "KAT_STATEFULSET";
+pub(crate) const RESTORE: &str = "KAT_RESTORE";
+pub(crate) const ROOT_PASSWORD_FILE: &str = "KAT_ROOT_PASSWORD_FILE";
 
 /// The program and the least budgets need most of this.
 const MEMORY_BYTES_MIN: u64 = 64_000_000;
@@ -44,9 +47,19 @@ pub enum MemoryLimit {
 }
 
 impl MemberSettings {
-    /// The variables of the drop-in.
-    pub const VARIABLES: [&str; 7] =
-        [REPAIR, PREFIX_QUOTAS, MEMORY_LIMIT, ARCHIVE[0], ARCHIVE[1], ARCHIVE[2], ARCHIVE[3]];
+    /// The variables of the drop-in. It reads the last three itself.
+    pub const VARIABLES: [&str; 10] = [
+        REPAIR,
+        PREFIX_QUOTAS,
+        MEMORY_LIMIT,
+        ARCHIVE[0],
+        ARCHIVE[1],
+        ARCHIVE[2],
+        ARCHIVE[3],
+        STATEFULSET,
+        RESTORE,
+        ROOT_PASSWORD_FILE,
+    ];
 
     /// Reads the variables. An empty one has its default.
     ///

@@ -49,6 +49,7 @@ pub use inputs::{Inputs, Override, Purpose, Stored};
 pub(super) use lenient::{Document, parse_lenient};
 pub use load::{Config, Difference, load};
 pub use member::{MemberSettings, MemoryLimit, Repair};
+pub(crate) use member::{RESTORE, ROOT_PASSWORD_FILE, STATEFULSET};
 #[cfg(any(test, feature = "testing"))]
 pub use print::field_rows;
 pub use print::{EXAMPLE, schema};

@@ -315,7 +315,7 @@ fn was_removed(cluster: &MemberList, origin: &Origin) -> bool {
         && cluster.members.iter().all(|member| member.id != own)
 }
 
-fn stock_cluster(why: &str) -> Report {
+pub(super) fn stock_cluster(why: &str) -> Report {
     let fix = "the cluster is unchanged: if this member was added to it, remove it with `etcdctl \
                member remove`. Upgrade etcd first; or stop all members, and start kat on each";
     // etcd's text.

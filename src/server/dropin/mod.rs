@@ -9,6 +9,7 @@
 //!        parse.rs       file.rs           settings.rs  serve.rs
 //! ```
 //!
+//! - `open.rs` opens the member for `serve.rs`, and `root_password.rs` enables authentication.
 //! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members
 //!   through another etcd, and `srv.rs` in the records that `dns.rs` looks up.
 //!   `lost.rs` distinguishes a new member from one that has lost its directory.
@@ -18,6 +19,7 @@
 //! - `listeners.rs` binds the ports through `sockets.rs`, and `self_signed.rs` issues certificates.
 //! - `messages.rs` has the log lines that scripts and operators look for; `secrets.rs` keeps
 //!   passwords out of them.
+//! - `pod/` takes the place of `bootstrap.rs` in a StatefulSet whose size the members follow.
 //! - `proxies/` has `etcd gateway` and `etcd grpc-proxy`.
 //! - `flag_error.rs` is the error type for invalid flags and settings.
 //!
@@ -36,8 +38,11 @@ mod log_output;
 mod lost;
 mod messages;
 mod number;
+mod open;
 mod parse;
+mod pod;
 mod proxies;
+mod root_password;
 mod secrets;
 mod self_signed;
 mod serve;
@@ -56,6 +61,7 @@ pub use self::flags::{flag_rows, gate_rows};
 pub use self::log_output::start_log;
 pub use self::messages::log_refusal;
 pub use self::parse::Flags;
+pub use self::pod::variables::client_variables;
 pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};

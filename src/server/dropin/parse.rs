@@ -52,7 +52,7 @@ pub struct Flags {
     /// Whether the values are those of a configuration file.
     pub(super) is_file: bool,
     /// The variables of kat itself. They count beside a configuration file too.
-    pub(super) variables: BTreeMap<String, String>,
+    pub(crate) variables: BTreeMap<String, String>,
 }
 
 impl Flags {

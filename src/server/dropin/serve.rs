@@ -1,35 +1,33 @@
 //! Runs an etcd: binds its ports, opens its member, serves clients, and ends like etcd.
 
 use std::convert::Infallible;
-use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::Path;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use sd_notify::NotifyState;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::bootstrap::named_urls;
-use super::listeners::{ClientListeners, bind_for_clients, bind_for_peers, log_ready};
-use super::messages::{log_end, log_failure, log_flags, log_removal, log_start};
+use super::listeners::{ClientListeners, bind_for_clients, log_ready};
+use super::messages::{log_end, log_failure, log_flags, log_removal};
+use super::open::{Opened, open, wal_dir};
+use super::root_password;
 use super::settings::Settings;
 use crate::config::Repair;
-use crate::errors::{Kind, Report, disk};
-use crate::member::archive::old_archive;
+use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    End, Lifecycle, Lock, MEMBER, Member, Origin, Routes, Upkeep, check_at_start, create,
-    etcd_limits, limit_memory, member_exists, open_blocking, pin_existing, refuse_node,
-    refuse_orphaned_wal, transport, watch_health,
+    End, Lifecycle, Member, Routes, Upkeep, check_at_start, limit_memory, member_exists,
+    watch_health,
 };
-use crate::migration::{self, Plan};
+use crate::migration;
 use crate::process::{SecondSignal, Stop, notify, restart};
 use kat_core::replica::Identity;
 use kat_upkeep::Bootstrapped;
 use kat_upkeep::old_cluster::is_called;
 use kat_upkeep::repair::Setup;
-use kat_wire::api::{Listener, Tls, Transport};
+use kat_wire::api::Listener;
 
 /// How long another member may take to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
@@ -37,6 +35,9 @@ const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
 /// How long the store may take to flush when the process ends. Open requests have had a
 /// second before, and scripts kill a process that does not end soon.
 const FLUSH_WITHIN: Duration = Duration::from_millis(400);
+
+/// The first pods of a StatefulSet, which a member asks if it has not recorded its peers.
+const NAMED_PODS: usize = 3;
 
 /// How the process has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,12 +85,17 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
     // The operator has declared the others lost, and a restart would remove them again.
     let is_forced = settings.replica.force_new_cluster;
     // The default of the flag names no other member.
-    let names_members = settings.flags.is_given("initial-cluster");
+    let names_members = settings.flags.is_given("initial-cluster") || settings.pod.is_some();
+    let (setting, named_urls) = match &settings.pod {
+        Some(pod) => (Repair::Replace, pod.set.other_urls(NAMED_PODS)),
+        None if is_forced => (Repair::Off, named_urls(&settings.flags)),
+        None => (settings.upkeep.settings.repair, named_urls(&settings.flags)),
+    };
     let setup = Setup {
-        setting: if is_forced { Repair::Off } else { settings.upkeep.settings.repair },
+        setting,
         name: settings.name.clone(),
         peer_urls: settings.urls.advertise_peers.clone(),
-        named_urls: if names_members { named_urls(&settings.flags) } else { Vec::new() },
+        named_urls: if names_members { named_urls } else { Vec::new() },
         is_forced,
         bootstrapped: Bootstrapped {
             is_first_start: member_exists(&settings.data_dir) == Ok(false),
@@ -124,6 +130,7 @@ pub(crate) async fn run_member(
     mut on_stage: impl FnMut(Stage<'_>),
 ) -> Result<bool, Report> {
     limit_memory(settings.upkeep.settings.memory_limit);
+    let password = root_password::read(&settings.flags.variables)?;
     let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {
@@ -142,8 +149,7 @@ pub(crate) async fn run_member(
     if settings.flags.is_gate_on("LeaseCheckpoint") {
         member.replica().enable_lease_checkpoints();
     }
-    let checks_store = settings.checks_at_start && was_initialized;
-    if !checks_store {
+    if !(settings.checks_at_start && was_initialized) {
         member.connect();
     }
     let is_forced = settings.replica.force_new_cluster && was_initialized;
@@ -156,7 +162,7 @@ pub(crate) async fn run_member(
     lifecycle.spawn(async move { transport.await_store(&urls).await });
     on_stage(Stage::Opened(member));
     let serve = async {
-        serve_clients(settings, &lifecycle, clients, checks_store, was_initialized).await?;
+        serve_clients(settings, &lifecycle, clients, password, was_initialized).await?;
         on_stage(Stage::Serving);
         std::future::pending::<Result<Infallible, Report>>().await
     };
@@ -177,7 +183,7 @@ pub(crate) async fn run_member(
         Err(failed) = serve => Err(failed),
         report = member.diverged() => Err(report),
         report = migration::supervise(replica, peers, data_dir, wal_dir(settings)) => Err(report),
-        () = stop.cancelled() => Ok(false),
+        () = stop.cancelled().then(|()| lifecycle.await_stop()) => Ok(false),
     };
     let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
     on_stage(if is_repaired { Stage::Closing } else { Stage::Stopping });
@@ -203,11 +209,11 @@ async fn serve_clients(
     settings: &Settings,
     lifecycle: &Lifecycle,
     listeners: Vec<Listener>,
-    checks_store: bool,
+    password: Option<String>,
     was_initialized: bool,
 ) -> Result<(), Report> {
     let (member, began) = (&lifecycle.member, Instant::now());
-    if checks_store {
+    if settings.checks_at_start && was_initialized {
         let host = &**lifecycle.repairs.host();
         check_at_start(host, member.replica(), member.peers()).await.map_err(|why| {
             let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
@@ -223,6 +229,9 @@ async fn serve_clients(
     if !was_initialized && is_called(member.peers(), member.replica(), began.elapsed()).await {
         // The member is being stopped.
         return std::future::pending().await;
+    }
+    if let Some(password) = password {
+        root_password::require(member, &password).await?;
     }
     maybe_defragment(settings, member).await;
     log_published(settings, member);
@@ -255,132 +264,6 @@ fn last_signal(stop: &Stop) -> Ended {
     Ended::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
 }
 
-/// Creates the data directory. An existing one keeps its mode, as with etcd.
-fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
-    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
-    created.map_err(|why| disk("create", data_dir, &why))?;
-    let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
-    let mode = metadata.permissions().mode() & 0o7777;
-    if mode & 0o077 != 0 {
-        let (dir, mode) = (data_dir.display().to_string(), format!("{mode:o}"));
-        tracing::warn!(dir, mode, "the data directory should have mode 0700");
-    }
-    Ok(())
-}
-
-/// A member that was opened, and the listeners for the others.
-struct Opened {
-    lock: Lock,
-    member: Member,
-    peers: Vec<Listener>,
-    /// Whether it had data before.
-    was_initialized: bool,
-}
-
-/// Opens the member, and creates it before if it does not exist.
-///
-/// The other members are asked for the cluster before the port for them is bound: founders
-/// that start at the same time would otherwise wait for one another's answers. With the setting
-/// `replace`, the standby answers them.
-async fn open(
-    settings: &Settings,
-    repairs: &Repairs,
-    sockets: Sockets<'_>,
-) -> Result<Opened, Report> {
-    let data_dir = &settings.data_dir;
-    // A takeover is planned before the lock is taken.
-    let _pins = pin_existing(&[data_dir, &data_dir.join(MEMBER)])?;
-    refuse_node(data_dir)?;
-    let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
-    let transport = transport(tls.client, settings.local_address)?;
-    // An embedded member is opened again with the settings of its first start.
-    let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
-    let mut bound = None;
-    let origin = match bootstrap {
-        Some(bootstrap) if repairs.setup().setting == Repair::Replace && bootstrap.has_others() => {
-            wal_dir(settings).map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
-            let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
-            let sockets = Sockets { peers: peers.as_slice(), ..sockets };
-            Some(bootstrap.origin_or_successor(&transport, repairs, sockets).await?)
-        }
-        Some(bootstrap) => Some(bootstrap.origin(&transport).await?),
-        None => None,
-    };
-    if let Some(origin) = &origin {
-        refuse_old_archive(settings, origin, &transport).await?;
-    }
-    let takeover = plan_takeover(settings, &transport).await?;
-    let (peers, lock) = match bound {
-        Some(bound) => bound,
-        None => listen(settings, tls.server.as_ref()).await?,
-    };
-    let was_initialized = member_exists(data_dir)?;
-    log_start(settings, was_initialized);
-    let mut settings = settings.clone();
-    // As in etcd, a member without data ignores the flag: founders with the same flags would
-    // otherwise remove one another.
-    settings.replica.force_new_cluster &= was_initialized;
-    let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
-    let created = open_blocking(move || {
-        let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(&settings));
-        match origin {
-            Some(origin) if !was_initialized => {
-                wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
-                create(data_dir, &origin)?;
-            }
-            None if !was_initialized => {
-                let what = format!("{} was emptied meanwhile", data_dir.display());
-                return Err(Kind::STORE.report(what, "start again"));
-            }
-            // A refusal leaves the directory of etcd as it was.
-            _ => migration::take_over(data_dir, wal_dir, takeover)?,
-        }
-        Ok(())
-    });
-    created.await?;
-    if !was_initialized && repairs.unfinished().is_some() {
-        repairs.finish()?;
-    }
-    let open = move || open_member(&for_member.0, &for_member.1);
-    let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
-    Ok(Opened { lock, member, peers, was_initialized })
-}
-
-/// Opens the member of a data directory that has one.
-fn open_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
-    let (data_dir, api) = (&settings.data_dir, settings.api.clone());
-    let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
-    if member.replica().reader().is_compatible() {
-        migration::remember_wal_dir(data_dir, wal_dir(settings))?;
-    }
-    Ok(member)
-}
-
-/// Binds the listeners for other members, and then creates and locks the data directory.
-async fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<(Vec<Listener>, Lock), Report> {
-    let peers = bind_for_peers(settings, tls)?;
-    make_data_dir(&settings.data_dir)?;
-    Ok((peers, Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))?))
-}
-
-/// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
-/// compatible; `None` for any other directory.
-async fn plan_takeover(
-    settings: &Settings,
-    transport: &Transport,
-) -> Result<Option<(Plan, bool)>, Report> {
-    let settings = settings.clone();
-    let read =
-        move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
-    let Some(plan) = open_blocking(read).await? else { return Ok(None) };
-    let is_compatible = migration::is_compatible(&plan, transport).await?;
-    Ok(Some((plan, is_compatible)))
-}
-
-fn wal_dir(settings: &Settings) -> Option<&Path> {
-    Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
-}
-
 fn log_published(settings: &Settings, member: &Member) {
     let (id, name) = (member.id().to_string(), settings.name.as_str());
     let cluster = member.replica().identity().cluster.to_string();
@@ -391,23 +274,4 @@ fn log_published(settings: &Settings, member: &Member) {
         "cluster-id" = cluster,
         "published local member to cluster through raft"
     );
-}
-
-/// Refuses to bootstrap over an archive, unless another member of this cluster runs and may have
-/// written it. The archive is listed first, so that no member starts unnoticed in between.
-async fn refuse_old_archive(
-    settings: &Settings,
-    origin: &Origin,
-    transport: &Transport,
-) -> Result<(), Report> {
-    let (members, own) = (&origin.genesis.members, origin.identity);
-    let archive = settings.upkeep.settings.archive.as_ref().filter(|_| !members.is_empty());
-    let Some(old) = old_archive(archive, &settings.data_dir).await? else { return Ok(()) };
-    for other in members.iter().filter(|member| member.id != own.member.0) {
-        let answer = transport.members_and_program(&other.peer_ur_ls).await;
-        if answer.is_ok_and(|(list, _)| list.cluster == own.cluster) {
-            return Ok(());
-        }
-    }
-    Err(old.refusal(false))
 }

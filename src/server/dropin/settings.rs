@@ -11,6 +11,7 @@ use super::bootstrap::Bootstrap;
 use super::flag_error::FlagError;
 use super::flags::{Effect, Stage};
 use super::parse::Flags;
+use super::pod::variables::Pod;
 use super::tls::TlsSettings;
 use super::tokens;
 use super::url::{ListenUrl, urls};
@@ -34,6 +35,8 @@ pub struct Settings {
     pub(super) data_dir: PathBuf,
     /// How the member gets its cluster, if it has no data yet.
     pub(super) bootstrap: Option<Bootstrap>,
+    /// The StatefulSet that the members follow. It takes the place of the bootstrap.
+    pub(super) pod: Option<Pod>,
     pub(super) urls: Urls,
     pub(super) tls: TlsSettings,
     /// The address from which this member connects to others; `None` leaves it to the system.
@@ -80,7 +83,10 @@ impl Settings {
         let replica = replica_options(flags)?;
         let settings = MemberSettings::from_variables(&flags.variables).map_err(FlagError::new)?;
         let urls = Urls::from_flags(flags)?;
-        let bootstrap = match has_data {
+        let pod = Pod::from_variables(&flags.variables, &settings, (&name, &urls.advertise_peers));
+        // The operator has declared the other pods lost.
+        let pod = pod.map_err(FlagError::new)?.filter(|_| !(replica.force_new_cluster && has_data));
+        let bootstrap = match has_data || pod.is_some() {
             true => None,
             false => {
                 check_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
@@ -107,6 +113,7 @@ impl Settings {
             name,
             data_dir,
             bootstrap,
+            pod,
             urls,
             replica,
             token_warning,

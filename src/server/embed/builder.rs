@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::server::Server;
 use super::settings::{Archive, Given};
-use crate::config::Repair;
+use crate::config::{Repair, STATEFULSET};
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
 use crate::member::Lock;
@@ -29,6 +29,7 @@ pub struct Builder {
     /// The first path that no flag can hold.
     invalid_path: Option<PathBuf>,
     given: Given,
+    stateful_set: Option<String>,
 }
 
 /// The PEM files for TLS with clients, or with other members.
@@ -54,8 +55,12 @@ impl Tls {
 
 impl Builder {
     pub(super) fn new(name: String, data_dir: &Path) -> Builder {
-        let builder =
-            Builder { flags: BTreeMap::new(), invalid_path: None, given: Given::default() };
+        let builder = Builder {
+            flags: BTreeMap::new(),
+            invalid_path: None,
+            given: Given::default(),
+            stateful_set: None,
+        };
         builder.etcd_flag("name", name).path("data-dir", data_dir)
     }
 
@@ -130,6 +135,14 @@ impl Builder {
     /// Sets the damage that the member repairs by itself; [`Repair::Store`] by default.
     pub fn repair(mut self, repair: Repair) -> Builder {
         self.given.repair = repair;
+        self
+    }
+
+    /// Makes the members follow `replicas` of the StatefulSet with this name, in place of an
+    /// initial cluster. The member needs the name of its pod, and a peer URL whose host begins with
+    /// it. This implies [`Repair::Replace`]. Above the size, a stop waits for the member's removal.
+    pub fn stateful_set(mut self, name: impl Into<String>) -> Builder {
+        self.stateful_set = Some(name.into());
         self
     }
 
@@ -214,7 +227,10 @@ impl Builder {
         }
         let arguments: Vec<_> =
             self.flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
-        let settings = Flags::parse(&arguments).and_then(|flags| Settings::from_flags(&flags));
+        let settings = Flags::parse(&arguments).and_then(|mut flags| {
+            flags.variables.extend(self.stateful_set.map(|name| (STATEFULSET.to_owned(), name)));
+            Settings::from_flags(&flags)
+        });
         Ok(settings.map_err(|why| invalid(why.text))?.with(self.given.check()?))
     }
 }
@@ -234,6 +250,7 @@ mod tests {
             (builder().etcd_flag("--log-level", "debug"), "--log-level configures a process"),
             (builder().etcd_flag("colour", "red"), "not defined: -colour"),
             (builder().prefix_quotas("/a/"), "invalid prefix_quotas"),
+            (builder().stateful_set("A"), "the name of a StatefulSet"),
             (builder().memory_limit(256), "invalid memory_limit"),
             (builder().peer_urls(["http://127.0.0.1:0"]), "port 0"),
             (builder().initial_cluster([("b", "http://b:1")]), "couldn't find local name \"a\""),

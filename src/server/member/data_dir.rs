@@ -15,6 +15,8 @@ use kat_core::engine::pinned::{self, Pin};
 pub const MEMBER: &str = "member";
 /// The same directory while the member is created.
 pub const NEW_MEMBER: &str = "member.new";
+/// The directory that keeps the [`MEMBER`] of a pod after its cluster has removed it.
+pub(super) const FORMER_MEMBER: &str = "member.removed";
 /// The directory of the raft log, below [`MEMBER`].
 pub const LOG: &str = "log";
 /// The directory of the store, below [`MEMBER`]. Later generations add a number to the name.

@@ -1,5 +1,6 @@
 //! Keeps the damaged files of the last repairs in `member/damaged-TIME`, while the disk has room.
-//! The same holds for `member/superseded`, the store that a snapshot has replaced.
+//! The same holds for `member/superseded`, the store that a snapshot has replaced, and for the
+//! removed member of a pod.
 
 use std::fs;
 use std::io;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::data_dir::MEMBER;
+use super::data_dir::{FORMER_MEMBER, MEMBER};
 use kat_core::engine::pinned;
 use kat_core::engine::{SUPERSEDED, free_bytes, room_to_keep, synced};
 
@@ -82,13 +83,17 @@ pub(super) fn bytes(directory: &Path) -> u64 {
     fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
-/// Lists the kept directories: the superseded store, and then those of repairs, the oldest first.
+/// Lists the kept directories: the superseded store, a removed member, and then those of repairs,
+/// the oldest first.
 pub(super) fn list(member_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(member_dir).into_iter().flatten().flatten();
     let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX));
     let mut kept: Vec<_> = kept.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     kept.sort();
-    Some(member_dir.join(SUPERSEDED)).filter(|it| it.is_dir()).into_iter().chain(kept).collect()
+    let superseded = Some(member_dir.join(SUPERSEDED)).filter(|it| it.is_dir());
+    let former =
+        Some(member_dir.with_file_name(FORMER_MEMBER)).filter(|it| it.join(MEMBER).is_dir());
+    superseded.into_iter().chain(former).chain(kept).collect()
 }
 
 #[cfg(test)]

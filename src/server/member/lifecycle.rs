@@ -5,6 +5,7 @@
 //! raft leader, and there is none before a majority is connected. Until the member is connected
 //! ([`Member::connect`]), others hear that it is not ready.
 
+use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::errors::{Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::Part;
 use kat_upkeep::corruption::{self, Checks};
-use kat_upkeep::repair;
+use kat_upkeep::{repair, scale};
 use kat_wire::api::{Exclusion, Listener};
 
 /// How long the stop waits for the tasks of clients, and then for the others. The API ends its
@@ -202,9 +203,23 @@ impl Lifecycle {
         }
     }
 
-    /// Waits until the member has to stop. A repair begins only while this is polled.
+    /// Waits until the member has to stop. A repair begins, and the members follow their
+    /// StatefulSet, only while this is polled.
     pub async fn ended(&self) -> End {
         let (Lifecycle { member, repairs, .. }, replica) = (self, self.member.replica());
+        let set = member.peers().beacon().statefulset.get();
+        let resized = async {
+            let Some(set) = set else { return pending().await };
+            Box::pin(scale::run(set, repairs, member.peers(), replica)).await
+        };
+        let removed = async {
+            let removed = member.removed().await;
+            // A pod waits for the evidence of a raft leader, which stock etcd does not give.
+            if removed.is_ok() && set.is_some() && !replica.reader().is_compatible() {
+                pending::<()>().await;
+            }
+            removed
+        };
         tokio::select! {
             biased;
             report = Box::pin(repair::due(repairs, member.peers(), replica)) => End::Failed(report),
@@ -212,13 +227,26 @@ impl Lifecycle {
                 let due = repair::on_crash(repairs, &panic);
                 End::Failed(due.unwrap_or_else(|| crash_report(&panic)))
             }
-            removed = member.removed() => match removed {
+            report = resized => End::Failed(report),
+            removed = removed => match removed {
+                Ok(()) if set.is_some() => {
+                    End::Failed(scale::on_removed(repairs, replica.identity()))
+                }
                 Ok(()) => End::Removed,
                 Err(why @ Exclusion::Outdated) => {
                     repair::on_outdated(repairs, replica).map_or(End::Excluded(why), End::Failed)
                 }
                 Err(why) => End::Excluded(why),
             },
+        }
+    }
+
+    /// Returns when a member that is asked to stop may do so. A pod above the size of its
+    /// StatefulSet serves no more clients, and waits for [`Lifecycle::ended`].
+    pub async fn await_stop(&self) {
+        let (peers, replica) = (self.member.peers(), self.member.replica());
+        if let Some(set) = peers.beacon().statefulset.get() {
+            Box::pin(scale::await_stop(set, peers, replica, || self.stop_clients.cancel())).await;
         }
     }
 

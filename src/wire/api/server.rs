@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::api::certificates::ClientCertificate;
@@ -27,6 +28,7 @@ use crate::api::load::window::Load;
 use crate::api::methods::Direct;
 use crate::api::metrics::registry::Gauge;
 use crate::api::options::Options;
+use crate::api::services::root;
 use crate::transport::Transport;
 use kat_core::replica::{Part, Replica};
 
@@ -99,6 +101,15 @@ impl Api {
             let routes = router::for_members(Arc::clone(member), more);
             serve_peers(listener, routes, member.peers.runtime(), stop).await;
         })
+    }
+
+    /// Enables authentication with this password of root, unless that is so already.
+    ///
+    /// # Errors
+    /// The code is `Unavailable` if another attempt may succeed.
+    #[doc(hidden)]
+    pub fn require_root_password(&self, password: String) -> BoxFuture<'_, Result<(), Status>> {
+        Box::pin(root::require_password(&self.shared.services.member, password))
     }
 
     /// The calls that this member has served in the last minute.

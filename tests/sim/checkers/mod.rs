@@ -8,6 +8,7 @@ mod kept;
 mod leases;
 mod linear;
 mod order;
+mod sizes;
 mod watches;
 
 pub use agreement::Agreement;
@@ -16,4 +17,5 @@ pub use kept::Kept;
 pub use leases::Leases;
 pub use linear::{Answer, Call, Linear, Value};
 pub use order::Order;
+pub use sizes::Sizes;
 pub use watches::Watches;

@@ -12,8 +12,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use kat_core::engine::{Flaw, Generations as _, Panic};
 use kat_core::replica::repair::Fault;
-use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed};
+use kat_core::replica::{Clock, Engines, GENESIS, Identity, Replica, Scrubbed};
 use kat_core::store::Mark;
+use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::report::{Kind, Report, damaged};
 use kat_upkeep::{Files, Host, Place};
@@ -77,6 +78,7 @@ pub enum Room {
 pub enum Action {
     Discarded(Files),
     Created(MemberId),
+    Bootstrapped,
     /// It has imported the store at this URL.
     Fetched(String),
     /// It has sent a store against which it has a finding.
@@ -140,6 +142,14 @@ impl Machine {
             row::change(&*store, RIGHT, WRONG);
         }
         Some(stream)
+    }
+
+    /// Creates the only member of a new cluster.
+    pub fn bootstrap(&self, identity: Identity, row: Member) -> Result<(), Report> {
+        let mut state = self.writing()?;
+        state.volume = Some(Volume::of_member(identity, vec![row], GENESIS));
+        state.actions.push(Action::Bootstrapped);
+        Ok(())
     }
 
     fn maybe_hang(&self) {
@@ -252,6 +262,12 @@ impl Host for Machine {
 
     fn keep_new_cluster(&self) -> Result<(), Report> {
         self.set_aside(Files::Member, 0).map(drop)
+    }
+
+    fn keep_removed_member(&self) -> Result<(), Report> {
+        self.set_aside(Files::Member, 0)?;
+        self.state().files = [(Place::Former, Vec::new())].into();
+        Ok(())
     }
 
     fn create(&self, identity: Identity) -> Result<(), Report> {

@@ -13,14 +13,15 @@ use kat_core::replica::{self, History, Options, Parts, Replica};
 use kat_core::store::{Caller, Request};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::MemberAttributes;
-use kat_proto::report::Report;
+use kat_proto::report::{Kind, Report};
 use kat_upkeep::corruption::{self, Checks};
 use kat_upkeep::old_cluster::{Sender, is_old};
 use kat_upkeep::repair::{self, Repairer, Setup};
 use kat_upkeep::scrub::{self, Arguments, Scrubs};
-use kat_upkeep::{Beacon, Host as _, Place, replacement};
+use kat_upkeep::{Beacon, Host as _, Place, StatefulSet, Wait, replacement, scale};
 use parking_lot::Mutex;
 
+use super::kubernetes;
 use super::machine::Machine;
 use super::port::{Port, Switch};
 use crate::requests;
@@ -66,7 +67,7 @@ impl Process {
     pub fn start(
         machine: &Arc<Machine>,
         switch: &Arc<Switch>,
-        setup: Setup,
+        (setup, set): (Setup, Option<StatefulSet>),
         options: Options,
         checks: Checks,
     ) -> Process {
@@ -80,6 +81,9 @@ impl Process {
             open: OnceLock::new(),
             tasks,
         });
+        if let Some(set) = set {
+            port.beacon.statefulset.get_or_init(|| set.into());
+        }
         switch.ports.lock().insert(machine.url.clone(), Arc::downgrade(&port));
         let stages = Arc::default();
         port.spawn(run(port.clone(), options, checks, Arc::clone(&stages)));
@@ -105,7 +109,25 @@ impl Process {
     /// Describes its state, for a failed run.
     pub fn describe(&self) -> String {
         let scrubs = self.port.open.get().map(|(_, scrubs)| scrubs.standing());
-        format!("{:?} {:?} {scrubs:?}", self.port.beacon.state(), self.repairer().obstacle())
+        let (state, obstacle) = (self.port.beacon.state(), self.repairer().obstacle());
+        format!("{state:?} {obstacle:?} {:?} {scrubs:?}", self.wait())
+    }
+
+    /// Returns the reason for which a pod waits.
+    pub fn wait(&self) -> Option<Wait> {
+        self.port.beacon.statefulset.get()?.wait()
+    }
+
+    /// Sends SIGTERM to a pod whose member is open.
+    pub fn terminate(&self) {
+        let (port, stages) = (self.port.clone(), self.stages.clone());
+        self.port.spawn(async move {
+            let (set, replica) = (port.beacon.statefulset.get(), port.replica());
+            let (set, replica) = set.zip(replica.ok()).expect("the pod is open");
+            scale::await_stop(set, &*port, replica, || ()).await;
+            replica.hand_over().await;
+            stages.lock().push(Stage::Closing(Kind::INTERRUPTED.report("SIGTERM", "")));
+        });
     }
 
     /// Does what `kat-agent scrub` asks of a member.
@@ -167,7 +189,14 @@ async fn run(port: Arc<Port>, options: Options, checks: Checks, stages: Arc<Mute
         let parts = replica::open(machine.inspect()?, machine.clock.clone(), &options);
         parts.map(|it| Opened(it.into())).map_err(|why| why.report(&machine.path(Place::Member)))
     };
-    let Opened(parts) = match repair::open(repairer, port, open).await {
+    let set = port.beacon.statefulset.get();
+    let opening = async {
+        if let Some(set) = set {
+            kubernetes::prepare(port, set).await?;
+        }
+        repair::open(repairer, port, open).await
+    };
+    let Opened(parts) = match opening.await {
         Ok(opened) => opened,
         Err(report) => return stages.lock().push(Stage::Refused(report)),
     };
@@ -179,7 +208,14 @@ async fn run(port: Arc<Port>, options: Options, checks: Checks, stages: Arc<Mute
     }
     repair::attach(repairer, port, replica);
     stages.lock().push(Stage::Opened(parts));
+    let resize = async {
+        if let Some(set) = set {
+            let removed = scale::run(set, repairer, port, replica).await;
+            stages.lock().push(Stage::Closing(removed));
+        }
+    };
     futures::join!(
+        resize,
         repair::due(repairer, port, replica).map(|why| stages.lock().push(Stage::Closing(why))),
         repair::run(repairer, port, replica),
         scrub::run(scrubs, repairer, port),

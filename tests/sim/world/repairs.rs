@@ -96,7 +96,13 @@ impl World {
         };
         let every = (!self.plan.changes_rows).then_some(HASH_EVERY);
         let checks = Checks { stores: every, compactions: every };
-        Process::start(machine, &self.repairs.switch, setup, self.members[at].options(), checks)
+        Process::start(
+            machine,
+            &self.repairs.switch,
+            (setup, None),
+            self.members[at].options(),
+            checks,
+        )
     }
 
     /// Lets accidents happen while there are faults, and each process take its next steps.
@@ -192,6 +198,7 @@ impl World {
                     return Err(format!("{id} has fetched the store of an earlier cluster"));
                 }
                 Action::Fetched(_) => self.repairs.count("fetched"),
+                Action::Bootstrapped => unreachable!("only a pod bootstraps"),
                 Action::SentSuspect => return Err(format!("{id} has sent a suspect store")),
             }
         }
@@ -287,6 +294,9 @@ impl World {
 
     /// Tells whether all members run, and none is damaged or in doubt.
     pub(super) fn is_repaired(&self) -> bool {
+        if self.plan.resize_every.is_some() {
+            return self.has_declared_size();
+        }
         let is_sound = |at: usize| self.members[at].replica().is_some_and(|it| !it.is_suspect());
         self.repairs.cases.is_empty() && (0..self.repairs.sites.len()).all(is_sound)
     }

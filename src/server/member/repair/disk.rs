@@ -20,6 +20,7 @@ use crate::process::can_restart;
 use kat_core::engine::{Cause, Flaw, Generations as _, Panic, free_bytes, pinned, synced};
 use kat_core::replica::{Clock, Engines, Identity, Replica, Scrubbed, SystemClock};
 use kat_core::store::Mark;
+use kat_proto::paths::unless_missing;
 use kat_proto::units::size;
 use kat_upkeep::{Files, Host, Place};
 use kat_wire::api::Transport;
@@ -158,6 +159,17 @@ impl Host for Disk {
     fn keep_new_cluster(&self) -> Result<(), Report> {
         let moved = self.move_new_cluster();
         moved.map_err(|why| disk("move the new cluster's files in", &self.member_dir, &why))
+    }
+
+    fn keep_removed_member(&self) -> Result<(), Report> {
+        let former = self.path(Place::Former);
+        let keep = || {
+            unless_missing(pinned::remove_dir_all(former.join(MEMBER)))?;
+            pinned::create_dir_all(&former)?;
+            synced::rename(&self.member_dir, &former.join(MEMBER))?;
+            synced::sync_directory(&self.data_dir)
+        };
+        keep().map_err(|why| disk("move aside", &self.member_dir, &why))
     }
 
     fn create(&self, Identity { cluster, member }: Identity) -> Result<(), Report> {

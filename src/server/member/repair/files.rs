@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::errors::{Report, disk};
-use crate::member::data_dir::{LOG, MEMBER, NODE_RECORD, STATE};
+use crate::member::data_dir::{FORMER_MEMBER, LOG, MEMBER, NODE_RECORD, STATE};
 use kat_core::engine::{pinned, synced};
 use kat_proto::small_file;
 use kat_upkeep::Place;
@@ -25,6 +25,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub(super) fn path(data_dir: &Path, place: Place) -> PathBuf {
     let name = match place {
         Place::Member => return data_dir.join(MEMBER),
+        Place::Former => return data_dir.join(FORMER_MEMBER),
         Place::Log => LOG,
         Place::Store => STATE,
         Place::Peers => PEERS,
@@ -33,6 +34,7 @@ pub(super) fn path(data_dir: &Path, place: Place) -> PathBuf {
         Place::Scrub => SCRUB,
         Place::OldCluster => "old-cluster.json",
         Place::Forced => "forced",
+        Place::Removed => "removed.json",
     };
     let is_outside = [PEERS, RECORD].contains(&name)
         && [name, NODE_RECORD].iter().any(|name| data_dir.join(name).exists());

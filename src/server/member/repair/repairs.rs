@@ -22,6 +22,7 @@ use kat_core::replica::repair::Fault;
 use kat_core::store::Reader;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::units::duration;
+use kat_upkeep::Wait;
 use kat_upkeep::repair::{self, Entry, REPAIRS_MAX, Reaction, Repairer, Setup};
 use kat_upkeep::succession::is_joining;
 use kat_wire::api::Transport;
@@ -98,7 +99,11 @@ impl Repairs {
         repair::attach(self, &transport, &replica);
         let [repairer, for_status, for_metrics] = [(); 3].map(|()| Repairer::clone(self));
         let reader = replica.reader().clone();
+        let set = transport.beacon().statefulset.get().cloned();
         member.observer().add(move |notes: &mut Notes| {
+            if let Some(Wait { reason, hint }) = set.as_ref().and_then(|set| set.wait()) {
+                notes.problem(Health::Degraded, reason, hint);
+            }
             note_repairs(&for_status, notes);
             note_successors(&reader, notes);
         });

@@ -27,7 +27,7 @@ use kat_proto::etcdserverpb::auth_server::Auth;
 use kat_proto::kat::log;
 
 /// The longest password that bcrypt hashes. It compares only so many bytes of longer ones.
-const PASSWORD_BYTES_MAX: usize = 72;
+pub const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The length of the random prefix of a token.
 const PREFIX_LETTERS: usize = 16;

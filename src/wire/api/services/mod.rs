@@ -12,6 +12,7 @@
 //! - `lock.rs` and `election.rs` are clients of the keyspace, which wait in a `queue.rs`.
 //! - `leader.rs` passes calls on to the raft leader.
 //! - Passwords are hashed in `password_queue.rs`, unless `known_passwords.rs` remembers them.
+//!   `root.rs` puts a declared root password in force.
 //! - Long reads run in `long_read.rs`; `snapshot.rs` is one call of `maintenance.rs`.
 
 pub(super) mod auth;
@@ -38,6 +39,7 @@ pub(super) mod query;
 pub(super) mod queue;
 pub(super) mod quorum;
 pub(super) mod ranges;
+pub(super) mod root;
 pub(super) mod snapshot;
 pub(super) mod txn_size;
 pub(super) mod validate;

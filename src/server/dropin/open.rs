@@ -1,0 +1,192 @@
+//! Opens the member of an etcd, after it has created, taken over or repaired it.
+
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use super::listeners::bind_for_peers;
+use super::messages::log_start;
+use super::pod::start as pod;
+use super::settings::Settings;
+use crate::config::Repair;
+use crate::errors::{Kind, Report, disk};
+use crate::member::archive::old_archive;
+use crate::member::repair::{Repairs, Sockets};
+use crate::member::{
+    Lock, MEMBER, Member, Origin, create, etcd_limits, member_exists, open_blocking, pin_existing,
+    refuse_node, refuse_orphaned_wal, transport,
+};
+use crate::migration::{self, Plan};
+use kat_upkeep::Place;
+use kat_wire::api::{Listener, Tls, Transport};
+
+/// A member that was opened, and the listeners for the others.
+pub(super) struct Opened {
+    pub(super) lock: Lock,
+    pub(super) member: Member,
+    pub(super) peers: Vec<Listener>,
+    /// Whether it had data before.
+    pub(super) was_initialized: bool,
+}
+
+/// Opens the member, and creates it before if it does not exist.
+pub(super) async fn open(
+    settings: &Settings,
+    repairs: &Repairs,
+    sockets: Sockets<'_>,
+) -> Result<Opened, Report> {
+    let opened = Box::pin(prepare_and_open(settings, repairs, sockets)).await;
+    opened.map_err(|why| if settings.pod.is_some() { pod::on_refused(repairs, why) } else { why })
+}
+
+/// The other members are asked for the cluster before the port for them is bound: founders
+/// that start at the same time would otherwise wait for one another's answers. With the setting
+/// `replace`, the standby answers them.
+async fn prepare_and_open(
+    settings: &Settings,
+    repairs: &Repairs,
+    sockets: Sockets<'_>,
+) -> Result<Opened, Report> {
+    let data_dir = &settings.data_dir;
+    // A takeover is planned before the lock is taken.
+    let _pins = pin_existing(&[data_dir, &data_dir.join(MEMBER)])?;
+    refuse_node(data_dir)?;
+    let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
+    let transport = transport(tls.client, settings.local_address)?;
+    // An embedded member is opened again with the settings of its first start.
+    let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
+    let mut bound = None;
+    if let Some(pod) = &settings.pod {
+        transport.beacon().statefulset.get_or_init(|| pod.set.clone());
+    }
+    let needs_member =
+        || member_exists(data_dir) != Ok(true) || repairs.host().exists(Place::Removed);
+    let origin = match (bootstrap, &settings.pod) {
+        (_, Some(pod)) if needs_member() => {
+            let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
+            let sockets = Sockets { peers: peers.as_slice(), ..sockets };
+            Box::pin(pod::origin(settings, pod, (&transport, repairs), sockets)).await?
+        }
+        (Some(bootstrap), _)
+            if repairs.setup().setting == Repair::Replace && bootstrap.has_others() =>
+        {
+            wal_dir(settings).map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+            let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
+            let sockets = Sockets { peers: peers.as_slice(), ..sockets };
+            Some(bootstrap.origin_or_successor(&transport, repairs, sockets).await?)
+        }
+        (Some(bootstrap), _) => Some(bootstrap.origin(&transport).await?),
+        (None, _) => None,
+    };
+    if let Some(origin) = &origin {
+        refuse_old_archive(settings, origin, &transport).await?;
+    }
+    let takeover = plan_takeover(settings, &transport).await?;
+    let (peers, lock) = match bound {
+        Some(bound) => bound,
+        None => listen(settings, tls.server.as_ref()).await?,
+    };
+    let was_initialized = member_exists(data_dir)?;
+    log_start(settings, was_initialized);
+    let mut settings = settings.clone();
+    // As in etcd, a member without data ignores the flag: founders with the same flags would
+    // otherwise remove one another.
+    settings.replica.force_new_cluster &= was_initialized;
+    let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
+    open_blocking(move || write_member(&settings, origin, takeover, was_initialized)).await?;
+    if !was_initialized && repairs.unfinished().is_some() {
+        repairs.finish()?;
+    }
+    let open = move || open_member(&for_member.0, &for_member.1);
+    let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
+    Ok(Opened { lock, member, peers, was_initialized })
+}
+
+/// Creates the member, or takes over that of stock etcd.
+fn write_member(
+    settings: &Settings,
+    origin: Option<Origin>,
+    takeover: Option<(Plan, bool)>,
+    was_initialized: bool,
+) -> Result<(), Report> {
+    let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(settings));
+    match origin {
+        Some(origin) if !was_initialized => {
+            wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+            create(data_dir, &origin)
+        }
+        None if !was_initialized => {
+            let what = format!("{} was emptied meanwhile", data_dir.display());
+            Err(Kind::STORE.report(what, "start again"))
+        }
+        // A refusal leaves the directory of etcd as it was.
+        _ => migration::take_over(data_dir, wal_dir, takeover),
+    }
+}
+
+/// Opens the member of a data directory that has one.
+fn open_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
+    let (data_dir, api) = (&settings.data_dir, settings.api.clone());
+    let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
+    if member.replica().reader().is_compatible() {
+        migration::remember_wal_dir(data_dir, wal_dir(settings))?;
+    }
+    Ok(member)
+}
+
+/// Binds the listeners for other members, and then creates and locks the data directory.
+async fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<(Vec<Listener>, Lock), Report> {
+    let peers = bind_for_peers(settings, tls)?;
+    make_data_dir(&settings.data_dir)?;
+    Ok((peers, Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))?))
+}
+
+/// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
+/// compatible; `None` for any other directory.
+async fn plan_takeover(
+    settings: &Settings,
+    transport: &Transport,
+) -> Result<Option<(Plan, bool)>, Report> {
+    let settings = settings.clone();
+    let read =
+        move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
+    let Some(plan) = open_blocking(read).await? else { return Ok(None) };
+    let is_compatible = migration::is_compatible(&plan, transport).await?;
+    Ok(Some((plan, is_compatible)))
+}
+
+pub(super) fn wal_dir(settings: &Settings) -> Option<&Path> {
+    Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
+}
+
+/// Creates the data directory. An existing one keeps its mode, as with etcd.
+fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    created.map_err(|why| disk("create", data_dir, &why))?;
+    let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
+    let mode = metadata.permissions().mode() & 0o7777;
+    if mode & 0o077 != 0 {
+        let (dir, mode) = (data_dir.display().to_string(), format!("{mode:o}"));
+        tracing::warn!(dir, mode, "the data directory should have mode 0700");
+    }
+    Ok(())
+}
+
+/// Refuses to bootstrap over an archive, unless another member of this cluster runs and may have
+/// written it. The archive is listed first, so that no member starts unnoticed in between.
+async fn refuse_old_archive(
+    settings: &Settings,
+    origin: &Origin,
+    transport: &Transport,
+) -> Result<(), Report> {
+    let (members, own) = (&origin.genesis.members, origin.identity);
+    let archive = settings.upkeep.settings.archive.as_ref().filter(|_| !members.is_empty());
+    let Some(old) = old_archive(archive, &settings.data_dir).await? else { return Ok(()) };
+    for other in members.iter().filter(|member| member.id != own.member.0) {
+        let answer = transport.members_and_program(&other.peer_ur_ls).await;
+        if answer.is_ok_and(|(list, _)| list.cluster == own.cluster) {
+            return Ok(());
+        }
+    }
+    Err(old.refusal(false))
+}

@@ -1,0 +1,110 @@
+//! Adds a pod to a cluster whose migration from etcd is not finished, through etcd's client API.
+//!
+//! Stock etcd may lead, and takes no claim. Bitnami's chart 8 needs this in every takeover: a hook
+//! of the old pod removes its member.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tonic::Status;
+
+use super::variables::client_files;
+use crate::dropin::bootstrap::stock_cluster;
+use crate::dropin::root_password;
+use crate::dropin::settings::Settings;
+use crate::errors::Report;
+use crate::member::Origin;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_upkeep::{StatefulSet, Wait};
+use kat_wire::api::Transport;
+use kat_wire::net::connection::{Connection, Login, cause};
+use kat_wire::transport::{Program, check_stock_version};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// Makes one attempt to become a learner beside these members.
+pub(super) async fn join(
+    settings: &Settings,
+    set: &StatefulSet,
+    transport: &Transport,
+    members: &[pb::Member],
+) -> Result<Result<Origin, Wait>, Report> {
+    let others = members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) != Some(set.own));
+    let versions = join_all(others.clone().map(|it| transport.version(&it.peer_ur_ls))).await;
+    let answered =
+        others.zip(versions).filter_map(|(it, version)| Some((it, version.ok()?.into())));
+    let answered: Vec<(&pb::Member, Program)> = answered.collect();
+    let voters = answered.iter().filter(|(member, _)| !member.is_learner);
+    let urls = voters.flat_map(|(member, _)| &member.client_ur_ls);
+    let connection = match log_in(settings, urls).await? {
+        Ok((connection, is_auth_on)) => {
+            for (_, program) in &answered {
+                if let Program::Stock(version) = program {
+                    check_stock_version(version, is_auth_on).map_err(|why| stock_cluster(&why))?;
+                }
+            }
+            connection
+        }
+        Err(why) => return Ok(Err(refused(&why))),
+    };
+    let stock_release = answered.iter().filter_map(|(_, it)| it.stock_release()).min();
+    let origin = add(&connection, set).await;
+    Ok(origin.map(|origin| Origin { is_compatible: true, stock_release, ..origin }))
+}
+
+/// Connects to the first of these URLs that answers, and tells whether it has authentication.
+async fn log_in(
+    settings: &Settings,
+    urls: impl Iterator<Item = &String>,
+) -> Result<Result<(Connection, bool), Status>, Report> {
+    let files = client_files(|name| settings.flags.text(name));
+    let login = root_password::read(&settings.flags.variables)?
+        .map_or(Login::None, |password| Login::Password { user: "root".to_owned(), password });
+    let mut failure = Status::unavailable("no voter answers");
+    for url in urls {
+        let tls = url.starts_with("https").then(|| files.load()).transpose()?;
+        let connection = Connection::new(url.clone(), tls, login.clone());
+        let (method, request) = ("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
+        match connection.call(method, request, ANSWER_WITHIN).await {
+            Ok(pb::AuthStatusResponse { enabled, .. }) => return Ok(Ok((connection, enabled))),
+            // etcd 3.4 lacks the call, and is refused for its version.
+            Err(why) if why.code() == tonic::Code::Unimplemented => {
+                return Ok(Ok((connection, false)));
+            }
+            Err(why) => failure = why,
+        }
+    }
+    Ok(Err(failure))
+}
+
+/// Adds the pod as a learner, unless an earlier attempt or the operator has added it.
+async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, Wait> {
+    let request = pb::MemberListRequest { linearizable: true };
+    let list = connection.call("/etcdserverpb.Cluster/MemberList", request, ANSWER_WITHIN).await;
+    let pb::MemberListResponse { header, members } = list.map_err(|why| refused(&why))?;
+    let own = match members.into_iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own)) {
+        Some(own) => own,
+        None => {
+            let request = pb::MemberAddRequest { peer_ur_ls: set.urls(set.own), is_learner: true };
+            let added = connection.call("/etcdserverpb.Cluster/MemberAdd", request, ANSWER_WITHIN);
+            let added: pb::MemberAddResponse = added.await.map_err(|why| refused(&why))?;
+            added.member.ok_or_else(|| refused(&Status::internal("the response has no member")))?
+        }
+    };
+    let member = MemberId(own.id);
+    if !own.name.is_empty() {
+        let reason =
+            "this pod has lost its data, and no member is replaced before `migrate finish`";
+        let hint = format!("if its volume is gone for good: etcdctl member remove {member}");
+        return Err(Wait::new(reason, hint));
+    }
+    tracing::info!(event = "member_admitted", %member, "joining as a new learner");
+    Ok(Origin::joined(member, ClusterId(header.unwrap_or_default().cluster_id)))
+}
+
+fn refused(why: &Status) -> Wait {
+    let hint = "the other members need a quorum, and take one learner at a time. With \
+                authentication, KAT_ROOT_PASSWORD_FILE must have their root password";
+    Wait::new(format!("this pod cannot add itself through etcd's API: {}", cause(why)), hint)
+}

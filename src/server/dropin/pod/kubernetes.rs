@@ -1,0 +1,197 @@
+//! [`Api`]: reads a StatefulSet and its claims from Kubernetes, with the pod's service account.
+
+use std::path::Path;
+use std::sync::Once;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::http::header::{ACCEPT, AUTHORIZATION, HOST};
+use axum::http::{Request, StatusCode};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use kat_proto::small_file;
+use kat_upkeep::{Kubernetes, Unread};
+use kat_wire::net::outside::{Failure, Outside};
+use kat_wire::net::proxy::Proxies;
+
+/// The directory in which the kubelet keeps the token, the CA and the namespace.
+const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+/// The part of a refusal that is reported.
+const MESSAGE_CHARS_MAX: usize = 300;
+
+/// A client for one StatefulSet. It uses no proxy: the API has an address of the cluster.
+pub(super) struct Api {
+    client: Outside,
+    /// The host and the port of the API.
+    server: String,
+    namespace: String,
+    name: String,
+    /// The StatefulSet as of the last answer.
+    last: Mutex<Declared>,
+    /// Limits the warning about claims that may not be read.
+    warning: Once,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Declared {
+    replicas: usize,
+    uid: String,
+    /// The names of the templates of its claims.
+    claims: Vec<String>,
+}
+
+impl Api {
+    /// Prepares the client from the variables and the files that every pod has.
+    pub(super) fn of_pod(name: &str) -> Result<Api, String> {
+        if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
+            return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
+        }
+        let variable = |name| std::env::var(name).ok().ok_or(format!("{name} is not set"));
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let ca = Path::new(ACCOUNT).join("ca.crt");
+        Ok(Api {
+            server: format!("{host}:{}", variable("KUBERNETES_SERVICE_PORT")?),
+            namespace: read("namespace")?,
+            client: Outside::new(Some(&ca), Proxies::new(|_| None, &[])),
+            name: name.to_owned(),
+            last: Mutex::default(),
+            warning: Once::new(),
+        })
+    }
+
+    /// Returns the UID of the StatefulSet, once it has been read.
+    pub(super) fn uid(&self) -> String {
+        self.last.lock().uid.clone()
+    }
+
+    /// Reads an object of the namespace. Without a resource version, no cache answers.
+    async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), Unread> {
+        let Api { server, namespace, .. } = self;
+        // The kubelet renews the token.
+        let token = read("token").map_err(Unread::Silent)?;
+        let request =
+            Request::get(format!("https://{server}/{group}/namespaces/{namespace}/{object}"))
+                .header(HOST, server)
+                .header(ACCEPT, "application/json")
+                .header(AUTHORIZATION, format!("Bearer {token}"))
+                .body(Bytes::new());
+        let request = request.map_err(|why| Unread::Silent(why.to_string()))?;
+        let sending = Box::pin(self.client.send(request, (ANSWER_WITHIN, ANSWER_WITHIN)));
+        let response = timeout(ANSWER_WITHIN, sending).await;
+        let late = || Err(Failure::TimedOut(format!("no response from {server} in time")));
+        let response = response.unwrap_or_else(|_elapsed| late()).map_err(|why| {
+            let (Failure::TimedOut(text)
+            | Failure::Broken(text)
+            | Failure::Tls(text)
+            | Failure::Proxy(text)
+            | Failure::Invalid(text)) = why;
+            Unread::Silent(text)
+        })?;
+        Ok((response.status(), serde_json::from_slice(response.body()).unwrap_or_default()))
+    }
+}
+
+#[async_trait]
+impl Kubernetes for Api {
+    async fn replicas(&self) -> Result<usize, Unread> {
+        let (status, body) =
+            self.get("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
+        let declared = declared(status, &body)?;
+        self.last.lock().clone_from(&declared);
+        Ok(declared.replicas)
+    }
+
+    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread> {
+        let templates = self.last.lock().claims.clone();
+        for claim in templates.iter().map(|template| format!("{template}-{}-{pod}", self.name)) {
+            let (status, body) =
+                self.get("api/v1", &format!("persistentvolumeclaims/{claim}")).await?;
+            match (status, body["status"]["phase"].as_str()) {
+                (StatusCode::OK, Some("Pending" | "Lost")) | (StatusCode::NOT_FOUND, _) => {}
+                (StatusCode::OK, _) => return Ok(Some(claim)),
+                (StatusCode::FORBIDDEN, _) => self.warning.call_once(|| {
+                    let text = "this pod may not read a claim, so a new cluster ignores its volume";
+                    tracing::warn!(claim, "{text}");
+                }),
+                _ => return Err(Unread::Silent(refusal(status, &body))),
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn declared(status: StatusCode, body: &Value) -> Result<Declared, Unread> {
+    let (spec, metadata) = (&body["spec"], &body["metadata"]);
+    if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&status) {
+        return Err(Unread::Refused(refusal(status, body)));
+    }
+    let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
+    let found = replicas.zip(metadata["uid"].as_str()).filter(|_| status == StatusCode::OK);
+    let (replicas, uid) = found.ok_or_else(|| Unread::Silent(refusal(status, body)))?;
+    if !metadata["deletionTimestamp"].is_null() {
+        return Err(Unread::Refused("it is being deleted".to_owned()));
+    }
+    if spec["ordinals"]["start"].as_u64().is_some_and(|start| start != 0) {
+        return Err(Unread::Refused("its ordinals must start at 0".to_owned()));
+    }
+    let templates = spec["volumeClaimTemplates"].as_array().into_iter().flatten();
+    let claims = templates.filter_map(|it| it["metadata"]["name"].as_str()).map(str::to_owned);
+    Ok(Declared { replicas, uid: uid.to_owned(), claims: claims.collect() })
+}
+
+fn refusal(status: StatusCode, body: &Value) -> String {
+    let message = body["message"].as_str().unwrap_or("the response is not the object");
+    let message = message.chars().filter(|it| !it.is_control()).take(MESSAGE_CHARS_MAX);
+    format!("{status}: {}", String::from_iter(message))
+}
+
+fn read(name: &str) -> Result<String, String> {
+    let path = Path::new(ACCOUNT).join(name);
+    let text = small_file::read_text(&path, FILE_BYTES_MAX).map_err(|why| {
+        format!("cannot read {}: {why}; set automountServiceAccountToken", path.display())
+    })?;
+    Ok(text.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_whole_statefulset_that_stays_has_a_size() {
+        let set = json!({
+            "metadata": { "uid": "u" },
+            "spec": { "replicas": 3, "volumeClaimTemplates": [{ "metadata": { "name": "data" } }] },
+        });
+        let expected = Declared { replicas: 3, uid: "u".into(), claims: vec!["data".into()] };
+        assert_eq!(declared(StatusCode::OK, &set), Ok(expected));
+        let changed = |part: &str, field: &str, value: Value| {
+            let mut set = set.clone();
+            set[part][field] = value;
+            declared(StatusCode::OK, &set)
+        };
+        for silent in [
+            changed("spec", "replicas", Value::Null),
+            changed("spec", "replicas", json!(-1)),
+            declared(StatusCode::OK, &Value::Null),
+            declared(StatusCode::TOO_MANY_REQUESTS, &set),
+        ] {
+            assert!(matches!(silent, Err(Unread::Silent(_))), "{silent:?}");
+        }
+        for refused in [
+            changed("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z")),
+            changed("spec", "ordinals", json!({ "start": 1 })),
+            declared(StatusCode::NOT_FOUND, &json!({ "message": "not found" })),
+        ] {
+            assert!(matches!(refused, Err(Unread::Refused(_))), "{refused:?}");
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Gives a pod without a member the ids with which it begins.
+
+use super::variables::Pod;
+use super::{compatible, restore};
+use crate::dropin::settings::Settings;
+use crate::errors::{Kind, Report};
+use crate::member::repair::{Repairs, Sockets};
+use crate::member::{Origin, member_exists};
+use kat_upkeep::Network;
+use kat_upkeep::scale::{self, Beginning};
+use kat_wire::api::Transport;
+
+/// Waits until the pod may begin, and answers on the sockets meanwhile. Returns `None` if its data
+/// directory has a member by then. The caller holds the lock of the directory.
+pub(crate) async fn origin(
+    settings: &Settings,
+    pod: &Pod,
+    (transport, repairs): (&Transport, &Repairs),
+    sockets: Sockets<'_>,
+) -> Result<Option<Origin>, Report> {
+    let (set, network): (_, &dyn Network) = (&*pod.set, transport);
+    repairs.close(transport, None);
+    repairs.maybe_stand_by(sockets, transport);
+    scale::await_return(set, repairs, network).await?;
+    if member_exists(&settings.data_dir)? {
+        return Ok(None);
+    }
+    loop {
+        match scale::begin(set, repairs, network).await? {
+            Beginning::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
+            Beginning::Compatible(list) => {
+                match compatible::join(settings, set, transport, &list).await? {
+                    Ok(origin) => return Ok(Some(origin)),
+                    Err(wait) => scale::pause(set, network, wait).await,
+                }
+            }
+            Beginning::Bootstrap => match &pod.restore {
+                Some(wanted) => return restore::create(settings, pod, wanted).await.map(|()| None),
+                None => {
+                    // A cluster never gets the ids of an earlier one with the same pods.
+                    let token = getrandom::u64().expect("the system has random numbers");
+                    let urls = set.urls(set.own);
+                    return Ok(Some(Origin::alone(&settings.name, urls, &token.to_string())));
+                }
+            },
+        }
+    }
+}
+
+/// Handles the refusal of a start: it records a removal, or adds the steps in Kubernetes.
+pub(crate) fn on_refused(repairs: &Repairs, report: Report) -> Report {
+    let report = scale::on_refused(repairs, report);
+    let steps = if report.is(Kind::TAKEOVER) {
+        "in Kubernetes the roll-out stops at this pod, and the others keep serving. Run `helm \
+         rollback`, and delete this pod. If the versions cannot mix: upgrade etcd's image first; \
+         or turn off any hook that removes members, scale to 0, and repeat `helm upgrade`"
+    } else if report.is(Kind::OLD_ARCHIVE) {
+        "in Kubernetes, KAT_RESTORE=latest (the chart's archive.restore) restores it"
+    } else {
+        return report;
+    };
+    Report { fix: format!("{}\n{steps}", report.fix), ..report }
+}

@@ -1,0 +1,136 @@
+//! [`Pod`]: the variables of a member in a StatefulSet.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::kubernetes::Api;
+use crate::config::{MemberSettings, RESTORE, Repair, STATEFULSET};
+use crate::dropin::root_password;
+use crate::errors::Report;
+use crate::migration::TlsFiles;
+use kat_archive::{Moment, Wanted};
+use kat_core::store::unquoted;
+use kat_upkeep::StatefulSet;
+
+type Variables = BTreeMap<String, String>;
+
+/// The settings of a member that follows a StatefulSet.
+#[derive(Clone)]
+pub(crate) struct Pod {
+    pub(crate) set: Arc<StatefulSet>,
+    pub(super) api: Arc<Api>,
+    /// The state that a new cluster restores, and the text that names it.
+    pub(super) restore: Option<(Wanted, String)>,
+}
+
+impl fmt::Debug for Pod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pod").field("set", &self.set.name).finish_non_exhaustive()
+    }
+}
+
+impl Pod {
+    /// Reads the variables of the member with this name and these peer URLs.
+    pub(crate) fn from_variables(
+        variables: &Variables,
+        settings: &MemberSettings,
+        (name, peer_urls): (&str, &[String]),
+    ) -> Result<Option<Pod>, String> {
+        let (set, restore) = (value(variables, STATEFULSET), value(variables, RESTORE));
+        if restore.is_some() && (set.is_none() || settings.archive.is_none()) {
+            return Err(format!("{RESTORE} needs {STATEFULSET} and KAT_ARCHIVE"));
+        }
+        let Some(set) = set else { return Ok(None) };
+        if value(variables, "KAT_REPAIR").is_some() && settings.repair != Repair::Replace {
+            return Err(format!("{STATEFULSET} needs KAT_REPAIR=replace, which is its default"));
+        }
+        let restore = restore.map(|text| match wanted(text) {
+            Ok(wanted) => Ok((wanted, text.to_owned())),
+            Err(why) => Err(format!("invalid value {text:?} for {RESTORE}: {why}")),
+        });
+        let restore = restore.transpose()?;
+        let invalid = |why| format!("{STATEFULSET} is {set:?}: {why}");
+        let api = Arc::new(Api::of_pod(set).map_err(invalid)?);
+        let set = StatefulSet::new(set, name, peer_urls, api.clone()).map_err(invalid)?;
+        Ok(Some(Pod { set: Arc::new(set), api, restore }))
+    }
+}
+
+/// Returns etcdctl's variables for the member of the pod that has this environment.
+///
+/// # Errors
+/// The root password cannot be read.
+pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, String)>, Report> {
+    let flag = |name: &str| {
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        value(environment, &variable).unwrap_or_default()
+    };
+    let url = flag("advertise-client-urls").split(',').next().unwrap_or_default();
+    if url.is_empty() || value(environment, STATEFULSET).is_none() {
+        return Ok(Vec::new());
+    }
+    let TlsFiles { authority, certificate, key } = client_files(flag);
+    let files = [("cacert", authority), ("cert", certificate), ("key", key)].into_iter();
+    let files = files.filter_map(|(name, path)| Some((name, path?.display().to_string())));
+    let user =
+        root_password::read(environment)?.map(|password| ("user", format!("root:{password}")));
+    Ok([("endpoints", url.to_owned())].into_iter().chain(files).chain(user).collect())
+}
+
+/// Returns the files with which a member is a client of its own cluster. `--trusted-ca-file` also
+/// demands certificates of clients, so without it the CA is where Kubernetes' Secrets have it.
+pub(super) fn client_files<'a>(flag: impl Fn(&str) -> &'a str) -> TlsFiles {
+    let path = |name| Some(flag(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let beside = path("cert-file").map(|it| it.with_file_name("ca.crt")).filter(|it| it.exists());
+    let authority = path("trusted-ca-file").or(beside);
+    TlsFiles { authority, certificate: path("cert-file"), key: path("key-file") }
+}
+
+fn value<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
+    variables.get(name).map(|text| unquoted(text)).filter(|text| !text.is_empty())
+}
+
+/// Reads `latest`, a time or a revision, and perhaps `in TIMELINE`.
+fn wanted(text: &str) -> Result<Wanted, String> {
+    let (point, timeline) = text.split_once(" in ").map_or((text, None), |it| (it.0, Some(it.1)));
+    let is_latest = point.trim().eq_ignore_ascii_case("latest");
+    let moment = (!is_latest).then(|| Moment::parse(point)).transpose();
+    let moment = moment.map_err(|why| format!("{why}; or a revision, or latest"))?;
+    Ok(Wanted { moment, timeline: timeline.map(|name| name.trim().to_owned()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(text: &str) -> Variables {
+        let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    #[test]
+    fn variables_that_contradict_each_other_are_refused() {
+        for (text, why) in [
+            ("KAT_RESTORE=latest;KAT_ARCHIVE=local", "needs KAT_STATEFULSET"),
+            ("KAT_RESTORE=latest;KAT_STATEFULSET=kat", "and KAT_ARCHIVE"),
+            ("KAT_STATEFULSET=kat;KAT_REPAIR=store", "KAT_REPAIR=replace"),
+            ("KAT_STATEFULSET=kat;KAT_ARCHIVE=local;KAT_RESTORE=1e+09", "or a revision"),
+            ("KAT_STATEFULSET=statefulset/kat", "the name of a StatefulSet"),
+        ] {
+            let variables = variables(text);
+            let settings = MemberSettings::from_variables(&variables).unwrap();
+            let error = Pod::from_variables(&variables, &settings, ("kat-0", &[])).unwrap_err();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_restore_names_a_point_and_perhaps_a_timeline() {
+        let read = |text| wanted(text).map(|it| (it.moment, it.timeline)).unwrap();
+        assert_eq!(read("Latest"), (None, None));
+        assert_eq!(read("7 in 2"), (Some(Moment::Revision(7)), Some("2".to_owned())));
+        assert_eq!(read("1970-01-01T00:00:01Z"), (Some(Moment::Time(1000)), None));
+    }
+}

@@ -1,0 +1,78 @@
+//! The root password of `KAT_ROOT_PASSWORD_FILE`, which is in force before clients are served.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::config::ROOT_PASSWORD_FILE;
+use crate::errors::{Kind, Report};
+use crate::member::Member;
+use kat_core::store::unquoted;
+use kat_proto::small_file;
+use kat_wire::api::PASSWORD_BYTES_MAX;
+
+const PASSWORD_FILE_BYTES_MAX: u64 = 4 << 10;
+
+/// The pause before a member tries again to put the root password in force.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Reads the first line of the file with the root password, if a variable names one.
+pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String>, Report> {
+    let path = variables.get(ROOT_PASSWORD_FILE).map(|path| unquoted(path));
+    let Some(path) = path.filter(|path| !path.is_empty()) else { return Ok(None) };
+    let text = small_file::read_text(path, PASSWORD_FILE_BYTES_MAX).map_err(|why| why.to_string());
+    let password = text.and_then(|text| match text.lines().next().unwrap_or_default() {
+        "" => Err("its first line is empty".to_owned()),
+        line if line.len() <= PASSWORD_BYTES_MAX => Ok(line.to_owned()),
+        _ => Err(format!("a password has at most {PASSWORD_BYTES_MAX} bytes")),
+    });
+    password.map(Some).map_err(|why| {
+        let what = format!("cannot read the root password from {path}: {why}");
+        Report::usage(what, format!("correct {ROOT_PASSWORD_FILE} or its file"))
+    })
+}
+
+/// Puts the root password in force. A migration keeps the users that it finds: older releases of
+/// etcd cannot be members with authentication.
+pub(super) async fn require(member: &Member, password: &str) -> Result<(), Report> {
+    let reader = member.replica().reader();
+    if reader.is_compatible() && !reader.is_auth_on() {
+        let text = "authentication is off; KAT_ROOT_PASSWORD_FILE enables it at the first start \
+                    after `migrate finish`";
+        tracing::warn!(event = "root_password_waits", "{text}");
+    }
+    while !reader.is_compatible() {
+        match member.api().require_root_password(password.to_owned()).await {
+            Ok(()) => break,
+            Err(why) if why.code() == tonic::Code::Unavailable => sleep(RETRY_AFTER).await,
+            Err(why) => {
+                let fix = "check the alarms of the cluster, or unset KAT_ROOT_PASSWORD_FILE";
+                return Err(Kind::STORE
+                    .report("cannot set the root password", fix)
+                    .because(why.message()));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_the_first_line_of_its_file_as_editors_save_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(file.path(), bytes).unwrap();
+            super::read(&[(ROOT_PASSWORD_FILE.into(), file.path().display().to_string())].into())
+        };
+        for bytes in [&b"a b"[..], b"a b\n", b"\xef\xbb\xbfa b\r\nc", b"\xff\xfea\0 \0b\0\r\0\n\0"]
+        {
+            assert_eq!(read(bytes), Ok(Some("a b".to_owned())));
+        }
+        assert!(read(b"\na").unwrap_err().what.contains("first line is empty"));
+        assert!(read(&[b'a'; 73]).unwrap_err().what.contains("at most 72"));
+    }
+}

@@ -1,0 +1,203 @@
+//! The task of a running member of a StatefulSet, and its wait before a stop.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::removal::{is_leader, is_listed, on_removed};
+use crate::network::Network;
+use crate::repair::Repairer;
+use crate::replacement::LAG;
+use crate::sizing::{Change, View};
+use crate::statefulset::{StatefulSet, Unread, Wait};
+use crate::states::survey;
+use crate::turns::State;
+use kat_core::replica::Replica;
+use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::{MemberPromote, MemberRemove};
+use kat_proto::report::Report;
+
+/// How often the raft leader reads the size, and another member checks that it is still one.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a change of members may wait for the log. Its evidence is too old after that.
+const CHANGE_WITHIN: Duration = Duration::from_secs(3);
+/// How long a pod that is not known to be above the size delays its stop.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// Follows the size, until the member is removed. The caller then stops it, and starts again.
+pub async fn run(
+    set: &StatefulSet,
+    repairer: &Repairer,
+    network: &dyn Network,
+    replica: &Replica,
+) -> Report {
+    let (clock, own) = (network.clock(), replica.identity());
+    loop {
+        let is_member = !replica.reader().was_removed(own.member);
+        let outcome = if is_member && replica.status().is_leader {
+            Box::pin(resize(set, network, replica)).await
+        } else if is_member && clock.timeout(CHECK_EVERY, replica.probe_read()).await == Some(true)
+        {
+            Ok(())
+        } else {
+            let size = set.size().await.ok();
+            if Box::pin(is_removed(set, network, replica, size)).await {
+                return on_removed(repairer, own);
+            }
+            check_size(set, replica, size.filter(|size| set.own < *size)).await
+        };
+        set.report(clock, outcome.err());
+        maybe_promote_itself(set, network, replica).await;
+        clock.sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
+/// votes until [`run`] ends with its removal: the others may need it for their quorum. Any other
+/// pod waits briefly for such removals, because a roll-out can stop it at the same time.
+pub async fn await_stop(
+    set: &StatefulSet,
+    network: &dyn Network,
+    replica: &Replica,
+    on_surplus: impl Fn(),
+) {
+    let (clock, mut is_surplus) = (network.clock(), false);
+    let began = clock.now();
+    loop {
+        let (size, members) = (set.size().await, replica.reader().members());
+        let may_delay = clock.now() - began < DELAY_MAX && replica.status().leader.is_some();
+        let waits = match size {
+            Ok(0) | Err(Unread::Refused(_)) => false,
+            Err(Unread::Silent(_)) => is_surplus || may_delay,
+            Ok(size) if size <= set.own => {
+                if !std::mem::replace(&mut is_surplus, true) {
+                    let text = "this pod is above the size, and ends after its removal";
+                    tracing::info!(event = "member_leaving", size, "{text}");
+                    on_surplus();
+                }
+                true
+            }
+            Ok(size) => may_delay && view(set, size, replica, &members, &[]).has_surplus_voter(),
+        };
+        if !waits {
+            return;
+        }
+        clock.sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Takes all steps towards the size that are safe now, as the raft leader.
+async fn resize(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> Result<(), Wait> {
+    loop {
+        let size = set.size().await?;
+        if !view(set, size, replica, &replica.reader().members(), &[]).has_work() {
+            return Ok(());
+        }
+        let _turn = network.beacon().claims.acquire().await;
+        if replica.linearize().await.is_err() || !replica.status().is_leader {
+            return Ok(());
+        }
+        let healthy = find_healthy(network, replica).await;
+        let (size, members) = (set.size().await?, replica.reader().members());
+        let requests = match view(set, size, replica, &members, &healthy).decide()? {
+            None => return Ok(()),
+            Some(Change::HandOver(heir)) => {
+                replica.transfer_leader(heir);
+                return Ok(());
+            }
+            Some(Change::Remove(id)) => {
+                tracing::info!(event = "removing_member", member = %id, size, "above the size");
+                vec![Request::MemberRemove(MemberRemove { member: id.0 })]
+            }
+            Some(Change::Promote(ids)) => ids.into_iter().map(promotion).collect(),
+        };
+        for request in requests {
+            if !replica.status().is_leader || !change(network, replica, request).await {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Returns the members that answer now, follow this one, and have what it has applied. Stock etcd
+/// does not say that, and never counts.
+async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
+    let (own, applied) = (replica.identity(), replica.status().applied);
+    network.clock().sleep(LAG).await;
+    let others = survey(network, own, replica.history(), &other_urls(replica)).await;
+    let healthy = others.iter().map(|other| other.peer).filter(|peer| {
+        matches!(peer.state, State::Serving | State::Migrating)
+            && peer.leader == Some(own.member)
+            && applied <= peer.applied
+    });
+    healthy.map(|peer| peer.id).chain((!replica.is_suspect()).then_some(own.member)).collect()
+}
+
+/// Tells whether a raft leader that is further than this member does not list it. The member's own
+/// store is no evidence: until a leader has applied the removal, the others may need its vote.
+async fn is_removed(
+    set: &StatefulSet,
+    network: &dyn Network,
+    replica: &Replica,
+    size: Option<usize>,
+) -> bool {
+    let (own, applied) = (replica.identity(), replica.reader().applied());
+    let pods = set.other_urls(size.unwrap_or_default());
+    let urls = Vec::from_iter(BTreeSet::from_iter(other_urls(replica).into_iter().chain(pods)));
+    let others = survey(network, own, replica.history(), &urls).await;
+    let leaders = others.iter().filter(|it| is_leader(it) && applied <= it.peer.applied);
+    is_listed(leaders, own.member) == Some(false)
+}
+
+/// Checks whether the size is the reason for which a member reaches no raft leader.
+async fn check_size(set: &StatefulSet, replica: &Replica, size: Option<usize>) -> Result<(), Wait> {
+    let (Some(size), members) = (size, replica.reader().members()) else { return Ok(()) };
+    if members.is_empty() && replica.status().leader.is_none() {
+        return set.check_no_volume_above(size).await;
+    }
+    view(set, size, replica, &members, &[]).check_size()
+}
+
+/// Promotes a learner that has caught up, while stock etcd may lead. One more voter that runs never
+/// costs the quorum.
+async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
+    let (own, reader) = (replica.identity().member, replica.reader());
+    let is_ready = |it: &Member| it.id == own.0 && it.is_learner && !it.client_ur_ls.is_empty();
+    if reader.is_compatible()
+        && reader.members().iter().any(is_ready)
+        && set.size_with(set.own).await.is_ok()
+        && replica.linearize().await.is_ok()
+    {
+        change(network, replica, promotion(own)).await;
+    }
+}
+
+fn promotion(member: MemberId) -> Request {
+    tracing::info!(event = "promoting_member", %member, "a learner has caught up");
+    Request::MemberPromote(MemberPromote { member: member.0 })
+}
+
+/// Changes the members, and tells whether that is known to be done.
+async fn change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
+    let agent = Caller::agent();
+    let changing = replica.change_members(&agent, request);
+    matches!(network.clock().timeout(CHANGE_WITHIN, changing).await, Some(Ok(_)))
+}
+
+fn other_urls(replica: &Replica) -> Vec<String> {
+    let own = replica.identity().member.0;
+    let others = replica.reader().members().into_iter().filter(|member| member.id != own);
+    others.flat_map(|member| member.peer_ur_ls).collect()
+}
+
+fn view<'a>(
+    set: &'a StatefulSet,
+    size: usize,
+    replica: &Replica,
+    members: &'a [Member],
+    healthy: &'a [MemberId],
+) -> View<'a> {
+    let (leader, is_compatible) = (replica.identity().member, replica.reader().is_compatible());
+    View { set, size, members, leader, healthy, is_compatible }
+}

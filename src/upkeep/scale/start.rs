@@ -1,0 +1,213 @@
+//! The start of a pod that has no member, or one that was removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::removal::{Removed, is_leader, is_listed, restart};
+use crate::host::Place;
+use crate::messages::Decision;
+use crate::network::{Network, Responder};
+use crate::repair::{self, Declined, Lost, Repairer};
+use crate::replacement::{self, is_empty_at};
+use crate::statefulset::{StatefulSet, Wait};
+use crate::states::{ANSWER_WITHIN, Surveyed, survey};
+use crate::succession::Claim;
+use crate::turns::State;
+use kat_core::replica::Identity;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{ClusterId, MemberId};
+use kat_proto::report::Report;
+
+/// The pause before a pod that waits asks again.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// The way in which a pod without data gets its member.
+#[derive(Debug)]
+pub enum Beginning {
+    /// It bootstraps a cluster of one.
+    Bootstrap,
+    /// It begins as this member, with an empty log.
+    Join(Identity),
+    /// It adds itself through etcd's API of these members, whose migration is not finished.
+    Compatible(Vec<Member>),
+}
+
+/// Waits until a pod without data may begin.
+///
+/// # Errors
+/// Its disk cannot hold a member, or has one by now.
+pub async fn begin(
+    set: &StatefulSet,
+    repairer: &Repairer,
+    network: &dyn Network,
+) -> Result<Beginning, Report> {
+    if !repairer.host().exists(Place::Former) {
+        network.beacon().set_empty();
+    }
+    loop {
+        let outcome = match find_cluster(set, network).await {
+            Ok((size, Some(found))) => join(set, repairer, network, size, found).await?,
+            Ok((size, None)) => check_bootstrap(set, repairer, network, size).await,
+            Err(wait) => Err(wait),
+        };
+        repairer.host().check_unchanged()?;
+        match outcome {
+            Ok(beginning) => return Ok(beginning),
+            Err(wait) => pause(set, network, wait).await,
+        }
+    }
+}
+
+/// Reports the reason for a wait, and pauses before the next attempt.
+pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: Wait) {
+    set.report(network.clock(), Some(wait));
+    network.clock().sleep(ASK_EVERY).await;
+}
+
+/// Returns the size, and the member with the newest list among the pods and the callers.
+async fn find_cluster(
+    set: &StatefulSet,
+    network: &dyn Network,
+) -> Result<(usize, Option<(String, Responder)>), Wait> {
+    let size = set.size_with(set.own).await?;
+    let urls = known_urls(set, network, size);
+    let found = join_all(urls.iter().map(|url| network.identify(url, ANSWER_WITHIN))).await;
+    let found = urls.into_iter().zip(found).filter_map(|(url, it)| Some((url, it.ok()?)));
+    Ok((size, found.filter(|(_, it)| !it.members.is_empty()).max_by_key(|(_, it)| it.applied)))
+}
+
+/// Returns the peer URLs of the other pods: those below the size, and those that have called.
+fn known_urls(set: &StatefulSet, network: &dyn Network, size: usize) -> Vec<String> {
+    let is_above = |url: &String| set.pod_at(std::slice::from_ref(url)) >= Some(size);
+    let callers = network.beacon().callers().into_iter().filter(is_above);
+    set.other_urls(size).into_iter().chain(callers).collect()
+}
+
+/// Asks the raft leader of a cluster for an id.
+async fn join(
+    set: &StatefulSet,
+    repairer: &Repairer,
+    network: &dyn Network,
+    size: usize,
+    (url, Responder { cluster, members, .. }): (String, Responder),
+) -> Result<Result<Beginning, Wait>, Report> {
+    if network.is_migrated(&url).await == Some(false) {
+        return Ok(Ok(Beginning::Compatible(members)));
+    }
+    let (own, others): (Vec<_>, Vec<_>) =
+        members.into_iter().partition(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own));
+    let last = others.iter().filter_map(|member| set.pod_at(&member.peer_ur_ls)).max();
+    let urls: Vec<_> = others.into_iter().flat_map(|member| member.peer_ur_ls).collect();
+    let why = if own.iter().any(|member| !member.client_ur_ls.is_empty()) {
+        let text = "the data directory is empty".to_owned();
+        let lost = Lost { text, cluster: Some(cluster), member: None, urls, waits: false };
+        match repair::claim(repairer, network, lost).await {
+            Ok(identity) => return Ok(Ok(Beginning::Join(identity))),
+            Err(Declined::Because(why)) => why,
+            Err(Declined::Failed(report)) => return Err(report),
+        }
+    } else {
+        let claim = Claim { name: set.pod(set.own), peer_urls: set.urls(set.own), old: None };
+        match replacement::claim(network, &claim, Some(cluster), &urls).await {
+            Decision::Admitted { member, .. } => {
+                let member = MemberId(member);
+                tracing::info!(event = "member_admitted", %member, "joining as a new learner");
+                return Ok(Ok(Beginning::Join(Identity { cluster, member })));
+            }
+            Decision::Wait(why)
+            | Decision::NoMajority(why)
+            | Decision::Denied(why)
+            | Decision::Limit(why) => why,
+            Decision::Removed => "its member was removed".to_owned(),
+        }
+    };
+    let hint = match last.filter(|last| size <= *last) {
+        Some(last) => {
+            format!("the other members need a quorum; if they lack it: {}", set.scale(last))
+        }
+        None => "the other pods need a quorum, and must resolve this pod's name".to_owned(),
+    };
+    Ok(Err(Wait::new(format!("this pod has no data, and is not admitted yet: {why}"), hint)))
+}
+
+/// Checks that this is pod 0, and that no volume of the StatefulSet may hold data.
+async fn check_bootstrap(
+    set: &StatefulSet,
+    repairer: &Repairer,
+    network: &dyn Network,
+    size: usize,
+) -> Result<Beginning, Wait> {
+    if set.own != 0 {
+        let reason = format!("waiting for {} to bootstrap, or for a member to answer", set.pod(0));
+        return Err(Wait::new(reason, "see the logs of the other pods"));
+    }
+    set.check_no_volume_above(size).await?;
+    let hint = "start all pods, with podManagementPolicy: Parallel. To give up the data of one, \
+                delete its claim and the pod";
+    let is_empty = async |pod| match pod {
+        0 => !repairer.host().exists(Place::Former),
+        _ => is_empty_at(network, &set.urls(pod)).await,
+    };
+    let answers = (0..size).zip(join_all((0..size).map(is_empty)).await);
+    let unsure: Vec<_> = answers.filter(|it| !it.1).map(|(pod, _)| set.pod(pod)).collect();
+    if unsure.is_empty() {
+        return Ok(Beginning::Bootstrap);
+    }
+    Err(Wait::new(format!("no cluster begins while {} may have data", unsure.join(", ")), hint))
+}
+
+/// Sets the files of a removed member aside, once its pod is wanted and its cluster serves. It
+/// returns without an error only if that cluster lists the member after all.
+///
+/// # Errors
+/// The process has to start again, or the files cannot be moved.
+pub async fn await_return(
+    set: &StatefulSet,
+    repairer: &Repairer,
+    network: &dyn Network,
+) -> Result<(), Report> {
+    let host = repairer.host();
+    while let Some(Removed { cluster, member }) = host.read(Place::Removed) {
+        let own = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
+        match ask_whether_listed(set, network, own).await {
+            Ok(true) => break,
+            Ok(false) => return Err(set_aside(repairer).await),
+            Err(wait) => pause(set, network, wait).await,
+        }
+    }
+    host.save(Place::Removed, None)
+}
+
+async fn ask_whether_listed(
+    set: &StatefulSet,
+    network: &dyn Network,
+    own: Identity,
+) -> Result<bool, Wait> {
+    let size = set.size_with(set.own).await?;
+    let others = survey(network, own, None, &known_urls(set, network, size)).await;
+    // Stock etcd does not say whether it leads.
+    let decides = |other: &&Surveyed| is_leader(other) || other.peer.state == State::Migrating;
+    if let Some(is_listed) = is_listed(others.iter().filter(decides), own.member) {
+        return Ok(is_listed);
+    }
+    set.check_no_volume_above(size).await?;
+    let reason = format!(
+        "this pod has the data of a member that cluster {} has removed, and keeps it until that \
+         cluster has a raft leader",
+        own.cluster
+    );
+    Err(Wait::new(reason, "see the logs of the other pods. To give up this data, delete the claim"))
+}
+
+/// Moves the files of a removed member aside, and returns the reason for which the process ends.
+async fn set_aside(repairer: &Repairer) -> Report {
+    let host = Arc::clone(repairer.host());
+    if let Err(report) = repairer.blocking(move || host.keep_removed_member()).await {
+        return report;
+    }
+    let kept = repairer.host().path(Place::Former).display().to_string();
+    tracing::info!(event = "member_set_aside", kept, "moved the files of a removed member aside");
+    restart()
+}

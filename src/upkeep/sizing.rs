@@ -1,0 +1,167 @@
+//! The raft leader's decisions that make the members follow the size of their StatefulSet.
+//!
+//! The member list and the size are all the state, so any leader continues after a crash.
+//!
+//! - A pod joins as a learner, and votes only when it has caught up.
+//! - A voter is removed only if the voters that remain are a healthy quorum, after that removal and
+//!   after the last one.
+//! - A member that is no pod is never changed.
+
+use crate::statefulset::{StatefulSet, Wait};
+use crate::succession::{Cluster, Step};
+use kat_core::store::Request;
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
+use kat_proto::kat::log::MemberAdd;
+
+/// The cluster as its raft leader sees it after a linearizable read.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    /// The StatefulSet.
+    pub set: &'a StatefulSet,
+    /// Its size.
+    pub size: usize,
+    /// The members.
+    pub members: &'a [Member],
+    /// The raft leader.
+    pub leader: MemberId,
+    /// The members that follow it, have its entries, and know of no damage.
+    pub healthy: &'a [MemberId],
+    /// Whether a migration from etcd is unfinished. Learners then promote themselves.
+    pub is_compatible: bool,
+}
+
+/// The next step towards the size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// These learners get a vote, one directly after the other.
+    Promote(Vec<MemberId>),
+    /// This member is removed.
+    Remove(MemberId),
+    /// The leader is above the size, and this voter is to lead.
+    HandOver(MemberId),
+}
+
+/// Decides on the claim of a pod without data; `None` if its member has to be replaced.
+pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Step> {
+    let mut listed = cluster.members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) == Some(pod));
+    if let Some(member) = listed.next() {
+        // A voter without a name was added by an operator, and has never started.
+        let is_new = (member.is_learner || member.name.is_empty()) && cluster.is_unstarted(member);
+        return (is_new && listed.next().is_none()).then_some(Step::Admit(MemberId(member.id)));
+    }
+    let (urls, salt) = (set.urls(pod), format!("{:?} {}", cluster.now, cluster.removed.len()));
+    let member = Member {
+        id: MemberId::derived(&urls, &salt).0,
+        name: set.pod(pod),
+        peer_ur_ls: urls,
+        client_ur_ls: Vec::new(),
+        is_learner: true,
+    };
+    let add = MemberAdd { member: Some(member), learners_max: u32::MAX, replaces: 0 };
+    Some(Step::Change(Request::MemberAdd(add)))
+}
+
+impl View<'_> {
+    /// Tells whether a step may be due. It needs no knowledge of the healthy members.
+    pub fn has_work(&self) -> bool {
+        self.members.iter().any(|member| self.is_surplus(member) || self.is_to_vote(member))
+    }
+
+    /// Decides on the next step.
+    ///
+    /// # Errors
+    /// A voter is above the size, and its removal is not safe now.
+    pub fn decide(&self) -> Result<Option<Change>, Wait> {
+        if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
+            return Ok(Some(Change::Remove(MemberId(learner.id))));
+        }
+        let ready = self.members.iter().filter(|it| self.is_to_vote(it) && self.is_healthy(it));
+        let ready: Vec<_> = ready.map(|member| MemberId(member.id)).collect();
+        // Two voters fail with either of them, so a lone voter gets two more at once.
+        let count = if self.voters().count() == 1 && 3 <= self.size { 2 } else { 1 };
+        if count <= ready.len() {
+            return Ok(Some(Change::Promote(ready[..count].to_vec())));
+        }
+        let surplus = self.voters().filter(|member| self.is_surplus(member));
+        let order = |it: &&Member| (!self.is_healthy(it), self.set.pod_at(&it.peer_ur_ls));
+        let Some(next) = surplus.max_by_key(order) else { return Ok(None) };
+        self.check_quorum(|member| !self.is_surplus(member))?;
+        self.check_quorum(|member| member.id != next.id)?;
+        if self.voters().any(|member| member.id == self.leader.0 && self.is_surplus(member)) {
+            let heir = self.voters().find(|it| !self.is_surplus(it) && self.is_healthy(it));
+            return Ok(heir.map(|member| Change::HandOver(MemberId(member.id))));
+        }
+        Ok(Some(Change::Remove(MemberId(next.id))))
+    }
+
+    /// Checks that the pods below the size can be a quorum.
+    ///
+    /// # Errors
+    /// They cannot; the text names the size that can.
+    pub fn check_size(&self) -> Result<(), Wait> {
+        let voters = self.voters().count();
+        let mut pods: Vec<_> = self.voters().map(|it| self.set.pod_at(&it.peer_ur_ls)).collect();
+        pods.sort_unstable();
+        let (Some(Some(needed)), Some(Some(last))) = (pods.get(voters / 2), pods.last()) else {
+            return Ok(());
+        };
+        if *needed < self.size {
+            return Ok(());
+        }
+        let reason = format!(
+            "the cluster has {voters} voters, so it needs a size of at least {} for a quorum, and \
+             has {}",
+            needed + 1,
+            self.size
+        );
+        let hint = format!("{}; scale down when those pods are ready", self.set.scale(*last));
+        Err(Wait::new(reason, hint))
+    }
+
+    /// Tells whether a voter is above the size.
+    pub fn has_surplus_voter(&self) -> bool {
+        self.voters().any(|member| self.is_surplus(member))
+    }
+
+    /// Checks that a majority of some voters is healthy.
+    fn check_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), Wait> {
+        let (healthy, others): (Vec<_>, Vec<_>) =
+            self.voters().filter(remains).partition(|member| self.is_healthy(member));
+        if others.len() < healthy.len() {
+            return Ok(());
+        }
+        let names: Vec<_> = others.iter().map(|member| member.name.as_str()).collect();
+        let why = match names[..] {
+            [] => "no pod below it is a voter yet".to_owned(),
+            _ => format!("the voters that remain are no quorum without {}", names.join(", ")),
+        };
+        let last = self.voters().filter_map(|member| self.set.pod_at(&member.peer_ur_ls)).max();
+        let hint = format!("if that lasts: {}", self.set.scale(last.unwrap_or_default()));
+        Err(Wait::new(format!("no voter is removed for the size of {}: {why}", self.size), hint))
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    fn is_healthy(&self, member: &Member) -> bool {
+        self.healthy.contains(&MemberId(member.id))
+    }
+
+    /// A size of 0 stops the cluster, and removes no member.
+    fn is_surplus(&self, member: &Member) -> bool {
+        0 < self.size && self.set.pod_at(&member.peer_ur_ls).is_some_and(|pod| self.size <= pod)
+    }
+
+    /// The leader hands out an id again until its client URLs are published.
+    fn is_to_vote(&self, member: &Member) -> bool {
+        member.is_learner
+            && !self.is_compatible
+            && !member.client_ur_ls.is_empty()
+            && self.set.pod_at(&member.peer_ur_ls).is_some_and(|pod| pod < self.size)
+    }
+}
+
+#[cfg(test)]
+mod tests;

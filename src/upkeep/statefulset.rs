@@ -1,0 +1,180 @@
+//! [`StatefulSet`]: the pods whose number the members follow, and Kubernetes' API for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+
+use kat_core::replica::Clock;
+
+/// The most pods that become members. A greater size counts as this one.
+const PODS_MAX: usize = 9;
+/// How often an unchanged reason for a wait is logged.
+const LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// Kubernetes' API. Each answer is of the moment of its call.
+#[async_trait]
+pub trait Kubernetes: Send + Sync {
+    /// Returns `replicas` of the StatefulSet.
+    async fn replicas(&self) -> Result<usize, Unread>;
+    /// Returns the name of a pod's claim, if that is bound to a volume.
+    async fn bound_claim(&self, pod: usize) -> Result<Option<String>, Unread>;
+}
+
+/// The reason why Kubernetes' API has given no answer. It changes no membership.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unread {
+    /// The API does not answer, or has failed.
+    #[error("{0}")]
+    Silent(String),
+    /// The StatefulSet is deleted, or the pod may not read it.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The reason for which a pod or a change of the size waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// The reason.
+    pub reason: String,
+    /// The advice for the operator.
+    pub hint: String,
+}
+
+/// The StatefulSet of a member. A member is one of its pods if it has that pod's peer URL.
+pub struct StatefulSet {
+    /// Its name.
+    pub name: String,
+    /// The ordinal of this pod.
+    pub own: usize,
+    /// The parts of each peer URL before and after the ordinal.
+    patterns: Vec<(String, String)>,
+    api: Arc<dyn Kubernetes>,
+    /// The current wait, and the time at which it was logged.
+    wait: Mutex<Option<(Wait, Duration)>>,
+}
+
+impl Wait {
+    /// Returns a wait with this reason and advice.
+    pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> Wait {
+        Wait { reason: reason.into(), hint: hint.into() }
+    }
+}
+
+impl From<Unread> for Wait {
+    fn from(why: Unread) -> Wait {
+        let hint = "no member is added or removed meanwhile: do not scale down. Check the pod's \
+                    service account, its Role, and its access to Kubernetes' API";
+        Wait::new(format!("cannot read the StatefulSet: {why}"), hint)
+    }
+}
+
+impl StatefulSet {
+    /// Describes the StatefulSet of the pod with this name and these peer URLs.
+    ///
+    /// # Errors
+    /// The name or a URL is not that of one of its pods.
+    pub fn new(
+        name: &str,
+        pod: &str,
+        peer_urls: &[String],
+        api: Arc<dyn Kubernetes>,
+    ) -> Result<StatefulSet, String> {
+        let own = pod.strip_prefix(&format!("{name}-")).and_then(ordinal);
+        let own = own.ok_or(format!("--name must be that of the pod, such as {name}-0"))?;
+        let pattern = |url: &String| {
+            let (scheme, rest) = url.split_once("://").unwrap_or_default();
+            let after = rest.strip_prefix(pod).filter(|after| after.starts_with(['.', ':']));
+            let wrong = format!("the host of the peer URL {url} must begin with \"{pod}.\"");
+            Ok::<_, String>((format!("{scheme}://{name}-"), after.ok_or(wrong)?.to_owned()))
+        };
+        let patterns = peer_urls.iter().map(pattern).collect::<Result<_, _>>()?;
+        Ok(StatefulSet { name: name.to_owned(), own, patterns, api, wait: Mutex::default() })
+    }
+
+    /// Returns the name of a pod.
+    pub fn pod(&self, pod: usize) -> String {
+        format!("{}-{pod}", self.name)
+    }
+
+    /// Returns the peer URLs of a pod.
+    pub fn urls(&self, pod: usize) -> Vec<String> {
+        self.patterns.iter().map(|(before, after)| format!("{before}{pod}{after}")).collect()
+    }
+
+    /// Returns the peer URLs of the other pods below a size.
+    pub fn other_urls(&self, size: usize) -> Vec<String> {
+        (0..size).filter(|pod| *pod != self.own).flat_map(|pod| self.urls(pod)).collect()
+    }
+
+    /// Returns the pod that has one of these peer URLs.
+    pub fn pod_at(&self, urls: &[String]) -> Option<usize> {
+        let of = |url: &String, (before, after): &(String, String)| {
+            ordinal(url.strip_prefix(before)?.strip_suffix(after)?)
+        };
+        urls.iter().find_map(|url| self.patterns.iter().find_map(|pattern| of(url, pattern)))
+    }
+
+    /// Returns the number of pods that are to be members.
+    ///
+    /// # Errors
+    /// The API does not give it.
+    pub async fn size(&self) -> Result<usize, Unread> {
+        Ok(self.api.replicas().await?.min(PODS_MAX))
+    }
+
+    /// Returns the size, if it includes a pod.
+    ///
+    /// # Errors
+    /// It does not, or is unknown.
+    pub async fn size_with(&self, pod: usize) -> Result<usize, Wait> {
+        let size = self.size().await?;
+        let hint = format!("Kubernetes ends such a pod. A cluster has at most {PODS_MAX} members");
+        let surplus = Wait::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
+        if pod < size { Ok(size) } else { Err(surplus) }
+    }
+
+    /// Checks that no pod above a size has left a volume, which may hold the data.
+    pub(crate) async fn check_no_volume_above(&self, size: usize) -> Result<(), Wait> {
+        for pod in (size..PODS_MAX).rev() {
+            let Some(claim) = self.api.bound_claim(pod).await? else { continue };
+            let reason = format!(
+                "no pod serves a cluster, and the claim {claim} may hold its data: it needs a size \
+                 of {}, and has {size}",
+                pod + 1
+            );
+            let hint = format!("{}; to begin without that data, delete the claim", self.scale(pod));
+            return Err(Wait::new(reason, hint));
+        }
+        Ok(())
+    }
+
+    /// Returns the command that starts all pods up to this one.
+    pub(crate) fn scale(&self, pod: usize) -> String {
+        format!("kubectl scale statefulset/{} --replicas {}", self.name, pod + 1)
+    }
+
+    /// Sets or ends the current wait, and logs it if it is news.
+    pub fn report(&self, clock: &dyn Clock, wait: Option<Wait>) {
+        let (mut last, now) = (self.wait.lock(), clock.now());
+        if last.as_ref().is_some_and(|(it, at)| Some(it) == wait.as_ref() && now - *at < LOG_EVERY)
+        {
+            return;
+        }
+        if let Some(Wait { reason, hint }) = &wait {
+            tracing::warn!(event = "resize_waits", hint, "{reason}");
+        }
+        *last = wait.map(|wait| (wait, now));
+    }
+
+    /// Returns the current wait.
+    pub fn wait(&self) -> Option<Wait> {
+        self.wait.lock().clone().map(|(wait, _)| wait)
+    }
+}
+
+/// Reads a number as Kubernetes writes it.
+fn ordinal(text: &str) -> Option<usize> {
+    text.parse().ok().filter(|pod: &usize| pod.to_string() == text)
+}
