@@ -6,6 +6,7 @@
 //! | an intended difference from etcd | `differences.rs`, and a row in `docs/compatibility.md` |
 //! | TLS, certificates, listeners | `tls/` |
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
+//! | members in a StatefulSet | `dropin/scaling.rs` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts | `power.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |

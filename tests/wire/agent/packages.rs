@@ -227,21 +227,20 @@ fn manifests_name_three_members_with_flags_that_kat_knows() {
         };
         manifest.lines().map(str::trim).filter_map(setting).collect()
     };
-    // Each pod of the set runs the same command, with its own name.
-    let pods = (0..3).flat_map(|pod| settings(&set.replace("$(POD)", &format!("kat-{pod}"))));
-    for settings in [pods.collect(), settings(&compose)] {
-        for (name, _) in &settings {
-            assert!(help.split_whitespace().any(|word| word == format!("--{name}")), "{name}");
-        }
-        let values = |flag: &'static str| {
-            settings.iter().filter(move |(name, _)| name == flag).map(|(_, value)| value)
-        };
-        let members = values("name").zip(values("initial-advertise-peer-urls"));
-        let members: Vec<_> = members.map(|(name, url)| format!("{name}={url}")).collect();
-        assert_eq!(members.len(), 3);
-        assert_eq!(values("initial-cluster").next(), Some(&members.join(",")));
+    let set = set.replace("- name: ", "").replace("\n              value: ", ": ");
+    let (of_pods, settings) = (settings(&set), settings(&compose));
+    assert!(of_pods.contains(&("name".to_owned(), "$(POD)".to_owned())), "{of_pods:?}");
+    for (name, _) in of_pods.iter().chain(&settings) {
+        assert!(help.split_whitespace().any(|word| word == format!("--{name}")), "{name}");
     }
-    assert!(set.contains("- name: KAT_REPAIR\n              value: replace\n"));
+    let values = |flag: &'static str| {
+        settings.iter().filter(move |(name, _)| name == flag).map(|(_, value)| value)
+    };
+    let members = values("name").zip(values("initial-advertise-peer-urls"));
+    let members: Vec<_> = members.map(|(name, url)| format!("{name}={url}")).collect();
+    assert_eq!(members.len(), 3);
+    assert_eq!(values("initial-cluster").next(), Some(&members.join(",")));
+    assert!(set.contains(" KAT_STATEFULSET: kat\n"));
     assert!(compose.contains("\n    KAT_REPAIR: replace\n"));
     // Without one of these, the members never form a quorum.
     for line in ["replicas: 3", "podManagementPolicy: Parallel", "publishNotReadyAddresses: true"] {

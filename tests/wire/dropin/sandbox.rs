@@ -62,7 +62,8 @@ impl Sandbox {
         fs::write(self.folder.path(file), text).unwrap();
     }
 
-    fn command(&self, program: impl AsRef<Path>, directory: &Path) -> Command {
+    /// Returns a command that runs in the sandbox.
+    pub(super) fn command(&self, program: impl AsRef<Path>, directory: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--net", "--mount", "--target", &self.holder.id().to_string()]);
         command.args(["env", "--chdir"]).arg(directory).arg(program.as_ref());

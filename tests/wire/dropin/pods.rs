@@ -1,0 +1,200 @@
+//! [`Pods`]: the processes of a StatefulSet `kat`, with stand-ins for the API and the kubelet.
+//!
+//! The API is `openssl s_server`, which answers with the file of each path. `make helm` has a real
+//! one.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::READY;
+use super::sandbox::Sandbox;
+use crate::process::{Folder, Process, peer};
+use crate::server::{Program, Server};
+use crate::tls::certificates::Certificates;
+use crate::wait::until;
+
+const PODS: usize = 9;
+const SET: &str = "apis/apps/v1/namespaces/ns/statefulsets/kat";
+const CLAIMS: &str = "api/v1/namespaces/ns/persistentvolumeclaims";
+const MOUNT: &str = "set -e; mount -t tmpfs none /var/run; to=/var/run/secrets/kubernetes.io
+mkdir -p $to/serviceaccount; cd $to/serviceaccount
+cp $OLDPWD/ca.pem ca.crt; echo token >token; echo ns >namespace";
+
+pub(super) struct Pods {
+    running: [Option<Process>; PODS],
+    pub(super) api: Process,
+    sandbox: Sandbox,
+    pub(super) folder: Folder,
+    /// Further variables of all pods.
+    pub(super) variables: Vec<(&'static str, String)>,
+    /// The flags with which etcdctl logs in.
+    pub(super) login: &'static str,
+    pub(super) uid: &'static str,
+}
+
+pub(super) fn peer_url(pod: usize) -> String {
+    format!("http://kat-{pod}.peers:2380")
+}
+
+impl Pods {
+    /// Starts the API; `None` if this machine or user cannot have a sandbox.
+    pub(super) fn new() -> Option<Pods> {
+        let (sandbox, folder) = (Sandbox::new()?, Folder::new());
+        let hosts = (0..PODS).map(|pod| format!("127.0.1.{} kat-{pod}.peers\n", pod + 1));
+        sandbox.write("hosts", &String::from_iter(hosts));
+        Certificates::new(folder.path("")).server(1);
+        let command = |program| sandbox.command(program, &folder.path(""));
+        assert!(command("sh").args(["-c", MOUNT]).status().unwrap().success());
+        let server = "s_server -HTTP -accept 127.0.0.1:6443 -cert server.pem -key server.key";
+        let log = folder.path("api.log");
+        let api = Process::start(command("openssl").args(server.split(' ')), log);
+        until("the API listens", || sandbox.accepts("127.0.0.1", 6443).then_some(()));
+        let (running, variables) = Default::default();
+        let pods = Pods { running, api, sandbox, folder, variables, login: "", uid: "first" };
+        (0..PODS).for_each(|pod| pods.set_claim(pod, false));
+        Some(pods)
+    }
+
+    /// Sets the size, and starts or stops no pod.
+    pub(super) fn declare(&self, size: usize) {
+        let claims = json!([{ "metadata": { "name": "data" } }]);
+        let spec = json!({ "replicas": size, "volumeClaimTemplates": claims });
+        self.answer(SET, Some(json!({ "metadata": { "uid": self.uid }, "spec": spec })));
+    }
+
+    pub(super) fn delete_statefulset(&self) {
+        self.answer(SET, None);
+    }
+
+    /// Does what `kubectl scale` does, and waits until the pods above the size have ended.
+    pub(super) fn scale(&mut self, size: usize) {
+        self.declare(size);
+        self.stop(size..PODS);
+        (0..size).for_each(|pod| self.start(pod));
+    }
+
+    /// Sends SIGTERM to pods at the same time, and waits until they have ended.
+    pub(super) fn stop(&mut self, pods: std::ops::Range<usize>) {
+        self.running[pods.clone()].iter().flatten().for_each(|pod| pod.signal(Signal::TERM));
+        for pod in pods {
+            if let Some(mut process) = self.running[pod].take() {
+                process.end();
+            }
+        }
+    }
+
+    pub(super) fn kill(&mut self, pod: usize) {
+        self.running[pod] = None;
+    }
+
+    pub(super) fn lose_volume(&mut self, pod: usize) {
+        self.kill(pod);
+        fs::remove_dir_all(self.data_dir(pod)).unwrap();
+        self.set_claim(pod, false);
+    }
+
+    /// Starts a pod with kat, unless it runs.
+    pub(super) fn start(&mut self, pod: usize) {
+        self.start_as(pod, Program::Kat, "");
+    }
+
+    pub(super) fn start_as(&mut self, pod: usize, program: Program, flags: &str) {
+        if self.running[pod].is_none() {
+            self.set_claim(pod, true);
+            let plain = Server::builder(program).no_defaults().command();
+            let mut command = self.command_in(pod, plain.get_program().into());
+            command.args(plain.get_args()).args(flags.split_whitespace());
+            let log = self.folder.path(&format!("log-{pod}"));
+            self.running[pod] = Some(Process::start(&mut command, log));
+        }
+    }
+
+    pub(super) fn process(&mut self, pod: usize) -> &mut Process {
+        self.running[pod].as_mut().expect("the pod runs")
+    }
+
+    pub(super) fn data_dir(&self, pod: usize) -> PathBuf {
+        self.folder.path(&format!("data-{pod}"))
+    }
+
+    /// Does what `kubectl exec` does with `kat-agent`.
+    pub(super) fn exec(&self, pod: usize, arguments: &str) -> Output {
+        let mut command = self.command_in(pod, env!("CARGO_BIN_EXE_kat-agent").into());
+        command.args(arguments.split_whitespace()).output().unwrap()
+    }
+
+    /// Runs etcdctl against a pod.
+    pub(super) fn try_etcdctl(&self, pod: usize, arguments: &str) -> Result<String, String> {
+        let mut command = self.sandbox.command(peer("etcdctl"), &self.folder.path(""));
+        command.arg(format!("--endpoints=kat-{pod}.peers:2379"));
+        let output = command.args(format!("{} {arguments}", self.login).split_whitespace());
+        let Output { status, stdout, stderr } = output.output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if status.success() { Ok(text(stdout)) } else { Err(text(stderr)) }
+    }
+
+    /// Repeats that until it succeeds.
+    pub(super) fn etcdctl(&self, pod: usize, arguments: &str) -> String {
+        until(arguments, || self.try_etcdctl(pod, arguments).ok())
+    }
+
+    /// Returns the ids of the voters, in the order of their pods; `None` if there is a learner.
+    pub(super) fn voters(&self, pod: usize) -> Option<Vec<String>> {
+        let list = self.try_etcdctl(pod, "member list").ok()?;
+        let mut rows: Vec<Vec<_>> = list.lines().map(|line| line.split(", ").collect()).collect();
+        rows.sort_by_key(|row| row[3]);
+        rows.iter().map(|row| (row[5] == "false").then(|| row[0].to_owned())).collect()
+    }
+
+    /// Waits until so many pods serve and are the only members, and returns their ids.
+    pub(super) fn await_size(&mut self, size: usize) -> Vec<String> {
+        (0..size).for_each(|pod| drop(self.process(pod).wait_for(READY)));
+        until("the members follow the size", || self.voters(0).filter(|ids| ids.len() == size))
+    }
+
+    fn command_in(&self, pod: usize, program: PathBuf) -> Command {
+        let (mut command, ip) = (self.sandbox.command(program, &self.folder.path("")), pod + 1);
+        command.envs(self.variables.clone()).env("HOME", self.folder.path("home")).envs([
+            ("KAT_STATEFULSET", "kat".to_owned()),
+            ("KUBERNETES_SERVICE_HOST", "127.0.0.1".to_owned()),
+            ("KUBERNETES_SERVICE_PORT", "6443".to_owned()),
+            ("ETCD_NAME", format!("kat-{pod}")),
+            ("ETCD_DATA_DIR", self.data_dir(pod).display().to_string()),
+            ("ETCD_BCRYPT_COST", "4".to_owned()),
+            ("ETCD_LISTEN_CLIENT_URLS", format!("http://127.0.1.{ip}:2379")),
+            ("ETCD_LISTEN_PEER_URLS", format!("http://127.0.1.{ip}:2380")),
+            ("ETCD_ADVERTISE_CLIENT_URLS", format!("http://kat-{pod}.peers:2379")),
+            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_url(pod)),
+        ]);
+        command
+    }
+
+    fn set_claim(&self, pod: usize, is_bound: bool) {
+        let claim = is_bound.then(|| json!({ "status": { "phase": "Bound" } }));
+        self.answer(&format!("{CLAIMS}/data-kat-{pod}"), claim);
+    }
+
+    fn answer(&self, path: &str, object: Option<Value>) {
+        let status = if object.is_some() { "200 OK" } else { "404 Not Found" };
+        let (body, path) = (object.unwrap_or_default().to_string(), self.folder.path(path));
+        let head = format!("HTTP/1.0 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path.with_extension("new"), head + &body).unwrap();
+        fs::rename(path.with_extension("new"), path).unwrap();
+    }
+}
+
+impl Drop for Pods {
+    #[expect(clippy::print_stderr, reason = "a failed test shows the logs")]
+    fn drop(&mut self) {
+        for pod in (0..PODS).filter(|_| std::thread::panicking()) {
+            let log = fs::read_to_string(self.folder.path(&format!("log-{pod}")));
+            let lines = Vec::from_iter(log.iter().flat_map(|log| log.lines()).rev().take(25));
+            lines.iter().rev().for_each(|line| eprintln!("kat-{pod}: {line:.500}"));
+        }
+    }
+}
