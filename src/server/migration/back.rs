@@ -2,6 +2,7 @@
 //!
 //! The file `back` exists from before the first change until after the last. Only while it does
 //! may either set of files be discarded: etcd's before `snap` is exchanged, and kat's after that.
+//! The entry point of Bitnami's older images depends on two files of its own, which are corrected.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write as _};
@@ -20,7 +21,7 @@ use crate::member::{
     DATABASE, LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files,
     with_engines,
 };
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
 use kat_core::replica::stock::{Leaving, NoWayBack};
 use kat_proto::ids::LogIndex;
@@ -112,9 +113,23 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     }
     owner.create_directory(wal_dir)?;
     owner.create_file(&wal_dir.join(WAL_FILE), |file| member.write_wal(file))?;
+    correct_bitnami_files(member_dir, member.identity())?;
     marker::exchange_for(member_dir, NEW_SNAP).map_err(|why| disk("rename", &snap, &why))?;
     let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
     Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
+}
+
+/// Bitnami's script updates the member in `member_id`, and deletes the data after a removal that its
+/// hook has logged. The member may have joined again since, under another id.
+fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Report> {
+    let recorded = member_dir.with_file_name("member_id");
+    if !recorded.is_file() {
+        return Ok(());
+    }
+    let written = synced::write(&recorded, identity.member.to_string().as_bytes(), 0o644);
+    written.map_err(|why| disk("write", &recorded, &why))?;
+    let data_dir = member_dir.parent().unwrap_or(member_dir);
+    remove(&data_dir.with_file_name("member_removal.log"))
 }
 
 /// Completes a way back that is committed, and discards one that is not.
