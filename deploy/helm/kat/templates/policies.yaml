@@ -10,6 +10,9 @@ spec:
   {{- end }}
   selector:
     matchLabels: {{- include "kat.selector" . | nindent 6 }}
+    # The finished Job of Bitnami's chart 12 has those labels too, and would block all evictions.
+    matchExpressions:
+      - {key: statefulset.kubernetes.io/pod-name, operator: Exists}
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
