@@ -169,7 +169,7 @@ impl Beacon {
     }
 
     /// Returns the announcement of a running member.
-    pub fn announce(&self, replica: &Replica) -> Announcement {
+    pub(crate) fn announce(&self, replica: &Replica) -> Announcement {
         let (reader, status) = (replica.reader(), replica.status());
         Announcement {
             history: replica.history().map(|it| [it.revision, it.checksum, it.run]),

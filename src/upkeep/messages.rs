@@ -29,6 +29,9 @@ pub struct Announcement {
     pub(crate) applied: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) store_bytes: u64,
+    /// The members to which a pod of a StatefulSet is connected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) links: Option<Vec<u64>>,
 }
 
 /// The request for the store of another member.

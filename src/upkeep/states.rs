@@ -32,6 +32,8 @@ pub(crate) struct Surveyed {
     pub(crate) members: Vec<pb::Member>,
     /// The size of its store, if it says so.
     pub(crate) store_bytes: u64,
+    /// The members to which it is connected, if it says so.
+    pub(crate) links: Option<Vec<u64>>,
 }
 
 /// The reason why a member does not send its store.
@@ -43,6 +45,15 @@ pub enum Withheld {
     /// The store is suspect, or another transfer runs.
     #[error("this member cannot send its store now")]
     Unfit,
+}
+
+/// Returns the announcement of a running member.
+pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
+    let links = network.beacon().statefulset.get().map(|_| {
+        let ids = replica.reader().members().into_iter().map(|member| member.id);
+        ids.filter(|id| network.is_connected(MemberId(*id))).collect()
+    });
+    Announcement { links, ..network.beacon().announce(replica) }
 }
 
 /// Returns the turn to send the store to a caller whose member has these peer URLs.
@@ -105,13 +116,15 @@ async fn state_at(
         },
         (announced, _) => announced?,
     };
-    let Announcement { cluster, member, history, state, applied, leader, store_bytes, .. } = theirs;
+    let Announcement {
+        cluster, member, history, state, applied, leader, store_bytes, links, ..
+    } = theirs;
     let (id, leader) = (MemberId(member), leader.map(MemberId));
     let peer = Peer { id, state, applied: LogIndex(applied), leader };
     let history = history.map(|[revision, checksum, run]| History { revision, checksum, run });
     let members = responder.map(|it| it.members).unwrap_or_default();
     let is_peer = cluster == own.cluster.0 && id != own.member && !conflict(own_history, history);
-    is_peer.then(|| Surveyed { peer, url: url.to_owned(), members, store_bytes })
+    is_peer.then(|| Surveyed { peer, url: url.to_owned(), members, store_bytes, links })
 }
 
 /// Tells whether two histories are known, and differ.

@@ -97,7 +97,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
 const REPAIR_REGRESSIONS: &[(u64, &str)] =
     &[(9030, "a successor that lost its log claimed with the id of its predecessor")];
 
-/// Lines of the trace that a failure shows. With `KAT_TRACE=1` it shows all.
+/// Lines of the trace that a failure shows. With `KAT_TRACE=1` every run shows all.
 const LINES: usize = 400;
 
 /// Runs a seed; a failure names it.
@@ -168,6 +168,9 @@ fn explain(seed: u64, scenario: Scenario) {
     let shown = if std::env::var_os("KAT_TRACE").is_some() { usize::MAX } else { LINES };
     let last = lines[lines.len().saturating_sub(shown)..].join("\n");
     outcome.unwrap_or_else(|why| panic!("{last}\nSEED={seed}: {why}"));
+    if shown != LINES {
+        println!("{last}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::repair::Repairer;
 use crate::replacement::LAG;
 use crate::sizing::{Change, View};
 use crate::statefulset::{StatefulSet, Unread, Wait};
-use crate::states::survey;
+use crate::states::{Surveyed, survey};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
@@ -22,8 +22,10 @@ use kat_proto::report::Report;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a change of members may wait for the log. Its evidence is too old after that.
 const CHANGE_WITHIN: Duration = Duration::from_secs(3);
-/// How long a pod that is not known to be above the size delays its stop.
-const DELAY_MAX: Duration = Duration::from_secs(10);
+/// How long a pod that stays delays its stop for the others. CoreDNS keeps an address for 30 s.
+const DELAY_MAX: Duration = Duration::from_secs(40);
+/// How long a pod that is asked to stop waits for its first answer from the API.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Follows the size, until the member is removed. The caller then stops it, and starts again.
 pub async fn run(
@@ -55,36 +57,67 @@ pub async fn run(
 
 /// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
 /// votes until [`run`] ends with its removal: the others may need it for their quorum. Any other
-/// pod waits briefly for such removals, because a roll-out can stop it at the same time.
+/// pod keeps serving for a limited time, while the cluster needs it.
 pub async fn await_stop(
     set: &StatefulSet,
     network: &dyn Network,
     replica: &Replica,
     on_surplus: impl Fn(),
 ) {
-    let (clock, mut is_surplus) = (network.clock(), false);
+    let (clock, mut last) = (network.clock(), None);
     let began = clock.now();
     loop {
-        let (size, members) = (set.size().await, replica.reader().members());
-        let may_delay = clock.now() - began < DELAY_MAX && replica.status().leader.is_some();
-        let waits = match size {
-            Ok(0) | Err(Unread::Refused(_)) => false,
-            Err(Unread::Silent(_)) => is_surplus || may_delay,
-            Ok(size) if size <= set.own => {
-                if !std::mem::replace(&mut is_surplus, true) {
-                    let text = "this pod is above the size, and ends after its removal";
-                    tracing::info!(event = "member_leaving", size, "{text}");
-                    on_surplus();
-                }
-                true
-            }
-            Ok(size) => may_delay && view(set, size, replica, &members, &[]).has_surplus_voter(),
+        let size = match set.size().await {
+            Ok(0) | Err(Unread::Refused(_)) => return,
+            Ok(size) => Some(size),
+            Err(Unread::Silent(_)) => last,
         };
-        if !waits {
-            return;
+        let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
+        let (event, text) = match size {
+            Some(size) if size <= set.own => {
+                on_surplus();
+                ("member_leaving", "this pod is above the size, and ends after its removal")
+            }
+            _ if replica.status().leader.is_none() || DELAY_MAX <= waited => return,
+            Some(size) if Box::pin(is_needed(set, size, network, replica)).await => {
+                ("stop_delayed", "the cluster needs this pod, which stops a little later")
+            }
+            None if waited < SILENCE_MAX => ("stop_delayed", "the size is not known"),
+            _ => return,
+        };
+        if is_news {
+            tracing::info!(event, size, "{text}");
         }
         clock.sleep(CHECK_EVERY).await;
     }
+}
+
+/// Tells whether a removal is due, or the other voters are no connected quorum although they could
+/// be. A roll-out waits for neither: it may come with a scale-down, and outrun the DNS caches.
+async fn is_needed(
+    set: &StatefulSet,
+    size: usize,
+    network: &dyn Network,
+    replica: &Replica,
+) -> bool {
+    let (own, voters) = (replica.identity(), replica.reader().voters());
+    if view(set, size, replica, &replica.reader().members(), &[]).has_surplus_voter() {
+        return true;
+    }
+    if voters.len() < 3 || !voters.contains(&own.member) {
+        return false;
+    }
+    let mut others = survey(network, own, replica.history(), &other_urls(replica)).await;
+    // Stock etcd names neither itself nor its connections.
+    if others.iter().any(|other| other.peer.state == State::Migrating && other.links.is_none()) {
+        return false;
+    }
+    others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
+    let reached = |one: &Surveyed| {
+        let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
+        others.iter().filter(|it| it.peer.id == one.peer.id || is_linked(it.peer.id)).count()
+    };
+    others.iter().all(|other| reached(other) <= voters.len() / 2)
 }
 
 /// Takes all steps towards the size that are safe now, as the raft leader.
@@ -98,8 +131,10 @@ async fn resize(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> 
         if replica.linearize().await.is_err() || !replica.status().is_leader {
             return Ok(());
         }
-        let healthy = find_healthy(network, replica).await;
+        let mut healthy = find_healthy(network, replica).await;
         let (size, members) = (set.size().await?, replica.reader().members());
+        // The answers are seconds old if another member or the API was slow.
+        healthy.retain(|id| *id == replica.identity().member || network.is_connected(*id));
         let requests = match view(set, size, replica, &members, &healthy).decide()? {
             None => return Ok(()),
             Some(Change::HandOver(heir)) => {

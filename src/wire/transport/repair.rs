@@ -54,7 +54,7 @@ impl Transport {
     /// Returns the peer routes for the state and the store of a running member.
     #[doc(hidden)]
     pub fn repair_routes(&self, replica: &Replica) -> Router {
-        let announce = async |State((own, replica)): Source| Json(own.beacon().announce(&replica));
+        let announce = async |State((own, replica)): Source| Json(states::announce(&own, &replica));
         Router::new()
             .route(STATE_PATH, get(announce))
             .route(STORE_PATH, post(serve_store))

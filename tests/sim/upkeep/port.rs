@@ -122,7 +122,7 @@ impl Port {
 
     async fn serve(&self, call: Call) -> io::Result<Option<Value>> {
         Ok(Some(match (call, self.replica()) {
-            (Call::State, Ok(replica)) => json!(self.beacon.announce(replica)),
+            (Call::State, Ok(replica)) => json!(states::announce(self, replica)),
             (Call::State, Err(closed)) => {
                 json!(
                     self.beacon.announce_closed(self.repairer.closed_as().flatten().ok_or(closed)?)

@@ -82,6 +82,19 @@ fn too_few_pods_force_no_quorum_and_begin_no_empty_cluster() {
 }
 
 #[test]
+fn a_pod_delays_its_stop_until_the_others_reach_each_other() {
+    let Some((mut pods, _)) = three_with_a_key() else { return };
+    pods.kill(1);
+    pods.process(0).signal(Signal::TERM);
+    pods.process(0).wait_for("stop_delayed");
+    pods.etcdctl(0, "put /b 1");
+    pods.start(1);
+    pods.process(0).end();
+    pods.etcdctl(1, "put /c 1");
+    assert_eq!(keys(&pods, 2), ["/a", "/b", "/c"]);
+}
+
+#[test]
 fn a_removed_member_with_a_damaged_log_joins_again() {
     let Some((mut pods, ids)) = three_with_a_key() else { return };
     pods.kill(2);
@@ -159,6 +172,17 @@ fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
         pods.start(pod);
         assert_eq!(pods.await_size(3)[pod] != ids[pod], has_hook);
     }
+    let [recorded, removal] =
+        ["data-2/member_id", "member_removal.log"].map(|it| pods.folder.path(it));
+    [&recorded, &removal].iter().for_each(|file| fs::write(file, &ids[2]).unwrap());
+    pods.stop(2..3);
+    let back = pods.exec(2, &format!("migrate back --data-dir {}", pods.data_dir(2).display()));
+    assert!(back.status.success() && !removal.exists(), "{back:?}");
+    pods.start_as(2, Program::Older("3.5"), &flags);
+    assert_eq!(pods.await_size(3)[2], fs::read_to_string(recorded).unwrap());
+    pods.stop(2..3);
+    pods.start(2);
+    pods.await_size(3);
     pods.scale(1);
     pods.await_size(1);
     let status = pods.etcdctl(0, "member list -w fields");

@@ -53,7 +53,8 @@ pub(crate) fn on_refused(repairs: &Repairs, report: Report) -> Report {
     let steps = if report.is(Kind::TAKEOVER) {
         "in Kubernetes the roll-out stops at this pod, and the others keep serving. Run `helm \
          rollback`, and delete this pod. If the versions cannot mix: upgrade etcd's image first; \
-         or turn off any hook that removes members, scale to 0, and repeat `helm upgrade`"
+         or roll out the old chart without any hook that removes members, scale to 0, and \
+         repeat `helm upgrade`"
     } else if report.is(Kind::OLD_ARCHIVE) {
         "in Kubernetes, KAT_RESTORE=latest (the chart's archive.restore) restores it"
     } else {
