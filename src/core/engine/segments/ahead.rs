@@ -39,6 +39,11 @@ pub(super) struct Ahead {
 }
 
 impl Ahead {
+    /// Returns the state of a file that an earlier process has allocated up to this length.
+    pub(super) fn resumed(length: usize) -> Ahead {
+        Ahead { requested: length, allocated: length, ..Ahead::default() }
+    }
+
     /// Returns the state for another file of the same log.
     pub(super) fn of_next(self) -> Ahead {
         Ahead { sync_bytes: self.sync_bytes, ..Ahead::default() }

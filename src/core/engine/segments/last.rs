@@ -95,7 +95,7 @@ impl Last {
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
         file.sync_all()?;
-        let ahead = Ahead::default();
+        let ahead = Ahead::resumed(if is_torn { end } else { bytes.len() });
         let marks = Marks { synced: end, ..marks };
         Ok(Last { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
     }

@@ -269,3 +269,13 @@ fn a_row_that_is_damaged_after_the_start_is_not_read() {
     let scanned = segments.scan(LARGE, (&[], None), &mut |_, _| panic!("it was visited"));
     assert_eq!(scanned.unwrap_err().kind(), std::io::ErrorKind::InvalidData);
 }
+
+#[test]
+fn a_restart_uses_the_allocated_space_before_it_takes_more() {
+    let (folder, segments) = create(8 << 20);
+    (1..=2).for_each(|index| segments.write(&entry(index, 100_000), true).unwrap());
+    let length = || files(folder.path())[0].metadata().unwrap().len();
+    let before = length();
+    open(folder.path()).unwrap().write(&entry(3, 100), true).unwrap();
+    assert_eq!((length(), count(folder.path()).unwrap()), (before, 3));
+}
