@@ -76,7 +76,7 @@ impl Rocks {
     ) -> Result<Rocks, Damage> {
         wal::check(path, options.wal)?.iter().try_for_each(Torn::remove)?;
         let directory = open_directory(path)?;
-        let db = db_options(options.wal)
+        let db = db_options(path, options.wal)
             .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, descriptors(options)))
             .map_err(|why| damage(&directory, &why))?;
         Ok(Rocks::new(db, directory, options, lock))
@@ -99,7 +99,7 @@ impl Rocks {
         let preview = (!torn.is_empty()).then(|| wal::preview(path, torn)).transpose();
         let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
         let files = preview.as_ref().map_or(path, TempDir::path);
-        let db = db_options(options.wal)
+        let db = db_options(path, options.wal)
             .and_then(|it| {
                 DB::open_cf_descriptors_read_only(&it, files, descriptors(options), false)
             })
@@ -496,7 +496,7 @@ fn read_files(
     is_direct: bool,
     throttle: &mut Throttle<'_>,
 ) -> Result<bool, Error> {
-    let mut tuning = db_options(options.wal)?;
+    let mut tuning = db_options(path, options.wal)?;
     tuning.create_if_missing(false);
     tuning.set_use_direct_reads(is_direct);
     tuning.set_max_open_files(SCRUB_FILES_MAX);

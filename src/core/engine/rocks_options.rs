@@ -1,12 +1,16 @@
 //! The options with which RocksDB is opened, and the reason for each.
 
+use std::path::Path;
+
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
     LogLevel,
 };
+use rustix::fs::statfs;
 use rustix::process::{Resource, getrlimit};
 
 use super::Options;
+use super::space::overwrites;
 use crate::budget;
 
 /// One memtable of a family in an engine with a write-ahead log. Rows wait here
@@ -28,7 +32,10 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// Table files reach the disk 256 KiB at a time, but for their last MiB. A file that is written out
 /// at once fills the disk's queue, and the syncs of the raft log wait behind it.
-const PACED_WRITEBACK: &str = "bytes_per_sync=262144;strict_bytes_per_sync=true";
+const WRITEBACK_BYTES: u64 = 256 << 10;
+/// The same on other file systems than ext4 and XFS. On some, such as ZFS, RocksDB cannot write a
+/// range back, and syncs the whole file for each chunk.
+const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
 /// The buffer of a table that is written. RocksDB's own grows to 1 MiB, in new pages for each file.
 const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
@@ -38,9 +45,15 @@ pub(super) fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamily
     families.map(move |family| ColumnFamilyDescriptor::new(*family, family_options(options.wal)))
 }
 
-pub(super) fn db_options(wal: bool) -> Result<rocksdb::Options, Error> {
+pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
     // The crate has no setter for `strict_bytes_per_sync`.
-    let mut options = rocksdb::Options::default().get_options_from_string(PACED_WRITEBACK)?;
+    let mut options =
+        rocksdb::Options::default().get_options_from_string("strict_bytes_per_sync=true")?;
+    options.set_bytes_per_sync(if overwrites(statfs(directory)) {
+        WRITEBACK_BYTES
+    } else {
+        OTHER_WRITEBACK_BYTES
+    });
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
@@ -82,4 +95,23 @@ fn family_options(wal: bool) -> rocksdb::Options {
 fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     i32::try_from(OPEN_FILES_MAX.min(limit / if wal { 64 } else { 16 })).expect("it is at most 256")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ext4_and_xfs_get_the_small_chunks_of_writeback() {
+        for parent in [std::env::temp_dir(), "/dev/shm".into()] {
+            let folder = tempfile::tempdir_in(&parent).unwrap();
+            drop(rocksdb::DB::open(&db_options(folder.path(), false).unwrap(), &folder).unwrap());
+            let files = folder.path().read_dir().unwrap().map(|it| it.unwrap().path());
+            let saved = files.filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
+            let saved = std::fs::read_to_string(saved.unwrap()).unwrap();
+            let bytes = if overwrites(statfs(parent)) { 262_144 } else { 1_048_576 };
+            assert!(saved.contains(&format!(" bytes_per_sync={bytes}\n")), "{saved}");
+            assert!(saved.contains(" strict_bytes_per_sync=true\n"), "{saved}");
+        }
+    }
 }

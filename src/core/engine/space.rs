@@ -4,7 +4,10 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use rustix::fs::{StatVfs, fstatvfs, statvfs};
+use rustix::fs::{FsWord, StatFs, StatVfs, fstatvfs, statvfs};
+
+/// The magic numbers of ext4 and XFS.
+const OVERWRITING: [FsWord; 2] = [0xef53, 0x5846_5342];
 
 /// The space of a file system, in bytes. Some, such as ramfs and many of FUSE, report no blocks at
 /// all. That is an error here, and does not mean full.
@@ -38,4 +41,9 @@ impl Space {
 /// Returns the free bytes at a path, or the largest number if no limit is known.
 pub fn free_bytes(path: &Path) -> u64 {
     Space::at(path).map_or(u64::MAX, |space| space.free)
+}
+
+/// Tells whether a file system is known to overwrite blocks in place: ext4 and XFS.
+pub(super) fn overwrites(found: rustix::io::Result<StatFs>) -> bool {
+    found.is_ok_and(|it| OVERWRITING.contains(&it.f_type))
 }

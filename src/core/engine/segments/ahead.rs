@@ -12,7 +12,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use rustix::fs::{FallocateFlags, FsWord, fallocate, fstatfs};
+use rustix::fs::{FallocateFlags, fallocate, fstatfs};
+
+use crate::engine::space::overwrites;
 
 /// The least space that is allocated ahead.
 const ALLOCATED_BYTES_MIN: usize = 256 << 10;
@@ -23,8 +25,6 @@ const SYNC_BYTES_MAX: usize = 64 << 10;
 /// Zeros are written page by page. A larger write makes a large folio, which the kernel would walk
 /// and count as written at each sync.
 const PAGE: [u8; 4096] = [0; 4096];
-/// The magic numbers of ext4 and XFS.
-const OVERWRITING: [FsWord; 2] = [0xef53, 0x5846_5342];
 
 /// The prepared part of a segment.
 #[derive(Clone, Copy, Default)]
@@ -70,7 +70,7 @@ impl Ahead {
         }
         let from = end.next_multiple_of(PAGE.len());
         self.zeroed = (from + ZEROS_BYTES).min(self.allocated / PAGE.len() * PAGE.len());
-        if from < self.zeroed && fstatfs(file).is_ok_and(|it| OVERWRITING.contains(&it.f_type)) {
+        if from < self.zeroed && overwrites(fstatfs(file)) {
             let mut pages = (from..self.zeroed).step_by(PAGE.len());
             // The records do not need the zeros.
             pages.try_for_each(|at| file.write_all_at(&PAGE, at as u64)).ok();
@@ -110,7 +110,7 @@ mod tests {
     fn small_syncs_get_zeros_where_they_help_and_a_flood_gets_none() {
         for parent in [std::env::temp_dir(), "/dev/shm".into()] {
             let file = tempfile::tempfile_in(parent).unwrap();
-            let overwrites = OVERWRITING.contains(&fstatfs(&file).unwrap().f_type);
+            let overwrites = overwrites(fstatfs(&file));
             for bytes in [4096, 4200, 30_001] {
                 let expected = if overwrites { 1..=10 } else { LIMIT / bytes - 1..=LIMIT / bytes };
                 assert!(expected.contains(&unprepared(&file, bytes)), "{bytes}");
