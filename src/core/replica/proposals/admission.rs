@@ -83,11 +83,13 @@ impl Admission {
     }
 
     /// Allows a wider window of small proposals where commits wait for the network. Those of all
-    /// voters must fit into two thirds of raft's limit, beyond which it drops proposals.
+    /// voters must fit into two thirds of raft's limit, beyond which it drops proposals, and leave
+    /// room for their large proposals.
     pub(super) fn follow(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_WINDOW / WINDOW_MILLIS).saturating_mul(millis);
-        let share = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / 3 * 2 / voters.max(3);
+        let each = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / voters.max(3);
+        let share = each.saturating_sub((LARGE_WINDOW + LARGE_RESERVE) as usize).min(each / 3 * 2);
         let most = u32::try_from(share).unwrap_or(u32::MAX).saturating_sub(SMALL_RESERVE);
         self.wanted.store(wanted.min(most).into(), Ordering::Relaxed);
     }
@@ -173,8 +175,20 @@ mod tests {
             admission.follow(Duration::from_millis(millis), voters);
             [1; 5].map(fill_after)[4]
         };
-        let clusters = [(0, 3), (30, 3), (u64::MAX, 3), (30, 5), (30, 9), (2, 3)];
-        assert_eq!(clusters.map(admitted_mib), [3, 9, 10, 4, 3, 3]);
+        let clusters = [(0, 3), (30, 3), (u64::MAX, 3), (30, 4), (30, 5), (30, 9), (2, 3)];
+        assert_eq!(clusters.map(admitted_mib), [3, 9, 10, 6, 3, 3, 3]);
+    }
+
+    #[test]
+    fn the_wider_windows_of_all_voters_fit_into_the_limit_of_raft() {
+        let admission = Admission::new();
+        for voters in 1..=9 {
+            admission.follow(Duration::MAX, voters);
+            let wanted = admission.wanted.load(Ordering::Relaxed);
+            let each = wanted + u64::from(SMALL_RESERVE + LARGE_WINDOW + LARGE_RESERVE);
+            let fits = each * voters as u64 <= UNCOMMITTED_BYTES_MAX as u64;
+            assert!(fits || wanted <= SMALL_WINDOW.into(), "{voters}");
+        }
     }
 
     #[tokio::test]
