@@ -245,7 +245,8 @@ groups:
           description: "Raise the limit, or delete keys and compact. `kat-agent top` shows the load,
             and `kat-agent du` the keys."
 
-      # With a low limit of open files, clients have to wait before 80% of it are in use.
+      # With a low limit of open files or of memory, clients have to wait before 80% of the files
+      # are in use.
       - alert: KatOpenFiles
         expr: |
           process_open_fds > 0.8 * process_max_fds and on (job, instance) etcd_server_id
@@ -253,5 +254,6 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} will soon accept no more clients: too many open files"
-          description: "Raise LimitNOFILE in the unit, or find the client that leaks connections."
+          summary: "{{ $labels.instance }} will soon accept no more clients"
+          description: "Find the client that leaks connections, or raise LimitNOFILE in the unit or
+            the memory limit, which allows one connection for each 128 KiB."
