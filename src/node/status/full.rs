@@ -11,7 +11,8 @@ use kat_proto::units::size;
 use kat_server::member::status::{Cause, WARNING_PERCENT};
 
 const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
-const DISARM: &str = "etcdctl alarm disarm";
+/// Clears all alarms of all members.
+pub(super) const DISARM: &str = "etcdctl alarm disarm";
 
 /// Describes the stores above the warning, and an alarm `NOSPACE` that no disk explains.
 pub(super) fn problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {

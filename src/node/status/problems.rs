@@ -21,6 +21,8 @@ const CLOCK_MILLIS_MAX: u64 = 1000;
 const INTERVALS_MAX: u64 = 3;
 /// How long after its start a node makes the backup that was due while it was stopped.
 const SETTLED_SECONDS: u64 = 120;
+/// The fix that replaces a command which would also clear `CORRUPT`.
+const AFTER_CORRUPT: &str = "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
 /// A learner that is further behind than this has not caught up.
 const LAG_MAX: u64 = 100;
 
@@ -59,12 +61,17 @@ fn find(status: &Verdict) -> Vec<Problem> {
 fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
     let newest = status.facts().max_by_key(|facts| facts.applied_index);
     let (mut found, mut is_at_quota) = (Vec::new(), false);
-    for alarm in newest.iter().flat_map(|facts| &facts.alarms) {
+    let alarms = newest.iter().flat_map(|facts| &facts.alarms);
+    let is_corrupt = alarms.clone().any(|alarm| alarm.kind == "CORRUPT");
+    let safe = |fix: &str| {
+        if is_corrupt && fix.ends_with(full::DISARM) { AFTER_CORRUPT } else { fix }.to_owned()
+    };
+    for alarm in alarms {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
         let name = node.map_or(&*alarm.member, Row::name);
         let (text, fix) = match alarm.kind.as_str() {
             "NOSPACE" if node.and_then(|node| short_disk(node.facts.as_ref()?)).is_some() => {
-                let then = setup.advice("writes then resume", "then: etcdctl alarm disarm");
+                let then = safe(setup.advice("writes then resume", "then: etcdctl alarm disarm"));
                 let effect = "only reads and deletions are served";
                 let text = format!("the disk of {name} is nearly full, and {effect}");
                 (text, format!("{FULL_DISK_HINT}; {then}"))
@@ -78,12 +85,12 @@ fn alarms(status: &Verdict, setup: Setup) -> Vec<Problem> {
                 "compare them: etcdctl endpoint hashkv --cluster -w table".to_owned(),
             ),
             _ => {
-                (format!("{name} has raised it"), "read its log, then: etcdctl alarm disarm".into())
+                (format!("{name} has raised it"), safe("read its log, then: etcdctl alarm disarm"))
             }
         };
         found.push(Problem::new(Health::Critical, format!("alarm {}: {text}", alarm.kind), fix));
     }
-    found.extend(full::problem(status, is_at_quota));
+    found.extend(full::problem(status, is_at_quota).map(|it| Problem { fix: safe(&it.fix), ..it }));
     found
 }
 

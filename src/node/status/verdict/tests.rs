@@ -5,7 +5,9 @@ use serde_json::json;
 
 use super::migration::Phase;
 use super::*;
-use crate::context::facts::{Alarm, Checks, ClusterStatus, Fault, LargePrefix, MemberState};
+use crate::context::facts::{
+    Alarm, Checks, ClusterStatus, DiskSpace, Fault, LargePrefix, MemberState,
+};
 use crate::status::voters::UNCHECKED;
 use kat_proto::etcdserverpb::Member;
 use kat_server::member::status::Program;
@@ -266,5 +268,27 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
         let total = if fix.contains("etcdctl defrag") { in_use } else { 99 };
         let raises = fix.contains("--quota-backend-bytes=198");
         assert!(if live < 80 { total < 80 && !raises } else { raises }, "{live} {history}: {fix}");
+    }
+}
+
+/// A member whose store is full of history.
+fn full_of_history() -> Row {
+    let mut row = member(0xa);
+    let it = facts(&mut row);
+    (it.store_bytes, it.snapshot_bytes) = (it.quota_bytes, it.quota_bytes.unsigned_abs());
+    it.history = Some(LargePrefix { prefix: String::new(), bytes: it.snapshot_bytes });
+    row
+}
+
+#[test]
+fn no_fix_of_another_alarm_clears_the_alarm_corrupt() {
+    let mut short = member(0xa);
+    facts(&mut short).disk = Some(DiskSpace { free_bytes: 0, is_short: true });
+    for mut row in [full_of_history(), short, member(0xa)] {
+        for (kind, disarms) in [("NOSPACE", true), ("UNKNOWN", true), ("CORRUPT", false)] {
+            facts(&mut row).alarms.push(Alarm { kind: kind.to_owned(), member: "a".to_owned() });
+            let found = judge(std::slice::from_ref(&row), Setup::Members, false).problems;
+            assert!(found.iter().all(|it| it.fix.contains("alarm disarm") == disarms), "{found:?}");
+        }
     }
 }
