@@ -69,7 +69,9 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let raise = match has_nodes {
         true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
         false => format!(
-            "restart one member at a time with --quota-backend-bytes={} (embedded: quota_bytes)",
+            "restart one member at a time with --quota-backend-bytes={} (if it has \
+             ETCD_QUOTA_BACKEND_BYTES or a --config-file, put the value there instead; embedded: \
+             quota_bytes)",
             mib << 20
         ),
     };

@@ -266,7 +266,9 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
         let fix = judge(&[row], Setup::Members, false).problems.remove(0).fix;
         let in_use = if fix.contains("etcdctl compact") { live } else { live + history };
         let total = if fix.contains("etcdctl defrag") { in_use } else { 99 };
-        let raises = fix.contains("--quota-backend-bytes=198");
+        let raises = ["--quota-backend-bytes=198", "ETCD_QUOTA_BACKEND_BYTES", "--config-file"]
+            .iter()
+            .all(|it| fix.contains(it));
         assert!(if live < 80 { total < 80 && !raises } else { raises }, "{live} {history}: {fix}");
     }
 }
