@@ -4,13 +4,17 @@
 //! no live key. So the fix is the cheapest one that suffices for every member, ends with its
 //! commands, and names no key.
 
+use serde_json::Value;
+
 use super::setup::Setup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, NodeFacts, Problem, Role};
 use kat_proto::units::size;
-use kat_server::member::status::{Cause, WARNING_PERCENT};
+use kat_server::member::status::{Cause, Program, WARNING_PERCENT};
 
 const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
+/// An archive with a longer lag is behind.
+const LAG_SECONDS_MAX: u64 = 30;
 /// Clears all alarms of all members.
 pub(super) const DISARM: &str = "etcdctl alarm disarm";
 
@@ -81,15 +85,18 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let defrag = (!has_nodes).then_some("etcdctl defrag --cluster");
     let disarm = (!has_nodes && has_alarm).then_some(DISARM);
     let setting = status.setup.advice("storeCompactionHours", "--auto-compaction-retention");
+    let loss = loss_by_compaction(status);
     let (words, commands) = match cause(worst) {
         Cause::Freed if has_nodes => ("wait: the nodes free the rest".to_owned(), [None; 2]),
         Cause::Freed => ("free the rest".to_owned(), [None, defrag]),
         Cause::History if worst.history.is_none() => (
-            format!("if it stays full after a compaction, {raise}. First compact the history"),
+            format!(
+                "if it stays full after a compaction, {raise}. First compact the history{loss}"
+            ),
             [Some(&*compact), defrag],
         ),
         Cause::History => (
-            format!("compact the history, which keeps all keys ({setting} limits it)"),
+            format!("compact the history, which keeps all keys ({setting} limits it){loss}"),
             [Some(&*compact), defrag],
         ),
         Cause::Live => {
@@ -105,4 +112,21 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     };
     let commands: Vec<_> = commands.into_iter().flatten().chain(disarm).collect();
     if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
+}
+
+/// The end of the advice to compact: the past that `undo` or a restore then lacks.
+fn loss_by_compaction(status: &Verdict) -> &'static str {
+    let rows = || status.nodes.iter().filter(|row| row.is_up());
+    let archives = Vec::from_iter(rows().filter_map(|row| row.extra.notes.details.get("archive")));
+    // The journal keeps compacted revisions for minutes, and not while the archive fails.
+    let lags = |it: &&Value| {
+        !it["problem"].is_null() || it["behindSeconds"].as_u64() > Some(LAG_SECONDS_MAX)
+    };
+    if archives.iter().any(lags) {
+        ". The archive is behind, and may get a gap: if writes can wait, let it catch up first"
+    } else if archives.is_empty() && rows().any(|row| row.extra.program == Some(Program::Kat)) {
+        ". Without an archive, no earlier change can be undone afterwards"
+    } else {
+        ""
+    }
 }

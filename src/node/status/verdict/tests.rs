@@ -294,3 +294,17 @@ fn no_fix_of_another_alarm_clears_the_alarm_corrupt() {
         }
     }
 }
+
+#[test]
+fn the_advice_to_compact_says_what_cannot_be_restored_afterwards() {
+    let warnings = |archive: Option<serde_json::Value>| {
+        let mut row = full_of_history();
+        archive.iter().for_each(|it| row.extra.notes.fact("archive", it));
+        let fix = judge(&[row], Setup::Members, false).problems.remove(0).fix;
+        ["undone", "gap"].map(|word| fix.contains(word))
+    };
+    assert_eq!(warnings(None), [true, false]);
+    assert_eq!(warnings(Some(json!({"behindSeconds": 4, "problem": null}))), [false; 2]);
+    assert_eq!(warnings(Some(json!({"behindSeconds": 90, "problem": null}))), [false, true]);
+    assert_eq!(warnings(Some(json!({"behindSeconds": 0, "problem": {}}))), [false, true]);
+}
