@@ -76,4 +76,4 @@ pub use data_dir::remember::{client_certificate, endpoint, endpoints_of_members,
 pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub use moves::reconnect::{ROUTE as RECONNECT, Reconnection};
 pub use runtime::lifecycle::{OnReady, Ready};
-pub use status::{Setup, Verdict, at_endpoints, judge};
+pub use status::{Setup, Verdict, at_endpoints, direct_fixes, judge};

@@ -8,13 +8,14 @@ use rustix::termios::tcgetwinsize;
 use serde_json::json;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{fix, wrap};
+use super::wrap;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
+use crate::env;
 use crate::global::{Format, Global, block_on, print};
 use crate::table::table;
 use kat_node::{
     Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Setup, Status, StoppedStatus, Verdict,
-    at_endpoints, verdict,
+    at_endpoints, direct_fixes, verdict,
 };
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind};
@@ -85,7 +86,8 @@ pub(crate) fn run(args: &StatusArgs, global: &Global) -> Result<ExitCode, Failur
     let (text, json, exit) = match found {
         Err(status) => (stopped(&status), json!(Status::Stopped(status)), STOPPED),
         Ok(mut verdict) => {
-            fix::direct(&mut verdict, &args.endpoints.credentials(), global);
+            let of_node = |all| env::variables(all, global).ok();
+            direct_fixes(&mut verdict, &args.endpoints.credentials(), &of_node);
             let exit = match verdict.health {
                 Health::Degraded if args.check => DEGRADED,
                 Health::Critical if args.check => CRITICAL,

@@ -12,6 +12,7 @@
 //! client certificates (`certificates.rs`), disk space (`room.rs`), a full store (`full.rs`),
 //! quotas of prefixes (`quotas.rs`) and `endpoints.rs`. `merge.rs` states each problem once.
 //! `migration.rs` describes a migration from etcd, and `setup.rs` chooses the advice.
+//! `fix.rs` makes its commands ready to paste.
 //! All of them work on one `Row` for each member; `lines.rs` and `json.rs` present the rows.
 //!
 //! - If the status reports N tolerated failures, writes continue after any N nodes stop.
@@ -25,6 +26,7 @@ mod authority;
 mod certificates;
 mod endpoints;
 mod etcd_api;
+mod fix;
 mod full;
 mod json;
 mod lines;
@@ -46,6 +48,7 @@ mod verdict;
 pub(super) mod voters;
 
 pub(super) use self::routes::{public_routes, register, routes};
+pub use fix::direct as direct_fixes;
 pub(super) use kat_server::member::status::reason;
 pub(super) use monitor::{is_private, run};
 pub(super) use own::add_facts;

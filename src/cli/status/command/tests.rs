@@ -350,7 +350,7 @@ fn a_terminal_gets_whole_words_and_the_commands_on_one_line() {
     let mut status = of(vec![with("a", |it| it.store_bytes = 1_700_000_000), voter("b")]);
     status.endpoints = vec![("http://a:1".to_owned(), "a".to_owned())];
     let credentials = [("ETCDCTL_CACERT".to_owned(), "my $(ca)".to_owned())];
-    fix::direct(&mut status, &credentials, &Global::default());
+    direct_fixes(&mut status, &credentials, &|_| None);
     let commands = "   (export ETCDCTL_ENDPOINTS=http://a:1 ETCDCTL_CACERT='my $(ca)' \
                     ETCDCTL_COMMAND_TIMEOUT=5m; etcdctl compact --physical 88102)";
     for width in [40, 80] {

@@ -3,14 +3,18 @@
 //! etcdctl would otherwise use its default endpoint, which may be of another cluster. It refuses a
 //! flag beside its variable, so the commands get variables, in a subshell.
 
-use crate::env;
-use crate::global::Global;
-use kat_node::{Role, Verdict};
+use super::verdict::Verdict;
+use crate::context::facts::Role;
 use kat_server::errors::quoted;
 use kat_server::member::status::Row;
 
 /// Rewrites the fixes. `credentials` are the variables for the endpoints, if any were named.
-pub(super) fn direct(verdict: &mut Verdict, credentials: &[(String, String)], global: &Global) {
+/// Otherwise `of_node` returns those for the local node; its argument asks for all members.
+pub fn direct(
+    verdict: &mut Verdict,
+    credentials: &[(String, String)],
+    of_node: &dyn Fn(bool) -> Option<Vec<(&'static str, String)>>,
+) {
     let named = |row: &Row| verdict.endpoints.iter().find(|(_, id)| *id == row.member);
     let serves = |row: &&Row| row.is_up() && row.role != Role::Learner;
     // `--cluster` would wait for a member that is down, and fail at a learner.
@@ -30,7 +34,7 @@ pub(super) fn direct(verdict: &mut Verdict, credentials: &[(String, String)], gl
         // Other text is a name, or the advice of an earlier release.
         commands.chars().all(|it| it.is_ascii_alphanumeric() || " -;".contains(it)).then_some(())?;
         let mut variables = match urls.is_empty() {
-            true => env::variables(commands.contains("--cluster"), global).ok()?,
+            true => of_node(commands.contains("--cluster"))?,
             false => vec![("ETCDCTL_ENDPOINTS", urls.clone())],
         };
         variables.extend(credentials.iter().map(|(name, value)| (&**name, value.clone())));
