@@ -1,13 +1,15 @@
 //! `kat-agent dashboard`: serves the status page of any cluster on this machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use clap::Args;
 use serde_json::json;
 
 use crate::endpoints::EndpointArgs;
+use crate::env;
 use crate::global::{Format, Global, block_on, print, print_error};
-use kat_node::serve_dashboard;
+use kat_node::{Verdict, direct_fixes, serve_dashboard};
 use kat_server::errors::Failure;
 use kat_server::process::{SecondSignal, Stop};
 
@@ -41,9 +43,13 @@ pub(crate) fn run(args: &DashboardArgs, global: &Global) -> Result<(), Failure> 
         }
         Format::Json => print(json!({ "url": url })),
     };
+    let (credentials, own) = (args.endpoints.credentials(), global.clone());
+    let direct = Arc::new(move |verdict: &mut Verdict| {
+        direct_fixes(verdict, &credentials, &|all| env::variables(all, &own).ok());
+    });
     block_on(async {
         let stop = Stop::listen(SecondSignal::Exits)?;
-        serve_dashboard(target, args.listen, stop.token.clone(), on_ready).await
+        serve_dashboard(target, direct, args.listen, stop.token.clone(), on_ready).await
     })?
 }
 

@@ -4,6 +4,7 @@
 //! its answers need a secret, which is in the URL that it prints.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -14,6 +15,7 @@ use http::StatusCode;
 use http::header::HOST;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::responses::{Query, failed, files, protect, refuse, respond};
@@ -26,9 +28,13 @@ use kat_wire::api::serve_pages;
 const WITHOUT_SECRET: &str = "This page needs the whole address that the command has printed, \
                               with the part after the #.";
 
+/// Gives the commands of the fixes their endpoints and credentials. It may block.
+type Direct = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
+
 /// Serves the page until `stop`, once the cluster has answered. `on_ready` gets its URL.
 pub async fn serve(
     target: Target,
+    direct: Direct,
     address: SocketAddr,
     stop: CancellationToken,
     on_ready: impl FnOnce(&str),
@@ -56,14 +62,14 @@ pub async fn serve(
     let secret = is_privileged.then(|| uuid::Uuid::new_v4().simple().to_string());
     let fragment = secret.as_ref().map_or(String::new(), |secret| format!("#{secret}"));
     on_ready(&format!("http://{bound}/{fragment}"));
-    serve_pages(listener.into(), routes(target, secret), stop).await;
+    serve_pages(listener.into(), routes(target, direct, secret), stop).await;
     Ok(())
 }
 
-fn routes(target: Target, secret: Option<String>) -> Router {
+fn routes(target: Target, direct: Direct, secret: Option<String>) -> Router {
     Router::new()
         .route("/status", get(status))
-        .with_state(target.clone())
+        .with_state((target.clone(), direct))
         .merge(tables::of_charts(target.clone()))
         .merge(tables::with_names(target))
         .route_layer(middleware::from_fn_with_state(secret, guard))
@@ -88,11 +94,16 @@ async fn verdict(target: &Target) -> Result<Verdict, Failure> {
     }
 }
 
-async fn status(State(target): State<Target>) -> Response {
-    match verdict(&target).await {
-        Ok(verdict) => respond(StatusCode::OK, &verdict),
-        Err(failure) => failed(&failure),
-    }
+async fn status(State((target, direct)): State<(Target, Direct)>) -> Response {
+    let mut verdict = match verdict(&target).await {
+        Ok(verdict) => verdict,
+        Err(failure) => return failed(&failure),
+    };
+    let response = spawn_blocking(move || {
+        direct(&mut verdict);
+        respond(StatusCode::OK, &verdict)
+    });
+    response.await.unwrap_or_else(|why| refuse(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
 }
 
 /// Refuses a name that another site controls, and could point to this machine.

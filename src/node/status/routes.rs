@@ -6,10 +6,11 @@ use axum::extract::State;
 use axum::routing::get;
 use serde_json::json;
 
-use super::monitor;
 use super::verdict::Verdict;
+use super::{fix, monitor};
 use crate::admin::Refusal;
 use crate::context::node::NodeContext;
+use crate::pki::Pki;
 
 /// The route of the admin socket.
 pub(crate) fn routes() -> Router<NodeContext> {
@@ -39,5 +40,16 @@ async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refus
 }
 
 async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>, Refusal> {
-    Ok(Json(monitor::verdicts(&local).await?.1))
+    let mut verdict = monitor::verdicts(&local).await?.1;
+    fix::direct(&mut verdict, &[], &|all| variables(&local, all));
+    Ok(Json(verdict))
+}
+
+/// Returns etcdctl's variables for this node. The other members need a certificate.
+fn variables(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
+    let url = local.config.client_urls().first()?.to_string();
+    let needs_files = all || url.starts_with("https://");
+    let files = Pki::client_files(&local.paths.pki_dir).map(|it| it.display().to_string());
+    let files = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter().zip(files);
+    Some([("ETCDCTL_ENDPOINTS", url)].into_iter().chain(files.filter(|_| needs_files)).collect())
 }

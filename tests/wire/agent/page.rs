@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use etcd_client::{Txn, TxnOp};
+use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Txn, TxnOp};
 use serde_json::Value;
 
 use super::Host;
@@ -287,6 +287,34 @@ fn with_authentication_the_page_shows_no_keys() {
     assert_eq!(ask(port, "GET /status", "Host: a.example\r\n").0, 421);
     assert_eq!(ask(port, "GET /page/keys?prefix=&from=", "").0, 404);
     assert!(process.terminate().success());
+    node.agent.stop();
+}
+
+#[test]
+fn the_commands_on_each_page_name_the_cluster_that_it_shows() {
+    let mut node = Node::start();
+    let (folder, endpoint) = (Folder::new(), node.host.endpoint());
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        let member = client.status().await.unwrap().header().unwrap().member_id();
+        let mut options = AlarmOptions::new();
+        options.with_member(member);
+        client.alarm(AlarmAction::Activate, AlarmType::Corrupt, Some(options)).await.unwrap();
+    });
+    let await_commands = |port, secret: &str| {
+        until("the fix has an endpoint", || {
+            let status = ask(port, &format!("GET /status?secret={secret}"), "").2;
+            status.contains("(export ETCDCTL_ENDPOINTS=http").then_some(())
+        });
+    };
+    await_commands(node.port, "");
+    let data_dir = node.host.data_dir().display().to_string();
+    for flags in [["--endpoints", &endpoint], ["--data-dir", &data_dir]] {
+        let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+        command.arg("dashboard").args(flags);
+        let (_process, url, port) = dashboard(command, &folder);
+        await_commands(port, url.split_once('#').unwrap_or_default().1);
+    }
     node.agent.stop();
 }
 
