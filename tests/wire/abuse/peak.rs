@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::limit::limited;
-use super::{MIB, OtherClient, TIMEOUT, framed, head, raw};
+use super::{MIB, OtherClient, TIMEOUT, channel, framed, head, raw};
 use crate::server::{Server, connect};
 use crate::slow::is_slow;
 use crate::wait::block_on;
@@ -223,6 +223,48 @@ fn random_requests_of_all_kinds_keep_a_member_below_its_limit() {
             }
         }
     }
+}
+
+#[test]
+fn requests_that_wait_for_a_client_that_does_not_read_count_against_the_limit() {
+    let server = limited("128MiB");
+    let body = Bytes::from(framed(&pb::LeaseKeepAliveRequest { id: LEASE }).repeat(10_000));
+    let client = async |_| {
+        let address = server.endpoint().replace("http://", "");
+        let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let mut protocol = h2::client::Builder::new();
+        let (send, connection) = protocol.initial_window_size(0).handshake(stream).await.unwrap();
+        let mut calls = Vec::new();
+        tokio::spawn(connection);
+        for _ in 0..60 {
+            let head = head("/etcdserverpb.Lease/LeaseKeepAlive");
+            let mut send = send.clone().ready().await.unwrap();
+            let (response, mut out) = send.send_request(head, false).unwrap();
+            out.send_data(body.clone(), false).unwrap();
+            calls.push((response, out));
+        }
+        wait_unless(false).await;
+    };
+    block_on(async {
+        let other = OtherClient::at(&server).await;
+        timeout(4 * MIX, join_all((0..30).map(client))).await.ok();
+        other.stop().await;
+    });
+    assert_below_the_limit(&server, "renewals that are not read");
+}
+
+#[test]
+fn a_long_burst_of_requests_on_a_stream_is_answered_in_order() {
+    let server = limited("128MiB");
+    block_on(async {
+        let requests = (1..=20_000).map(|id| pb::LeaseKeepAliveRequest { id });
+        let mut client = pb::lease_client::LeaseClient::new(channel(&server).await);
+        let responses = client.lease_keep_alive(futures::stream::iter(requests)).await;
+        let mut responses = responses.unwrap().into_inner();
+        for id in (1..=20_000).map(Some).chain([None]) {
+            assert_eq!(responses.message().await.unwrap().map(|it| it.id), id);
+        }
+    });
 }
 
 #[test]

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use prost::Message as _;
 use tonic::Status;
 
 use crate::api::client::Credentials;
 use crate::api::grpc::dispatch::GrpcResponse;
+use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
@@ -59,7 +59,7 @@ impl Services {
     pub(crate) async fn call_directly(
         &self,
         method: Direct,
-        request: Box<http::Request<Incoming>>,
+        request: Box<http::Request<Inbound>>,
         start: CallStart,
         has_budget: bool,
         (unsent, account): (&Arc<Unsent>, &Arc<Account>),

@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
-use hyper::body::Incoming;
 use prometheus::IntCounter;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -16,6 +15,7 @@ use tonic::{Code, Status};
 use crate::api::blocking::run_blocking;
 use crate::api::client::{ClientInfo, ConnectionNumber, Source, VerifiedUser};
 use crate::api::grpc::byte_counter::ByteCounter;
+use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
@@ -77,7 +77,7 @@ impl Dispatcher {
     }
 
     /// Serves a call.
-    pub(crate) async fn respond(&self, mut request: Box<http::Request<Incoming>>) -> GrpcResponse {
+    pub(crate) async fn respond(&self, mut request: Box<http::Request<Inbound>>) -> GrpcResponse {
         self.client.add_to(request.extensions_mut());
         let headers = Metadata::read(request.headers());
         if let Some(refused) = headers.refuse(&self.services.member.options.web.access) {
@@ -132,7 +132,7 @@ impl Dispatcher {
     async fn tonic_unary(
         &self,
         open: OpenCall,
-        mut request: http::Request<Incoming>,
+        mut request: http::Request<Inbound>,
         start: CallStart,
         call_options: CallOptions,
     ) -> GrpcResponse {
@@ -158,7 +158,7 @@ impl Dispatcher {
     /// Begins to count the load of a call that tonic serves.
     fn add_tally(
         &self,
-        request: &mut http::Request<Incoming>,
+        request: &mut http::Request<Inbound>,
         method: &'static Method,
         began: Instant,
     ) -> SharedTally {
@@ -171,7 +171,7 @@ impl Dispatcher {
     /// Prepares a request for a tonic service.
     fn tonic_request(
         &self,
-        mut request: http::Request<Incoming>,
+        mut request: http::Request<Inbound>,
         kind: Kind,
     ) -> http::Request<RequestBody> {
         request.extensions_mut().insert(self.number);

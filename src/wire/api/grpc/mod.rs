@@ -5,6 +5,7 @@
 //! (`direct.rs`), all others by tonic (`services.rs`).
 //!
 //! - `request.rs` reads the messages of requests; `response.rs` has the bodies of responses.
+//! - `inbound.rs` counts the bytes of requests that a call has not read.
 //! - `stream.rs` counts open calls, and ends streams at their deadline.
 //! - `counted_body.rs` counts what the client has not read, and `byte_counter.rs` all messages.
 //! - `request_log.rs` logs slow calls.
@@ -13,6 +14,7 @@ pub(super) mod byte_counter;
 pub(super) mod counted_body;
 pub(super) mod direct;
 pub(super) mod dispatch;
+pub(super) mod inbound;
 pub(super) mod metadata;
 pub(super) mod request;
 pub(super) mod request_log;

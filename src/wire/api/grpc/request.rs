@@ -14,11 +14,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use flate2::read::GzDecoder;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::{Body, Frame};
 use prost::Message;
 use tonic::Status;
 
 use crate::api::grpc::byte_counter::ByteCounter;
+use crate::api::grpc::inbound::{self, Inbound};
 use crate::api::memory::chunks::PREFIX_BYTES;
 use crate::api::memory::intake::{Held, Intake, Kept, stream_window_bytes};
 use crate::api::methods::Kind;
@@ -41,7 +42,7 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 /// Reads the first message of a body, once the intake has memory for it. A compressed message is
 /// refused: such calls are served by tonic.
 pub(crate) async fn receive(
-    mut body: Incoming,
+    mut body: Inbound,
     bytes_max: usize,
     intake: Option<&Arc<Intake>>,
 ) -> Result<(Bytes, Option<Held>), Status> {
@@ -79,11 +80,13 @@ impl MessageReader {
     }
 
     /// Reads until a condition holds, or the body ends.
-    async fn read(&mut self, body: &mut Incoming, until: fn(&Self) -> bool) -> Result<(), Status> {
+    async fn read(&mut self, body: &mut Inbound, until: fn(&Self) -> bool) -> Result<(), Status> {
         while !until(self)
             && let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
         {
-            let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
+            let frame = frame.map_err(|error| {
+                inbound::refusal(error).unwrap_or_else(|error| Status::cancelled(error.to_string()))
+            })?;
             if let Ok(data) = frame.into_data() {
                 self.take(data)?;
             }
@@ -93,7 +96,7 @@ impl MessageReader {
 
     async fn read_admitted(
         &mut self,
-        body: &mut Incoming,
+        body: &mut Inbound,
         intake: &Arc<Intake>,
     ) -> Result<Held, Status> {
         let held = intake.admit(self.length()).await?;
@@ -170,7 +173,7 @@ impl MessageReader {
 
 /// The body of a request as a tonic service reads it.
 pub(crate) struct RequestBody {
-    body: Incoming,
+    body: Inbound,
     form: Form,
     counter: ByteCounter,
     /// The memory of the one message. The dispatcher keeps it until the call ends.
@@ -191,7 +194,7 @@ enum Form {
 impl RequestBody {
     /// The body of a call of this kind, with messages up to this size.
     pub(crate) fn new(
-        body: Incoming,
+        body: Inbound,
         kind: Kind,
         bytes_max: usize,
         counter: ByteCounter,
@@ -207,7 +210,12 @@ impl RequestBody {
     pub(crate) fn counted(mut self, intake: Option<Arc<Intake>>) -> RequestBody {
         match &mut self.form {
             Form::One(Some(reader)) => reader.intake = intake,
-            Form::Stream(kept, _) => *kept = Kept::new(intake.as_ref()),
+            Form::Stream(kept, _) => {
+                *kept = Kept::new(intake.as_ref());
+                if let Some(intake) = &intake {
+                    self.body = self.body.counted(intake);
+                }
+            }
             Form::One(None) | Form::Txn(..) => {}
         }
         self
@@ -224,12 +232,12 @@ impl RequestBody {
 }
 
 /// The next piece of a body's data.
-fn poll_data(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+fn poll_data(body: &mut Inbound, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
     loop {
         let frame = match std::task::ready!(Pin::new(&mut *body).poll_frame(cx)) {
             None => return Poll::Ready(None),
             Some(Ok(frame)) => frame,
-            Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
+            Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error)))),
         };
         // Trailers of a request have no meaning.
         if let Ok(data) = frame.into_data() {
@@ -240,7 +248,7 @@ fn poll_data(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Option<Result<By
 
 /// Reads the message of a call, and returns it with its prefix.
 fn poll_message(
-    body: &mut Incoming,
+    body: &mut Inbound,
     reader: &mut Option<MessageReader>,
     ops_max: Option<usize>,
     held: &OnceLock<Held>,
@@ -277,6 +285,12 @@ fn poll_message(
     Poll::Ready(Some(message))
 }
 
+/// Gives a refusal for lack of memory the code at which clients open their stream again.
+fn retried(status: Status) -> Status {
+    let is_refusal = status.message() == status::TOO_MANY_REQUESTS.text();
+    if is_refusal { Status::unavailable(status.message()) } else { status }
+}
+
 /// The memory of a stream's requests beyond that of short ones. tonic's buffer doubles when it
 /// grows, and a few long messages fill the window of HTTP/2.
 fn stream_bytes(longest: usize) -> usize {
@@ -295,7 +309,7 @@ impl Body for RequestBody {
         let polled = match form {
             Form::One(reader) => poll_message(body, reader, None, held, cx),
             Form::Txn(reader, max) => poll_message(body, reader, Some(*max), held, cx),
-            Form::Stream(..) => poll_data(body, cx),
+            Form::Stream(..) => poll_data(body, cx).map_err(retried),
         };
         if let Poll::Ready(Some(Ok(chunk))) = &polled {
             counter.count(chunk);

@@ -8,9 +8,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::BoxError;
 use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::runtime::Handle;
+
+use crate::api::grpc::inbound::Inbound;
 
 /// The most that is read of the rest of a body.
 const BYTES_MAX: usize = 8 << 20;
@@ -19,12 +22,12 @@ const BYTES_MAX: usize = 8 << 20;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A body whose rest is read when this is dropped.
-pub(crate) struct Drained(Option<Incoming>);
+pub(crate) struct Drained(Option<Inbound>);
 
 impl Drained {
     /// Wraps the body of a request. A client with `Expect` does not send its body before it
     /// is asked to, so there is nothing to read.
-    pub(crate) fn take(request: http::Request<Incoming>) -> http::Request<axum::body::Body> {
+    pub(crate) fn take(request: http::Request<Inbound>) -> http::Request<axum::body::Body> {
         let is_withheld = request.headers().contains_key(http::header::EXPECT);
         request.map(|body| {
             if is_withheld || body.is_end_stream() {
@@ -38,12 +41,12 @@ impl Drained {
 
 impl Body for Drained {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BoxError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Some(body) = &mut self.0 else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(cx);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
@@ -71,7 +74,7 @@ impl Drop for Drained {
 }
 
 /// Reads a body and drops it.
-async fn drain(mut body: Incoming) {
+async fn drain(mut body: Inbound) {
     let mut left = BYTES_MAX;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {

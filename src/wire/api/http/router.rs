@@ -14,7 +14,6 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderValue};
 use http::{Method, StatusCode, Uri};
-use hyper::body::Incoming;
 use tower::ServiceExt as _;
 
 use super::drain::Drained;
@@ -22,6 +21,7 @@ use super::guard::{self, Here, Secured};
 use super::{health, promotion};
 use crate::api::client::{Audience, ClientInfo, Credentials};
 use crate::api::gateway::{Gateway, websocket};
+use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
 use crate::api::metrics::prefixes;
@@ -48,7 +48,7 @@ impl Routes {
     /// Responds to a request that is not a gRPC call.
     pub(crate) async fn respond(
         &self,
-        mut request: http::Request<Incoming>,
+        mut request: http::Request<Inbound>,
         gateway: &Gateway,
         client: &ClientInfo,
     ) -> http::Response<ResponseBody> {

@@ -25,6 +25,7 @@ use crate::api::gateway::Gateway;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
+use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::metadata::drop_unread;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::Routes;
@@ -196,13 +197,16 @@ impl Connection {
     /// Responds to a request, once the client has read enough of the earlier responses.
     async fn respond(
         &self,
-        mut request: Box<http::Request<Incoming>>,
+        mut request: Box<http::Request<Inbound>>,
     ) -> http::Response<CountedBody> {
         let is_call = self.is_call(&request);
         if is_call {
             drop_unread(request.headers_mut());
         }
         let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
+        if let Some(intake) = intake {
+            request = Box::new(request.map(|body| body.counted(intake)));
+        }
         match intake.map(|intake| intake.hold(0)).transpose() {
             Ok(_waiting) => self.unsent.has_room().await,
             Err(status) => return count(&self.unsent, status.into_http()),
@@ -228,7 +232,7 @@ impl Connection {
     }
 
     /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
-    fn is_call(&self, request: &http::Request<Incoming>) -> bool {
+    fn is_call(&self, request: &http::Request<Inbound>) -> bool {
         if request.version() != http::Version::HTTP_2 {
             return false;
         }
@@ -268,7 +272,7 @@ pub(crate) async fn serve<I>(
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
         // In a box, or each future on its way would hold two copies.
-        let request = Box::new(request);
+        let request = Box::new(request.map(Inbound::Direct));
         async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
     });
     let io = Filtered { io, filter: AuthorityRewriter::default() };

@@ -1,0 +1,143 @@
+//! [`Inbound`]: the body of a request, whose unread bytes count under a memory limit.
+//!
+//! h2 buffers up to a window for each stream, and does not report how much. A service reads no
+//! request while its client reads no response. So a task reads ahead for calls that may not read
+//! for long, and counts its backlog. If the backlog is full, the task pauses and counts the window
+//! too. An idle stream counts nothing here.
+//!
+//! If the intake refuses the backlog, the task drops it and the body, and h2 discards further
+//! bytes. The call then reads that refusal.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use axum::BoxError;
+use bytes::Bytes;
+use futures::channel::mpsc;
+use futures::{FutureExt as _, StreamExt as _};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use crate::api::memory::intake::{Intake, stream_window_bytes};
+use kat_core::replica::Meter;
+
+/// The backlog at which the task pauses; then the client waits.
+const BACKLOG_BYTES_MAX: usize = 16 << 10;
+/// The most that the call gets at a time. A backlog up to this size is a part of the call's memory.
+const CHUNK_BYTES: usize = 2 << 10;
+
+/// The body of a request.
+pub(crate) enum Inbound {
+    /// The call reads it from the connection.
+    Direct(Incoming),
+    /// A task reads it ahead.
+    Ahead {
+        chunks: mpsc::Receiver<Bytes>,
+        /// `None` once its result was read.
+        task: Option<AbortOnDropHandle<Result<(), BoxError>>>,
+    },
+}
+
+impl Inbound {
+    /// Counts the unread bytes from now on.
+    pub(crate) fn counted(self, intake: &Arc<Intake>) -> Inbound {
+        let Inbound::Direct(body) = self else { return self };
+        let (tx, chunks) = mpsc::channel(0);
+        let mut reading = Box::pin(read_ahead(body, tx, Arc::clone(intake)));
+        // The call gets a request that has arrived at once. Otherwise a burst of new streams would
+        // take all memory before the first of them creates its watcher.
+        let ended = (&mut reading).now_or_never();
+        let task = tokio::spawn(Meter::current().scope(async move {
+            match ended {
+                Some(ended) => ended,
+                None => reading.await,
+            }
+        }));
+        Inbound::Ahead { chunks, task: Some(AbortOnDropHandle::new(task)) }
+    }
+}
+
+/// Passes a body on in chunks, until it ends or the call does.
+async fn read_ahead(
+    mut body: Incoming,
+    mut tx: mpsc::Sender<Bytes>,
+    intake: Arc<Intake>,
+) -> Result<(), BoxError> {
+    let (mut backlog, mut is_open) = (Vec::new(), true);
+    let (mut held, mut held_bytes) = (None, CHUNK_BYTES);
+    let mut stalled = pin!(Arc::clone(&intake).stalled());
+    while is_open || !backlog.is_empty() {
+        let is_paused = is_open && backlog.len() >= BACKLOG_BYTES_MAX;
+        let bytes = backlog.capacity() + if is_paused { stream_window_bytes() as usize } else { 0 };
+        if bytes > held_bytes {
+            drop(held.take());
+            (held, held_bytes) = (Some(intake.hold(bytes)?), bytes);
+        }
+        tokio::select! {
+            biased;
+            ready = poll_fn(|cx| tx.poll_ready(cx)), if !backlog.is_empty() => {
+                ready?;
+                let count = backlog.len().min(CHUNK_BYTES);
+                tx.start_send(Bytes::copy_from_slice(backlog.drain(..count).as_slice()))?;
+                stalled.set(Arc::clone(&intake).stalled());
+                if backlog.is_empty() {
+                    (backlog, held, held_bytes) = (Vec::new(), None, CHUNK_BYTES);
+                }
+            }
+            frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)), if is_open && !is_paused => {
+                is_open = frame.is_some() && !body.is_end_stream();
+                // A copy, because a short frame keeps the whole buffer of its connection.
+                if let Some(Ok(data)) = frame.transpose()?.map(Frame::into_data) {
+                    backlog.reserve_exact(data.len());
+                    backlog.extend_from_slice(&data);
+                }
+            }
+            refusal = &mut stalled, if held.is_some() => return Err(refusal.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the refusal in an error of a body, or else the error.
+pub(crate) fn refusal(error: BoxError) -> Result<Status, BoxError> {
+    error.downcast().map(|status| *status)
+}
+
+impl Body for Inbound {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let (chunks, task) = match self.get_mut() {
+            Inbound::Direct(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Inbound::Ahead { chunks, task } => (chunks, task),
+        };
+        if let Some(chunk) = ready!(chunks.poll_next_unpin(cx)) {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
+        }
+        let Some(running) = task else { return Poll::Ready(None) };
+        let ended = ready!(Pin::new(running).poll(cx)).unwrap_or_else(|why| Err(why.into()));
+        *task = None;
+        Poll::Ready(ended.err().map(Err))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Inbound::Direct(body) => body.is_end_stream(),
+            Inbound::Ahead { task, .. } => task.is_none(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Inbound::Direct(body) => body.size_hint(),
+            Inbound::Ahead { .. } => SizeHint::default(),
+        }
+    }
+}
