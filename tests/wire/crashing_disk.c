@@ -4,6 +4,10 @@
 //
 // Steps count while the file CRASH_STEPS exists. Each appends a character to it: x for an exchange
 // of two names, a dot for any other. CRASH_AT is N.
+//
+// With CRASH_IN_SEGMENTS, the steps are those on the segments of the raft log, from the next new
+// segment on: a for an allocation, z for a page of zeros, s for a sync, r for a rename. Of equal
+// steps in a row, the first two count.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -14,6 +18,7 @@
 #include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
@@ -26,13 +31,47 @@
 static int listener;
 static const char *steps;
 static long fatal;
+static int in_segments;
+
+// Returns the character of a step, or 0 if it does not count.
+static char any_step(const struct seccomp_data *call) {
+    if (call->nr == SYS_fallocate || call->nr == SYS_pwrite64) return 0;
+    return call->nr == SYS_renameat2 && call->args[4] & RENAME_EXCHANGE ? 'x' : '.';
+}
+
+static char segment_step(const struct seccomp_data *call) {
+    static char earlier[2];
+    char link[32], target[4096] = {0}, step = 0;
+    const char *path = target;
+    switch (call->nr) {
+    case SYS_fallocate: step = 'a'; break;
+    case SYS_pwrite64: step = 'z'; break;
+    case SYS_fsync: case SYS_fdatasync: step = 's'; break;
+#ifdef SYS_rename
+    case SYS_rename: step = 'r', path = (const char *)call->args[0]; break;
+#endif
+#ifdef SYS_renameat
+    case SYS_renameat:
+#endif
+    case SYS_renameat2: step = 'r', path = (const char *)call->args[1]; break;
+    default: return 0;
+    }
+    snprintf(link, sizeof link, "/proc/self/fd/%d", (int)call->args[0]);
+    if (step != 'r' && readlink(link, target, sizeof target - 1) < 0) return 0;
+    const char *name = strrchr(path, '/') ? strrchr(path, '/') + 1 : path;
+    if (!earlier[0] && strcmp(name, "segment.new")) return 0;
+    if (strncmp(name, "segment", 7) && strcmp(name, "log")) return 0;
+    if (step == earlier[0] && step == earlier[1]) return 0;
+    earlier[1] = earlier[0];
+    return earlier[0] = step;
+}
 
 static void record(const struct seccomp_data *call) {
     int file = open(steps, O_WRONLY | O_APPEND | O_CLOEXEC);
     if (file < 0) return;
-    int is_exchange = call->nr == SYS_renameat2 && call->args[4] & RENAME_EXCHANGE;
-    if (write(file, is_exchange ? "x" : ".", 1) != 1) abort();
-    if (lseek(file, 0, SEEK_CUR) == fatal) kill(getpid(), SIGKILL);
+    char step = in_segments ? segment_step(call) : any_step(call);
+    if (step && write(file, &step, 1) != 1) abort();
+    if (step && lseek(file, 0, SEEK_CUR) == fatal) kill(getpid(), SIGKILL);
     close(file);
 }
 
@@ -56,6 +95,7 @@ __attribute__((constructor)) static void start(void) {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
         STEP(SYS_fsync), STEP(SYS_fdatasync), STEP(SYS_syncfs), STEP(SYS_renameat2),
         STEP(SYS_unlinkat), STEP(SYS_mkdirat), STEP(SYS_linkat),
+        STEP(SYS_fallocate), STEP(SYS_pwrite64),
 #ifdef SYS_renameat
         STEP(SYS_renameat),
 #endif
@@ -69,6 +109,7 @@ __attribute__((constructor)) static void start(void) {
     steps = getenv("CRASH_STEPS");
     if (!at || !steps || prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)) abort();
     fatal = atol(at);
+    in_segments = getenv("CRASH_IN_SEGMENTS") != NULL;
     listener =
         syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_NEW_LISTENER, &program);
     pthread_t thread;

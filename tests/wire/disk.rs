@@ -154,12 +154,18 @@ impl CrashingDisk {
         ]
     }
 
+    /// The same for the steps that prepare and switch segments of the raft log.
+    pub(crate) fn variables_for_segments(&self, step: usize) -> Vec<(&'static str, String)> {
+        self.variables(step).into_iter().chain([("CRASH_IN_SEGMENTS", "1".to_owned())]).collect()
+    }
+
     /// Counts steps from now on.
     pub(crate) fn count(&self) {
         fs::write(self.folder.path(STEPS), "").unwrap();
     }
 
     /// The steps so far, one character each: `x` for an exchange of two names, `.` for any other.
+    /// Those of segments are in `crashing_disk.c`.
     pub(crate) fn steps(&self) -> String {
         fs::read_to_string(self.folder.path(STEPS)).unwrap()
     }

@@ -8,7 +8,7 @@
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | members in a StatefulSet | `dropin/scaling.rs` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
-//! | power cuts | `power.rs` |
+//! | power cuts, a full ext4 | `power.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
 //! | `kat-agent top` | `top.rs`; its keys and its screen: `terminal.rs` |

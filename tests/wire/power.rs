@@ -1,4 +1,4 @@
-//! Power cuts under writes, on ext4 in an image file. Mounting it takes root.
+//! Power cuts and a full disk under writes, on ext4 in an image file. Mounting it takes root.
 //!
 //! A cut keeps what the kernel has sent to the device, and loses the page cache: the image is
 //! copied while it is mounted, and the copy is mounted in its place.
@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::future::{join, join_all};
 
+use crate::disk::CrashingDisk;
 use crate::network::PROGRAMS;
 use crate::process::Folder;
-use crate::server::{Program, Server, connect, value};
+use crate::server::{Builder, Program, Server, connect, value};
 use crate::skip::skip;
 use crate::wait::{block_on, until, until_async};
 
@@ -21,17 +22,21 @@ const WRITERS: usize = 4;
 /// small values, whose syncs replace zeros.
 const WRITES: [usize; 9] = [1, 300, 30, 500, 5, 250, 1, 70, 1200];
 
+/// The steps from the allocation of a new segment to the syncs that follow its second allocation:
+/// allocate, zeros, sync, rename, sync of the directory, rename of the earlier segment, and so on.
+const SWITCH: &str = "azzsrsrssazzss";
+
 struct Image {
     folder: Folder,
 }
 
 impl Image {
     /// Returns `None` if this user or this kernel may not mount an image.
-    fn mount() -> Option<Image> {
+    fn mount(mib: u64) -> Option<Image> {
         let image = Image { folder: Folder::new() };
         fs::create_dir(image.path()).unwrap();
-        fs::File::create(image.folder.path("image")).unwrap().set_len(256 << 20).unwrap();
-        (image.run("mkfs.ext4 -q image") && image.run(Image::MOUNT)).then_some(image)
+        fs::File::create(image.folder.path("image")).unwrap().set_len(mib << 20).unwrap();
+        (image.run("mkfs.ext4 -q -m 0 -b 4096 image") && image.run(Image::MOUNT)).then_some(image)
     }
 
     const MOUNT: &str = "mount -o loop,commit=600,noinit_itable image disk";
@@ -46,13 +51,24 @@ impl Image {
         shell.output().unwrap().status.success()
     }
 
+    /// Returns a server with its data on this disk.
+    fn builder(&self) -> Builder {
+        let data_dir = format!("--data-dir={}/data", self.path().display());
+        Server::builder(Program::Kat).flags(&[&data_dir])
+    }
+
+    /// Runs a script while the disk is not mounted.
+    fn unmounted(&self, script: &str) {
+        assert!(self.run(&format!("umount disk && {script}")) && self.run(Image::MOUNT));
+    }
+
     /// Cuts the power of a disk that no process uses. Returns whether an unsynced file was lost.
     fn cut(&self) -> bool {
         fs::write(self.path().join("unsynced"), "lost").unwrap();
         until("the copy is of one moment", || {
             self.run("cp --sparse=always image copy && cmp image copy").then_some(())
         });
-        assert!(self.run("umount disk && mv copy image") && self.run(Image::MOUNT));
+        self.unmounted("mv copy image");
         !fs::read(self.path().join("unsynced")).is_ok_and(|bytes| bytes == b"lost")
     }
 }
@@ -81,12 +97,42 @@ async fn write(endpoint: &str, prefix: String, count: &AtomicUsize) -> Vec<Strin
     }
 }
 
+fn start_with_segments(builder: &Builder) -> Server {
+    let server = builder.start();
+    until("the log is in segments", || server.whole_log().contains("log_upgraded").then_some(()));
+    server
+}
+
+/// Puts up to `count` values of a size, one at a time. Returns how many were acknowledged.
+fn put(server: &Server, bytes: usize, count: usize) -> usize {
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for number in 0..count {
+            if client.put(format!("{bytes}/{number}"), "v".repeat(bytes), None).await.is_err() {
+                return number;
+            }
+        }
+        count
+    })
+}
+
+/// Tells whether the values of [`put`] are there.
+fn has(server: &Server, bytes: usize, count: usize) -> bool {
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for number in 0..count {
+            if value(&mut client, &format!("{bytes}/{number}")).await != "v".repeat(bytes) {
+                return false;
+            }
+        }
+        true
+    })
+}
+
 #[test]
 fn what_was_acknowledged_survives_power_cuts() {
-    let Some(image) = Image::mount() else { return skip("this user cannot mount an image") };
-    let data_dir = format!("--data-dir={}/data", image.path().display());
-    let mut server = Server::builder(Program::Kat).flags(&[&data_dir]).start();
-    until("the log is in segments", || server.whole_log().contains("log_upgraded").then_some(()));
+    let Some(image) = Image::mount(256) else { return skip("this user cannot mount an image") };
+    let mut server = start_with_segments(&image.builder());
     let (endpoint, mut acknowledged, mut losses) = (server.endpoint(), Vec::new(), 0);
     for (round, writes) in WRITES.into_iter().enumerate() {
         let count = AtomicUsize::new(0);
@@ -108,4 +154,52 @@ fn what_was_acknowledged_survives_power_cuts() {
         });
     }
     assert!(losses > 0, "no cut lost what was not synced");
+}
+
+#[test]
+fn a_power_cut_at_each_step_of_preparing_and_switching_a_segment_loses_nothing() {
+    let Some(image) = Image::mount(96) else { return skip("this user cannot mount an image") };
+    let (builder, disk) = (image.builder(), CrashingDisk::new());
+    let mut server = start_with_segments(&builder);
+    // The segment then has room for eight of the later values, which are small enough for zeros.
+    assert_eq!(put(&server, 1_000_000, 8), 8);
+    server.terminate();
+    image.unmounted("cp --sparse=always image nearly-full");
+    for step in 1..=SWITCH.len() {
+        let variables = disk.variables_for_segments(step);
+        let variables = Vec::from_iter(variables.iter().map(|(name, it)| (*name, it.as_str())));
+        server = builder.clone().variables(&variables).start();
+        disk.count();
+        let count = put(&server, 48_000, 30);
+        server.kill();
+        assert!(disk.steps() == SWITCH[..step] && count < 30, "{}, {count} puts", disk.steps());
+        image.cut();
+        server = builder.start();
+        assert!(has(&server, 1_000_000, 8) && has(&server, 48_000, count), "step {step}");
+        assert_eq!(put(&server, 48_000, 2), 2, "step {step}");
+        server.kill();
+        image.unmounted("cp --sparse=always nearly-full image");
+    }
+}
+
+#[test]
+fn a_full_disk_stops_a_member_that_writes_zeros_and_loses_nothing() {
+    // No space for the next allocation, space for a part of it, and for all of it.
+    for left_kib in [0, 300, 1200] {
+        let Some(image) = Image::mount(96) else { return skip("this user cannot mount an image") };
+        let mut server = start_with_segments(&image.builder());
+        assert_eq!(put(&server, 100, 10), 10);
+        let fill = "fallocate -l 1G disk/foreign; sync -f disk";
+        assert!(
+            image.run(&format!("{fill} && truncate -s -{left_kib}K disk/foreign && sync -f disk"))
+        );
+        let count = put(&server, 10_000, 1000);
+        // The segment had 256 KiB before, and the zeros take nothing from the records.
+        assert!(count >= (200 + left_kib) / 10, "{count} puts with {left_kib} KiB");
+        assert_eq!(server.end().code(), Some(14), "{}", server.log());
+        assert!(image.run("rm disk/foreign && sync disk"));
+        image.cut();
+        server.start_again();
+        assert!(has(&server, 100, 10) && has(&server, 10_000, count), "{left_kib} KiB");
+    }
 }
