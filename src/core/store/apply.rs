@@ -351,6 +351,16 @@ impl Store {
         has_more
     }
 
+    /// Whether the last purge has left the rows of lists.
+    pub(crate) fn has_leftovers(&self) -> bool {
+        self.jobs.has_leftovers
+    }
+
+    /// Begins to purge those rows if the store is nearly full; true if there is something to purge.
+    pub(crate) fn maybe_repeat_purge(&mut self) -> bool {
+        self.jobs.maybe_repeat(&self.shared)
+    }
+
     /// Called once the committed entries of the log have been applied again: the
     /// hashes of compactions in it are not kept. etcd makes a compaction durable
     /// before it answers, so after a crash it knows none of them.

@@ -5,7 +5,8 @@
 //! those that no read can find any more; on the way it makes the HashKV of that
 //! revision, as etcd does. It waits while the server itself reads at a revision
 //! below, and leaves the rows that older lists have yet to send (`pins.rs`) to
-//! the next purge. After a restart it begins anew: what is gone is gone.
+//! the next purge, which a full store begins without a compaction. After a restart
+//! it begins anew: what is gone is gone.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -30,6 +31,8 @@ const SLICE_BYTES_MAX: usize = 8 << 20;
 /// Compactions that wait for their purge: the one under way and the newest. One
 /// in between is covered by the newest.
 const JOBS_MAX: usize = 2;
+/// The percentage of the quota from which leftovers do not wait for the next compaction.
+const FULL_PERCENT: i64 = 80;
 
 /// Compactions: how far, and what is still to be purged.
 pub(super) struct Jobs {
@@ -39,7 +42,7 @@ pub(super) struct Jobs {
     /// Rows in a slice.
     slice_rows_max: usize,
     /// Whether the last purge left rows to the next one.
-    has_leftovers: bool,
+    pub(super) has_leftovers: bool,
     /// Revisions at which a slice stops, because purges have removed many rows
     /// right below.
     stops: BTreeSet<i64>,
@@ -97,11 +100,20 @@ impl Jobs {
         Ok(())
     }
 
+    /// Repeats the last purge if it has left rows in a store that is nearly full: without writes,
+    /// there is no later revision to compact. Returns whether a purge is to be done.
+    pub(super) fn maybe_repeat(&mut self, shared: &Shared) -> bool {
+        if self.has_leftovers && self.queue.is_empty() && shared.exceeds(FULL_PERCENT) {
+            self.queue.push_back(Job::new(self.scheduled, self.scheduled, false));
+        }
+        !self.queue.is_empty()
+    }
+
     /// Purges a slice; whether there is more to do.
     pub(super) fn purge(&mut self, shared: &Arc<Shared>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
-            let is_space_short = shared.is_space_short();
+            let is_space_short = shared.exceeds(50);
             job.listed = shared.pins.lock().begin_purge(job.to, is_space_short);
             if job.listed.is_none() {
                 return true;

@@ -156,10 +156,10 @@ impl Shared {
         View { shared: Arc::clone(self), published, at, pace: None }
     }
 
-    /// Whether the rows take more than half of the quota.
-    pub(super) fn is_space_short(&self) -> bool {
+    /// Whether the rows take more than a percentage of the quota.
+    pub(super) fn exceeds(&self, percent: i64) -> bool {
         let quota = self.quota.load(Ordering::Relaxed);
-        quota > 0 && self.state.read().in_use() > quota / 2
+        quota > 0 && self.state.read().in_use() > quota / 100 * percent
     }
 
     /// Counts a step of the applier, which is the only writer of the number.

@@ -204,6 +204,25 @@ fn an_unread_list_ends_when_writers_need_its_space() {
 }
 
 #[test]
+fn a_full_store_frees_the_rows_of_an_unread_list_without_a_second_compaction() {
+    block_on(async {
+        let server = Server::kat_with(&["--quota-backend-bytes=20000000"]);
+        fill(&server, 16_384, VALUE_BYTES).await;
+        let list = begin_list(&server).await;
+        let mut client = crate::server::connect(&server.endpoint()).await;
+        let all = etcd_client::DeleteOptions::new().with_all_keys();
+        client.delete("", Some(all)).await.unwrap();
+        compact(&mut KvClient::new(channel(&server).await)).await;
+        let is_free = async || {
+            let in_use = client.maintenance_client().status().await.unwrap().raft_used_db_size();
+            (in_use < 2_000_000).then_some(())
+        };
+        crate::wait::until_async("the rows are purged", is_free).await;
+        assert_eq!(read(list).await.1, "11");
+    });
+}
+
+#[test]
 fn unread_watch_streams_cost_little() {
     const STREAMS: usize = 2000;
     block_on(async {

@@ -122,7 +122,7 @@ impl Mark {
     /// Tells whether a compaction waits for this mark, and the store needs its space.
     pub(crate) fn delays_purge(&self) -> bool {
         let compacted = self.store.state.read().published.compacted;
-        compacted > self.digest.compact_revision && self.store.is_space_short()
+        compacted > self.digest.compact_revision && self.store.exceeds(50)
     }
 
     /// Hashes the keys; `None` if the throttle or a compaction has ended that.

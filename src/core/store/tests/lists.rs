@@ -184,6 +184,35 @@ fn a_list_that_stands_still_gives_way_once_space_is_short() {
 }
 
 #[test]
+fn only_a_full_store_repeats_its_purge_and_spares_a_list_that_reads() {
+    for (quota_bytes, is_full) in [(100_000, true), (10_000_000, false)] {
+        let mut fixture = Fixture::new(&Options { quota_bytes, ..Options::default() });
+        fill(&mut fixture);
+        let reader = fixture.store.reader();
+        let mut list = begin(&reader, &all());
+        (0..300).for_each(|number| drop(fixture.one(delete(&format!("k{number:03}")))));
+        // These keep the store above 80% of the smaller quota, beside the rows of the list.
+        fixture.one(put("z", &"v".repeat(20_000))).unwrap();
+        fixture.one(compact(reader.revision())).unwrap();
+        while fixture.store.purge() {}
+        let hash = reader.hash_kv(0).unwrap();
+        let mut repeat = || {
+            let is_due = fixture.store.maybe_repeat_purge();
+            while fixture.store.purge() {}
+            is_due
+        };
+        for _ in 0..2 {
+            assert!(list.read(&mut Vec::new(), 1).unwrap());
+            assert_eq!(repeat(), is_full);
+        }
+        assert_eq!([repeat(), repeat()], [is_full, false]);
+        assert_eq!(list.read(&mut Vec::new(), 1).is_err(), is_full);
+        assert_eq!(reader.sizes().in_use < 50_000, is_full);
+        assert_eq!(reader.hash_kv(0).unwrap(), hash);
+    }
+}
+
+#[test]
 fn what_is_no_list_of_whole_rows_is_not_measured() {
     let fixture = Fixture::new(&Options::default());
     let reader = fixture.store.reader();
