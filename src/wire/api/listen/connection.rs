@@ -205,7 +205,7 @@ impl Connection {
         }
         let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
         if let Some(intake) = intake {
-            request = Box::new(request.map(|body| body.counted(intake)));
+            *request = request.map(|body| body.counted(intake));
         }
         match intake.map(|intake| intake.hold(0)).transpose() {
             Ok(_waiting) => self.unsent.has_room().await,
