@@ -85,7 +85,9 @@ async fn follow_phase(replica: &Replica, peers: &Transport, files: Files) -> Rep
 async fn await_finish(replica: &Replica, peers: &Transport) {
     let mut next_reminder = Instant::now();
     while replica.reader().is_compatible() {
-        if Instant::now() >= next_reminder && peers.all_run_kat() {
+        // A new learner knows no other member yet.
+        let has_list = !replica.reader().members().is_empty();
+        if Instant::now() >= next_reminder && has_list && peers.all_run_kat() {
             next_reminder = Instant::now() + REMIND_EVERY;
             let cluster = replica.identity().cluster;
             let hint = format!("kat-agent migrate finish --endpoints URL --confirm {cluster}");
