@@ -154,7 +154,8 @@ impl Beacon {
     pub fn introduce(&self) -> Introduction {
         let number = u64::from_str_radix(&self.secret("claim")[..16], 16);
         let number = number.expect("the hash is hexadecimal");
-        Introduction { number, is_empty: self.is_empty.load(Ordering::Relaxed) }
+        let pod_urls = self.statefulset.get().map(|set| set.urls(set.own)).unwrap_or_default();
+        Introduction { number, is_empty: self.is_empty.load(Ordering::Relaxed), pod_urls }
     }
 
     /// Returns the announcement of a closed member.

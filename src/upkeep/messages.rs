@@ -49,6 +49,9 @@ pub struct Introduction {
     /// Distinguishes it from any other process.
     pub(crate) number: u64,
     pub(crate) is_empty: bool,
+    /// The peer URLs of a pod of a StatefulSet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pod_urls: Vec<String>,
 }
 
 /// The request to be replaced.

@@ -51,6 +51,12 @@ pub async fn is_empty_at(network: &dyn Network, urls: &[String]) -> bool {
     claimants_at(network, urls).await.iter().any(|it| it.is_empty)
 }
 
+/// Tells whether a pod has an empty data directory; `None` unless it waits at its peer URL. An
+/// outdated DNS record can lead to another pod.
+pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Option<bool> {
+    claimants_at(network, urls).await.iter().find(|it| it.pod_urls == urls).map(|it| it.is_empty)
+}
+
 /// Returns the reason for which the leader among these members would never replace this one.
 pub(crate) fn check_replaceable(
     network: &dyn Network,

@@ -71,7 +71,7 @@ impl View<'_> {
     /// Decides on the next step.
     ///
     /// # Errors
-    /// A voter is above the size, and its removal is not safe now.
+    /// A removal or a promotion is due, and not safe now.
     pub fn decide(&self) -> Result<Option<Change>, Wait> {
         if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
@@ -85,7 +85,11 @@ impl View<'_> {
         }
         let surplus = self.voters().filter(|member| self.is_surplus(member));
         let order = |it: &&Member| (!self.is_healthy(it), self.set.pod_at(&it.peer_ur_ls));
-        let Some(next) = surplus.max_by_key(order) else { return Ok(None) };
+        let Some(next) = surplus.max_by_key(order) else {
+            let reason = "a learner gets its vote only with a second one, which has not caught up";
+            let wait = Wait::new(reason, "start the other pods, or set the size to 2");
+            return if ready.is_empty() { Ok(None) } else { Err(wait) };
+        };
         self.check_quorum(|member| !self.is_surplus(member))?;
         self.check_quorum(|member| member.id != next.id)?;
         if self.voters().any(|member| member.id == self.leader.0 && self.is_surplus(member)) {

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use kat_core::replica::Clock;
+use kat_proto::etcdserverpb::Member;
 
 /// The most pods that become members. A greater size counts as this one.
 const PODS_MAX: usize = 9;
@@ -25,12 +26,12 @@ pub trait Kubernetes: Send + Sync {
 /// The reason why Kubernetes' API has given no answer. It changes no membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unread {
-    /// The API does not answer, or has failed.
+    /// The API does not answer, or refuses. That may pass.
     #[error("{0}")]
     Silent(String),
-    /// The StatefulSet is deleted, or the pod may not read it.
+    /// The StatefulSet is deleted, or is of a kind that the members cannot follow.
     #[error("{0}")]
-    Refused(String),
+    Gone(String),
 }
 
 /// The reason for which a pod or a change of the size waits.
@@ -114,6 +115,12 @@ impl StatefulSet {
             ordinal(url.strip_prefix(before)?.strip_suffix(after)?)
         };
         urls.iter().find_map(|url| self.patterns.iter().find_map(|pattern| of(url, pattern)))
+    }
+
+    /// Tells whether a member list has one of the pods. An outdated DNS record can lead to any other
+    /// cluster.
+    pub fn is_among(&self, members: &[Member]) -> bool {
+        members.iter().any(|member| self.pod_at(&member.peer_ur_ls).is_some())
     }
 
     /// Returns the number of pods that are to be members.

@@ -162,6 +162,7 @@ fn chosen_seeds() -> Range<u64> {
 }
 
 /// Runs a seed again, to see how it came about.
+#[expect(clippy::print_stdout, reason = "a person reads the trace")]
 fn explain(seed: u64, scenario: Scenario) {
     let (trace, outcome) = run(seed, scenario, Trace::kept());
     let lines = trace.lines();

@@ -17,8 +17,11 @@ use crate::member::{
     refuse_node, refuse_orphaned_wal, transport,
 };
 use crate::migration::{self, Plan};
-use kat_upkeep::Place;
+use kat_upkeep::{Place, scale};
 use kat_wire::api::{Listener, Tls, Transport};
+
+/// The first pods of a StatefulSet, which a member asks if it has not recorded its peers.
+pub(super) const NAMED_PODS: usize = 3;
 
 /// A member that was opened, and the listeners for the others.
 pub(super) struct Opened {
@@ -81,7 +84,7 @@ async fn prepare_and_open(
     if let Some(origin) = &origin {
         refuse_old_archive(settings, origin, &transport).await?;
     }
-    let takeover = plan_takeover(settings, &transport).await?;
+    let takeover = plan_takeover(settings, repairs, &transport).await?;
     let (peers, lock) = match bound {
         Some(bound) => bound,
         None => listen(settings, tls.server.as_ref()).await?,
@@ -145,12 +148,19 @@ async fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<(Vec<Listener>
 /// compatible; `None` for any other directory.
 async fn plan_takeover(
     settings: &Settings,
+    repairs: &Repairs,
     transport: &Transport,
 ) -> Result<Option<(Plan, bool)>, Report> {
-    let settings = settings.clone();
+    let (pod, settings) = (&settings.pod, settings.clone());
     let read =
         move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
+    // A scale-down under etcd has left this volume, if the migration is finished without it.
+    if let Some(pod) = pod
+        && scale::is_removed(&pod.set, transport, plan.identity(), (NAMED_PODS, Vec::new())).await
+    {
+        return Err(scale::on_removed(repairs, plan.identity()));
+    }
     let is_compatible = migration::is_compatible(&plan, transport).await?;
     Ok(Some((plan, is_compatible)))
 }

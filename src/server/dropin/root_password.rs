@@ -64,15 +64,15 @@ mod tests {
     #[test]
     fn a_password_is_the_first_line_of_its_file_as_editors_save_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let read = |bytes: &[u8]| {
+        let of_file = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
-            super::read(&[(ROOT_PASSWORD_FILE.into(), file.path().display().to_string())].into())
+            read(&[(ROOT_PASSWORD_FILE.into(), file.path().display().to_string())].into())
         };
         for bytes in [&b"a b"[..], b"a b\n", b"\xef\xbb\xbfa b\r\nc", b"\xff\xfea\0 \0b\0\r\0\n\0"]
         {
-            assert_eq!(read(bytes), Ok(Some("a b".to_owned())));
+            assert_eq!(of_file(bytes), Ok(Some("a b".to_owned())));
         }
-        assert!(read(b"\na").unwrap_err().what.contains("first line is empty"));
-        assert!(read(&[b'a'; 73]).unwrap_err().what.contains("at most 72"));
+        assert!(of_file(b"\na").unwrap_err().what.contains("first line is empty"));
+        assert!(of_file(&[b'a'; 73]).unwrap_err().what.contains("at most 72"));
     }
 }

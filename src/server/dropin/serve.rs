@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::bootstrap::named_urls;
 use super::listeners::{ClientListeners, bind_for_clients, log_ready};
 use super::messages::{log_end, log_failure, log_flags, log_removal};
-use super::open::{Opened, open, wal_dir};
+use super::open::{NAMED_PODS, Opened, open, wal_dir};
 use super::root_password;
 use super::settings::Settings;
 use crate::config::Repair;
@@ -35,9 +35,6 @@ const HAND_OVER_WITHIN: Duration = Duration::from_millis(500);
 /// How long the store may take to flush when the process ends. Open requests have had a
 /// second before, and scripts kill a process that does not end soon.
 const FLUSH_WITHIN: Duration = Duration::from_millis(400);
-
-/// The first pods of a StatefulSet, which a member asks if it has not recorded its peers.
-const NAMED_PODS: usize = 3;
 
 /// How the process has to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,6 +223,10 @@ async fn serve_clients(
     }
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
     member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
+    if settings.pod.is_some() {
+        // The pod is ready from here on, so its clients wait instead of reaching the standby.
+        lifecycle.repairs.on_serving_clients();
+    }
     if !was_initialized && is_called(member.peers(), member.replica(), began.elapsed()).await {
         // The member is being stopped.
         return std::future::pending().await;

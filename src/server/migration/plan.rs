@@ -12,6 +12,7 @@ use super::files::{Files, MARGIN_BYTES, require_space};
 use crate::errors::{Kind, Report, disk};
 use crate::member::{DATABASE, SNAP, WAL, wal_files};
 use kat_core::engine::free_bytes;
+use kat_core::replica::Identity;
 use kat_core::replica::stock::{Base, EtcdLog, SNAP_BYTES_MAX, Takeover, Unfit, read_base};
 use kat_core::store::Imported;
 use kat_core::store::stock::{self, Facts, Limits, Release, Review, Unreadable};
@@ -93,6 +94,11 @@ impl Plan {
             super::releases::check(plan.takeover.review(&mut review).map_err(unfit)?, &review)?;
         }
         Ok(Some(plan))
+    }
+
+    /// Returns the ids of the member.
+    pub(crate) fn identity(&self) -> Identity {
+        self.takeover.identity()
     }
 
     /// Refuses versions and states in which kat and etcd could apply entries differently.

@@ -17,6 +17,6 @@ mod removal;
 mod running;
 mod start;
 
-pub use removal::{on_refused, on_removed};
+pub use removal::{is_removed, on_refused, on_removed};
 pub use running::{await_stop, run};
 pub use start::{Beginning, await_return, begin, pause};

@@ -1,10 +1,17 @@
 //! Finds out that the member of a pod was removed, and records that for its next start.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::host::Place;
+use crate::messages::Decision;
+use crate::network::Network;
 use crate::repair::Repairer;
-use crate::states::Surveyed;
+use crate::replacement;
+use crate::statefulset::StatefulSet;
+use crate::states::{Surveyed, survey};
+use crate::succession::{Claim, succeeds};
 use kat_core::replica::Identity;
 use kat_proto::ids::MemberId;
 use kat_proto::report::{Kind, Report};
@@ -34,15 +41,36 @@ pub(super) fn restart() -> Report {
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
 
+/// Tells whether a raft leader among the pods below a size, or at these URLs, has applied the removal
+/// of a member. The member's own store is no evidence: until then, the others may need its vote.
+pub async fn is_removed(
+    set: &StatefulSet,
+    network: &dyn Network,
+    own: Identity,
+    (size, urls): (usize, Vec<String>),
+) -> bool {
+    let urls = Vec::from_iter(BTreeSet::from_iter(set.other_urls(size).into_iter().chain(urls)));
+    let others = survey(network, own, None, &urls).await;
+    let lacks = |it: &&Surveyed| is_leader(it) && is_listed([*it], own.member) == Some(false);
+    let Some(leader) = others.iter().find(lacks) else { return false };
+    if leader.members.iter().any(|member| succeeds(MemberId(member.id), own.member)) {
+        return true;
+    }
+    // A leader whose disk was rolled back has never known the member.
+    let claim = Claim { name: set.pod(set.own), peer_urls: Vec::new(), old: Some(own.member) };
+    let leader = std::slice::from_ref(&leader.url);
+    replacement::claim(network, &claim, Some(own.cluster), leader).await == Decision::Removed
+}
+
 pub(super) fn is_leader(other: &Surveyed) -> bool {
     other.peer.leader == Some(other.peer.id)
 }
 
 /// Tells whether any of these members lists one; `None` if none has a list.
 pub(super) fn is_listed<'a>(
-    others: impl Iterator<Item = &'a Surveyed>,
+    others: impl IntoIterator<Item = &'a Surveyed>,
     member: MemberId,
 ) -> Option<bool> {
-    let lists = others.map(|other| &other.members).filter(|list| !list.is_empty());
+    let lists = others.into_iter().map(|other| &other.members).filter(|list| !list.is_empty());
     lists.map(|list| list.iter().any(|it| it.id == member.0)).max()
 }

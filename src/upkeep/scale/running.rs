@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::removal::{is_leader, is_listed, on_removed};
+use super::removal::{is_removed, on_removed};
 use crate::network::Network;
 use crate::repair::Repairer;
-use crate::replacement::LAG;
+use crate::replacement::{LAG, is_pod_empty};
 use crate::sizing::{Change, View};
 use crate::statefulset::{StatefulSet, Unread, Wait};
 use crate::states::{Surveyed, survey};
@@ -16,7 +16,7 @@ use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberPromote, MemberRemove};
-use kat_proto::report::Report;
+use kat_proto::report::{Kind, Report};
 
 /// How often the raft leader reads the size, and another member checks that it is still one.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const DELAY_MAX: Duration = Duration::from_secs(40);
 /// How long a pod that is asked to stop waits for its first answer from the API.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Follows the size, until the member is removed. The caller then stops it, and starts again.
+/// Follows the size, until the member is removed or outdated. The caller then stops it.
 pub async fn run(
     set: &StatefulSet,
     repairer: &Repairer,
@@ -38,13 +38,19 @@ pub async fn run(
     loop {
         let is_member = !replica.reader().was_removed(own.member);
         let outcome = if is_member && replica.status().is_leader {
-            Box::pin(resize(set, network, replica)).await
+            let size = set.size().await;
+            let checked = check_not_outdated(set, size.clone().unwrap_or(0), network, replica);
+            if let Err(report) = Box::pin(checked).await {
+                return report;
+            }
+            Box::pin(resize(set, size, network, replica)).await
         } else if is_member && clock.timeout(CHECK_EVERY, replica.probe_read()).await == Some(true)
         {
             Ok(())
         } else {
             let size = set.size().await.ok();
-            if Box::pin(is_removed(set, network, replica, size)).await {
+            let peers = (size.unwrap_or(0), other_urls(replica));
+            if Box::pin(is_removed(set, network, own, peers)).await {
                 return on_removed(repairer, own);
             }
             check_size(set, replica, size.filter(|size| set.own < *size)).await
@@ -68,7 +74,7 @@ pub async fn await_stop(
     let began = clock.now();
     loop {
         let size = match set.size().await {
-            Ok(0) | Err(Unread::Refused(_)) => return,
+            Ok(0) | Err(Unread::Gone(_)) => return,
             Ok(size) => Some(size),
             Err(Unread::Silent(_)) => last,
         };
@@ -121,12 +127,14 @@ async fn is_needed(
 }
 
 /// Takes all steps towards the size that are safe now, as the raft leader.
-async fn resize(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> Result<(), Wait> {
-    loop {
-        let size = set.size().await?;
-        if !view(set, size, replica, &replica.reader().members(), &[]).has_work() {
-            return Ok(());
-        }
+async fn resize(
+    set: &StatefulSet,
+    size: Result<usize, Unread>,
+    network: &dyn Network,
+    replica: &Replica,
+) -> Result<(), Wait> {
+    let size = size?;
+    while view(set, size, replica, &replica.reader().members(), &[]).has_work() {
         let _turn = network.beacon().claims.acquire().await;
         if replica.linearize().await.is_err() || !replica.status().is_leader {
             return Ok(());
@@ -153,6 +161,7 @@ async fn resize(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> 
             }
         }
     }
+    Ok(())
 }
 
 /// Returns the members that answer now, follow this one, and have what it has applied. Stock etcd
@@ -169,20 +178,33 @@ async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId>
     healthy.map(|peer| peer.id).chain((!replica.is_suspect()).then_some(own.member)).collect()
 }
 
-/// Tells whether a raft leader that is further than this member does not list it. The member's own
-/// store is no evidence: until a leader has applied the removal, the others may need its vote.
-async fn is_removed(
+/// Checks, as the raft leader, that the pods which are no members have no cluster with this one's
+/// ids. They have if its volume was rolled back to a time before they joined.
+async fn check_not_outdated(
     set: &StatefulSet,
+    size: usize,
     network: &dyn Network,
     replica: &Replica,
-    size: Option<usize>,
-) -> bool {
-    let (own, applied) = (replica.identity(), replica.reader().applied());
-    let pods = set.other_urls(size.unwrap_or_default());
-    let urls = Vec::from_iter(BTreeSet::from_iter(other_urls(replica).into_iter().chain(pods)));
-    let others = survey(network, own, replica.history(), &urls).await;
-    let leaders = others.iter().filter(|it| is_leader(it) && applied <= it.peer.applied);
-    is_listed(leaders, own.member) == Some(false)
+) -> Result<(), Report> {
+    let (members, reader) = (replica.reader().members(), replica.reader());
+    let is_member = |pod: &usize| members.iter().any(|it| set.pod_at(&it.peer_ur_ls) == Some(*pod));
+    let urls = Vec::from_iter((0..size).filter(|pod| !is_member(pod)).flat_map(|it| set.urls(it)));
+    let others = survey(network, replica.identity(), replica.history(), &urls).await;
+    if others.is_empty() || replica.linearize().await.is_err() {
+        return Ok(());
+    }
+    let ids = reader.members().into_iter().map(|member| MemberId(member.id));
+    let known = BTreeSet::from_iter(ids.chain(reader.removed_members()));
+    let has_unknown_quorum = |other: &&Surveyed| {
+        let voters = other.members.iter().filter(|member| !member.is_learner);
+        voters.clone().count() / 2 < voters.filter(|it| !known.contains(&MemberId(it.id))).count()
+    };
+    let Some(other) = others.iter().find(has_unknown_quorum) else { return Ok(()) };
+    let what = "this pod's volume is older than those of the other pods";
+    let fix = "save what was written here since: `kat-agent snapshot save` reads its volume. Then \
+               delete its claim and the pod, which joins the others again";
+    let why = format!("{} lists a majority of voters that this member has never known", other.url);
+    Err(Kind::EXCLUDED.report(what, fix).because(why))
 }
 
 /// Checks whether the size is the reason for which a member reaches no raft leader.
@@ -194,16 +216,20 @@ async fn check_size(set: &StatefulSet, replica: &Replica, size: Option<usize>) -
     view(set, size, replica, &members, &[]).check_size()
 }
 
-/// Promotes a learner that has caught up, while stock etcd may lead. One more voter that runs never
-/// costs the quorum.
+/// Promotes a learner that has caught up, while stock etcd may lead. That takes one learner at a
+/// time, so a second voter waits until the third pod is there to follow at once.
 async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
     let (own, reader) = (replica.identity().member, replica.reader());
     let is_ready = |it: &Member| it.id == own.0 && it.is_learner && !it.client_ur_ls.is_empty();
-    if reader.is_compatible()
-        && reader.members().iter().any(is_ready)
-        && set.size_with(set.own).await.is_ok()
-        && replica.linearize().await.is_ok()
-    {
+    if !reader.is_compatible() || !reader.members().iter().any(is_ready) {
+        return;
+    }
+    let Ok(size) = set.size_with(set.own).await else { return };
+    let mut is_alone = reader.members().len() == 2 && 3 <= size;
+    for pod in (0..size).filter(|pod| *pod != set.own) {
+        is_alone = is_alone && is_pod_empty(network, &set.urls(pod)).await.is_none();
+    }
+    if !is_alone && replica.linearize().await.is_ok() {
         change(network, replica, promotion(own)).await;
     }
 }

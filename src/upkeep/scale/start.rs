@@ -10,7 +10,7 @@ use crate::host::Place;
 use crate::messages::Decision;
 use crate::network::{Network, Responder};
 use crate::repair::{self, Declined, Lost, Repairer};
-use crate::replacement::{self, is_empty_at};
+use crate::replacement::{self, is_pod_empty};
 use crate::statefulset::{StatefulSet, Wait};
 use crate::states::{ANSWER_WITHIN, Surveyed, survey};
 use crate::succession::Claim;
@@ -22,6 +22,8 @@ use kat_proto::report::Report;
 
 /// The pause before a pod that waits asks again.
 const ASK_EVERY: Duration = Duration::from_millis(500);
+
+const NOT_ADMITTED: &str = "this pod has no data, and is not admitted yet";
 
 /// The way in which a pod without data gets its member.
 #[derive(Debug)]
@@ -75,7 +77,7 @@ async fn find_cluster(
     let urls = known_urls(set, network, size);
     let found = join_all(urls.iter().map(|url| network.identify(url, ANSWER_WITHIN))).await;
     let found = urls.into_iter().zip(found).filter_map(|(url, it)| Some((url, it.ok()?)));
-    Ok((size, found.filter(|(_, it)| !it.members.is_empty()).max_by_key(|(_, it)| it.applied)))
+    Ok((size, found.filter(|(_, it)| set.is_among(&it.members)).max_by_key(|(_, it)| it.applied)))
 }
 
 /// Returns the peer URLs of the other pods: those below the size, and those that have called.
@@ -96,8 +98,15 @@ async fn join(
     if network.is_migrated(&url).await == Some(false) {
         return Ok(Ok(Beginning::Compatible(members)));
     }
+    let voters = members.iter().filter(|member| !member.is_learner).count();
     let (own, others): (Vec<_>, Vec<_>) =
         members.into_iter().partition(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own));
+    if voters < 3 && own.iter().any(|member| !member.is_learner && !member.name.is_empty()) {
+        let reason = "this pod has lost its data, and the other voters are no quorum without it";
+        let hint = "mount its volume. If that is gone for good: restore the archive, or start a pod \
+                    that has data with --force-new-cluster";
+        return Ok(Err(Wait::new(reason, hint)));
+    }
     let last = others.iter().filter_map(|member| set.pod_at(&member.peer_ur_ls)).max();
     let urls: Vec<_> = others.into_iter().flat_map(|member| member.peer_ur_ls).collect();
     let why = if own.iter().any(|member| !member.client_ur_ls.is_empty()) {
@@ -116,10 +125,12 @@ async fn join(
                 tracing::info!(event = "member_admitted", %member, "joining as a new learner");
                 return Ok(Ok(Beginning::Join(Identity { cluster, member })));
             }
-            Decision::Wait(why)
-            | Decision::NoMajority(why)
-            | Decision::Denied(why)
-            | Decision::Limit(why) => why,
+            Decision::Denied(why) => {
+                let hint = "the raft leader needs KAT_STATEFULSET, and no --force-new-cluster: \
+                            scale back, and finish the roll-out first";
+                return Ok(Err(Wait::new(format!("{NOT_ADMITTED}: {why}"), hint)));
+            }
+            Decision::Wait(why) | Decision::NoMajority(why) | Decision::Limit(why) => why,
             Decision::Removed => "its member was removed".to_owned(),
         }
     };
@@ -129,7 +140,7 @@ async fn join(
         }
         None => "the other pods need a quorum, and must resolve this pod's name".to_owned(),
     };
-    Ok(Err(Wait::new(format!("this pod has no data, and is not admitted yet: {why}"), hint)))
+    Ok(Err(Wait::new(format!("{NOT_ADMITTED}: {why}"), hint)))
 }
 
 /// Checks that this is pod 0, and that no volume of the StatefulSet may hold data.
@@ -148,7 +159,7 @@ async fn check_bootstrap(
                 delete its claim and the pod";
     let is_empty = async |pod| match pod {
         0 => !repairer.host().exists(Place::Former),
-        _ => is_empty_at(network, &set.urls(pod)).await,
+        _ => is_pod_empty(network, &set.urls(pod)).await == Some(true),
     };
     let answers = (0..size).zip(join_all((0..size).map(is_empty)).await);
     let unsure: Vec<_> = answers.filter(|it| !it.1).map(|(pod, _)| set.pod(pod)).collect();

@@ -60,9 +60,7 @@ fn each_step_keeps_a_healthy_quorum() {
     for (text, size, leader, step) in [
         ("VVV", 3, 0, None),
         ("VVV", 0, 0, None),
-        ("VL", 3, 0, None),
-        ("VLl", 3, 0, None),
-        ("VLN", 3, 0, None),
+        ("VlN", 3, 0, None),
         ("VLL", 3, 0, promote(&[1, 2])),
         ("VL", 2, 0, promote(&[1])),
         ("VVVlL", 5, 0, promote(&[4])),
@@ -74,6 +72,13 @@ fn each_step_keeps_a_healthy_quorum() {
         ("VXX", 1, 0, None),
     ] {
         assert_eq!(with_view(text, size, leader, |it| it.decide()), Ok(step), "{text} to {size}");
+    }
+}
+
+#[test]
+fn a_lone_voter_gets_no_second_one_on_its_way_to_three() {
+    for text in ["VL", "VLl", "VLN"] {
+        assert!(with_view(text, 3, 0, |it| it.decide()).unwrap_err().reason.contains("second"));
     }
 }
 

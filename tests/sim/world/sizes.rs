@@ -146,7 +146,7 @@ impl World {
                 self.pods.phases[at] = Phase::Deleted(self.now);
             }
             7 => {
-                let failure = [Unread::Silent, Unread::Refused][self.rng.place(2)](String::new());
+                let failure = [Unread::Silent, Unread::Gone][self.rng.place(2)](String::new());
                 self.pods.objects.lock().failure = Some(failure);
                 self.pods.api_returns = self.now + self.rng.time(OUTAGE_MAX / 3);
                 self.repairs.count("API absent");

@@ -44,8 +44,6 @@ impl Pods {
     /// Starts the API; `None` if this machine or user cannot have a sandbox.
     pub(super) fn new() -> Option<Pods> {
         let (sandbox, folder) = (Sandbox::new()?, Folder::new());
-        let hosts = (0..PODS).map(|pod| format!("127.0.1.{} kat-{pod}.peers\n", pod + 1));
-        sandbox.write("hosts", &String::from_iter(hosts));
         Certificates::new(folder.path("")).server(1);
         let command = |program| sandbox.command(program, &folder.path(""));
         assert!(command("sh").args(["-c", MOUNT]).status().unwrap().success());
@@ -56,7 +54,15 @@ impl Pods {
         let (running, variables) = Default::default();
         let pods = Pods { running, api, sandbox, folder, variables, login: "", uid: "first" };
         (0..PODS).for_each(|pod| pods.set_claim(pod, false));
+        pods.misdirect(0, 0);
         Some(pods)
+    }
+
+    /// Gives the name of one pod the address of another, and all other names their own.
+    pub(super) fn misdirect(&self, name: usize, to: usize) {
+        let address = |pod| if pod == name { to + 1 } else { pod + 1 };
+        let hosts = (0..PODS).map(|pod| format!("127.0.1.{} kat-{pod}.peers\n", address(pod)));
+        self.sandbox.write("hosts", &String::from_iter(hosts));
     }
 
     /// Sets the size, and starts or stops no pod.
@@ -158,7 +164,7 @@ impl Pods {
 
     fn command_in(&self, pod: usize, program: PathBuf) -> Command {
         let (mut command, ip) = (self.sandbox.command(program, &self.folder.path("")), pod + 1);
-        command.envs(self.variables.clone()).env("HOME", self.folder.path("home")).envs([
+        command.env("HOME", self.folder.path("home")).envs([
             ("KAT_STATEFULSET", "kat".to_owned()),
             ("KUBERNETES_SERVICE_HOST", "127.0.0.1".to_owned()),
             ("KUBERNETES_SERVICE_PORT", "6443".to_owned()),
@@ -170,6 +176,7 @@ impl Pods {
             ("ETCD_ADVERTISE_CLIENT_URLS", format!("http://kat-{pod}.peers:2379")),
             ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_url(pod)),
         ]);
+        command.envs(self.variables.clone());
         command
     }
 

@@ -1,6 +1,7 @@
 //! Members that follow the size of their StatefulSet. `tests/sim` has the same under faults.
 
 use std::fs;
+use std::process::Command;
 
 use rustix::process::Signal;
 
@@ -95,6 +96,65 @@ fn a_pod_delays_its_stop_until_the_others_reach_each_other() {
 }
 
 #[test]
+fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
+    let Some(mut pods) = Pods::new() else { return };
+    pods.scale(1);
+    pods.await_size(1);
+    pods.scale(0);
+    let (data_dir, copy) = (pods.data_dir(0), pods.folder.path("copy"));
+    assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().unwrap().success());
+    pods.scale(3);
+    let ids = pods.await_size(3);
+    pods.etcdctl(1, "put /a 1");
+    pods.scale(0);
+    pods.lose_volume(0);
+    fs::rename(copy, data_dir).unwrap();
+    pods.scale(1);
+    pods.await_size(1);
+    (0..30).for_each(|_| drop(pods.etcdctl(0, "put /fork 1")));
+    pods.scale(3);
+    // raft may find the fork first.
+    assert!(matches!(pods.process(0).end().code(), Some(8 | 11)));
+    pods.lose_volume(0);
+    pods.start(0);
+    assert_eq!(pods.await_size(3)[1..], ids[1..]);
+    assert_eq!(keys(&pods, 0), ["/a"]);
+}
+
+#[test]
+fn a_name_that_leads_to_another_pod_or_cluster_is_no_evidence() {
+    let Some(mut pods) = Pods::new() else { return };
+    pods.declare(3);
+    pods.misdirect(2, 1);
+    pods.start(1);
+    pods.process(1).wait_for("waiting for kat-0");
+    pods.start(0);
+    pods.process(0).wait_for("no cluster begins while kat-2 may have data");
+    pods.variables.push(("ETCD_INITIAL_ADVERTISE_PEER_URLS", "http://127.0.1.5:2380".to_owned()));
+    pods.start_as(4, Program::Etcd, "");
+    pods.variables.clear();
+    pods.process(4).wait_for(READY);
+    pods.misdirect(2, 4);
+    pods.kill(0);
+    pods.start(0);
+    pods.process(0).wait_for("no cluster begins while kat-2 may have data");
+    assert_eq!(pods.voters(4).unwrap().len(), 1);
+}
+
+#[test]
+fn a_root_without_a_password_gets_one_before_authentication_is_enabled() {
+    let Some(mut pods) = Pods::new() else { return };
+    pods.scale(1);
+    pods.etcdctl(0, "user add root --no-password");
+    pods.scale(0);
+    fs::write(pods.folder.path("password"), "secret").unwrap();
+    pods.variables.push(("KAT_ROOT_PASSWORD_FILE", "password".to_owned()));
+    pods.login = "--user=root:secret";
+    pods.scale(1);
+    assert!(pods.etcdctl(0, "auth status").contains("true"));
+}
+
+#[test]
 fn a_removed_member_with_a_damaged_log_joins_again() {
     let Some((mut pods, ids)) = three_with_a_key() else { return };
     pods.kill(2);
@@ -180,9 +240,10 @@ fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
     assert!(back.status.success() && !removal.exists(), "{back:?}");
     pods.start_as(2, Program::Older("3.5"), &flags);
     assert_eq!(pods.await_size(3)[2], fs::read_to_string(recorded).unwrap());
+    // A scale-down of Bitnami's chart leaves etcd's files.
+    pods.declare(2);
     pods.stop(2..3);
-    pods.start(2);
-    pods.await_size(3);
+    pods.await_size(2);
     pods.scale(1);
     pods.await_size(1);
     let status = pods.etcdctl(0, "member list -w fields");
@@ -190,5 +251,7 @@ fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
     let finish = format!("migrate finish --confirm {:x}", id.parse::<u64>().unwrap());
     let finished = pods.exec(0, &finish);
     assert!(finished.status.success(), "{finished:?}");
-    assert_eq!(keys(&pods, 0), ["/a"]);
+    pods.scale(3);
+    pods.await_size(3);
+    assert_eq!(keys(&pods, 2), ["/a"]);
 }

@@ -83,6 +83,9 @@ async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, Wait>
     let request = pb::MemberListRequest { linearizable: true };
     let list = connection.call("/etcdserverpb.Cluster/MemberList", request, ANSWER_WITHIN).await;
     let pb::MemberListResponse { header, members } = list.map_err(|why| refused(&why))?;
+    if !set.is_among(&members) {
+        return Err(refused(&Status::unavailable("a client URL leads to another cluster")));
+    }
     let own = match members.into_iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own)) {
         Some(own) => own,
         None => {

@@ -128,17 +128,17 @@ impl Kubernetes for Api {
 
 fn declared(status: StatusCode, body: &Value) -> Result<Declared, Unread> {
     let (spec, metadata) = (&body["spec"], &body["metadata"]);
-    if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&status) {
-        return Err(Unread::Refused(refusal(status, body)));
+    if status == StatusCode::NOT_FOUND {
+        return Err(Unread::Gone(refusal(status, body)));
     }
     let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
     let found = replicas.zip(metadata["uid"].as_str()).filter(|_| status == StatusCode::OK);
     let (replicas, uid) = found.ok_or_else(|| Unread::Silent(refusal(status, body)))?;
     if !metadata["deletionTimestamp"].is_null() {
-        return Err(Unread::Refused("it is being deleted".to_owned()));
+        return Err(Unread::Gone("it is being deleted".to_owned()));
     }
     if spec["ordinals"]["start"].as_u64().is_some_and(|start| start != 0) {
-        return Err(Unread::Refused("its ordinals must start at 0".to_owned()));
+        return Err(Unread::Gone("its ordinals must start at 0".to_owned()));
     }
     let templates = spec["volumeClaimTemplates"].as_array().into_iter().flatten();
     let claims = templates.filter_map(|it| it["metadata"]["name"].as_str()).map(str::to_owned);
@@ -183,15 +183,16 @@ mod tests {
             changed("spec", "replicas", json!(-1)),
             declared(StatusCode::OK, &Value::Null),
             declared(StatusCode::TOO_MANY_REQUESTS, &set),
+            declared(StatusCode::FORBIDDEN, &Value::Null),
         ] {
             assert!(matches!(silent, Err(Unread::Silent(_))), "{silent:?}");
         }
-        for refused in [
+        for gone in [
             changed("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z")),
             changed("spec", "ordinals", json!({ "start": 1 })),
             declared(StatusCode::NOT_FOUND, &json!({ "message": "not found" })),
         ] {
-            assert!(matches!(refused, Err(Unread::Refused(_))), "{refused:?}");
+            assert!(matches!(gone, Err(Unread::Gone(_))), "{gone:?}");
         }
     }
 }

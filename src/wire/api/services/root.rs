@@ -13,42 +13,57 @@ use kat_proto::kat::log;
 
 const ROOT: &str = "root";
 
+/// Members that start at the same time can undo each other's first steps.
+const ATTEMPTS_MAX: usize = 8;
+
 /// Gives the user root this password and its role, and enables authentication. It proposes nothing
 /// if that is so already. Members may do this at the same time, and repeat it after a crash.
 pub(crate) async fn require_password(member: &Member, password: String) -> Result<(), Status> {
     let (replica, cost) = (&member.replica, member.options.bcrypt_cost);
-    replica.linearize().await?;
-    let stored = replica.reader().password_of(ROOT).map(|(hash, _)| hash).unwrap_or_default();
-    let hash = move || match bcrypt::verify(&password, &String::from_utf8_lossy(&stored)) {
-        Ok(true) => None,
-        _ => Some(bcrypt::hash(password, cost)),
-    };
-    // The store gives out a hash only while authentication is on.
-    let Some(hash) = run_blocking(hash).await? else { return Ok(()) };
-    let hash = STANDARD.encode(hash.map_err(|why| Status::internal(why.to_string()))?);
-    let (name, role) = (ROOT.to_owned(), ROOT.to_owned());
-    let user = pb::AuthUserAddRequest {
-        name: name.clone(),
-        hashed_password: hash.clone(),
-        ..<_>::default()
-    };
-    let password = pb::AuthUserChangePasswordRequest {
-        name: name.clone(),
-        hashed_password: hash,
-        ..<_>::default()
-    };
-    for (change, may_exist) in [
-        (Change::RoleAdd(pb::AuthRoleAddRequest { name: role.clone() }), true),
-        (Change::UserAdd(user), true),
-        (Change::UserChangePassword(password), false),
-        (Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: name, role }), false),
-        (Change::Enable(pb::AuthEnableRequest {}), false),
-    ] {
-        let request = Request::Accounts(log::Accounts { change: Some(change) });
-        match replica.propose(&Caller::agent(), request).await {
-            Err(Failure::Rejected(_)) if may_exist => {}
-            outcome => drop(outcome?),
+    let mut refusal = String::new();
+    for _attempt in 0..ATTEMPTS_MAX {
+        replica.linearize().await?;
+        let is_on = replica.reader().is_auth_on();
+        // The store gives out a hash only while authentication is on.
+        let stored = replica.reader().password_of(ROOT).map(|(hash, _)| hash).ok();
+        if is_on && stored.is_none() {
+            tracing::warn!(
+                "the user root has no password, and cannot get one: it needs a certificate"
+            );
+            return Ok(());
+        }
+        let (password, stored) = (password.clone(), stored.unwrap_or_default());
+        let hash = move || match bcrypt::verify(&password, &String::from_utf8_lossy(&stored)) {
+            Ok(true) => None,
+            _ => Some(bcrypt::hash(password, cost)),
+        };
+        let Some(hash) = run_blocking(hash).await? else { return Ok(()) };
+        let hash = STANDARD.encode(hash.map_err(|why| Status::internal(why.to_string()))?);
+        for change in changes(is_on, hash) {
+            let request = Request::Accounts(log::Accounts { change: Some(change) });
+            match replica.propose(&Caller::agent(), request).await {
+                Err(Failure::Rejected(why)) => refusal = why.to_string(),
+                outcome => drop(outcome?),
+            }
         }
     }
-    Ok(())
+    Err(Status::failed_precondition(refusal))
+}
+
+/// Returns the changes that give root a password. One that is rejected may not have been needed.
+fn changes(is_on: bool, hashed_password: String) -> Vec<Change> {
+    let name = || ROOT.to_owned();
+    if is_on {
+        let request =
+            pb::AuthUserChangePasswordRequest { name: name(), hashed_password, ..<_>::default() };
+        return vec![Change::UserChangePassword(request)];
+    }
+    vec![
+        // An earlier root may be one that takes no password.
+        Change::UserDelete(pb::AuthUserDeleteRequest { name: name() }),
+        Change::RoleAdd(pb::AuthRoleAddRequest { name: name() }),
+        Change::UserAdd(pb::AuthUserAddRequest { name: name(), hashed_password, ..<_>::default() }),
+        Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: name(), role: name() }),
+        Change::Enable(pb::AuthEnableRequest {}),
+    ]
 }
