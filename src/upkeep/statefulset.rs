@@ -117,8 +117,8 @@ impl StatefulSet {
         urls.iter().find_map(|url| self.patterns.iter().find_map(|pattern| of(url, pattern)))
     }
 
-    /// Tells whether a member list has one of the pods. An outdated DNS record can lead to any other
-    /// cluster.
+    /// Tells whether a member list has one of the pods. An outdated DNS record can lead to any
+    /// other cluster.
     pub fn is_among(&self, members: &[Member]) -> bool {
         members.iter().any(|member| self.pod_at(&member.peer_ur_ls).is_some())
     }

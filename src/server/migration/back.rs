@@ -119,8 +119,8 @@ fn convert(files: &Files, member: &Leaving) -> Result<Returned, Report> {
     Ok(Returned { identity, cluster_version, applied: index, wal_dir: wal_dir.clone(), excess })
 }
 
-/// Bitnami's script updates the member in `member_id`, and deletes the data after a removal that its
-/// hook has logged. The member may have joined again since, under another id.
+/// Bitnami's script updates the member in `member_id`, and deletes the data after a removal that
+/// its hook has logged. The member may have joined again since, under another id.
 fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Report> {
     let recorded = member_dir.with_file_name("member_id");
     if !recorded.is_file() {

@@ -41,8 +41,8 @@ pub(super) fn restart() -> Report {
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
 
-/// Tells whether a raft leader among the pods below a size, or at these URLs, has applied the removal
-/// of a member. The member's own store is no evidence: until then, the others may need its vote.
+/// Tells whether a raft leader among the pods below a size, or at these URLs, has applied the
+/// removal of a member. Its own store is no evidence: until then, the others may need its vote.
 pub async fn is_removed(
     set: &StatefulSet,
     network: &dyn Network,
