@@ -180,7 +180,7 @@ impl Pods {
         command
     }
 
-    fn set_claim(&self, pod: usize, is_bound: bool) {
+    pub(super) fn set_claim(&self, pod: usize, is_bound: bool) {
         let claim = is_bound.then(|| json!({ "status": { "phase": "Bound" } }));
         self.answer(&format!("{CLAIMS}/data-kat-{pod}"), claim);
     }

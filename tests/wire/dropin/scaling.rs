@@ -133,6 +133,7 @@ fn a_name_that_leads_to_another_pod_or_cluster_is_no_evidence() {
     pods.variables.push(("ETCD_INITIAL_ADVERTISE_PEER_URLS", "http://127.0.1.5:2380".to_owned()));
     pods.start_as(4, Program::Etcd, "");
     pods.variables.clear();
+    pods.set_claim(4, false);
     pods.process(4).wait_for(READY);
     pods.misdirect(2, 4);
     pods.kill(0);
