@@ -42,6 +42,7 @@ def all_scenarios(peers: Path) -> dict[str, Scenario]:
         "restore": Scenario(restore.test),
         "bitnami-12": from_etcd(takeover.test_12, recent),
         "bitnami-8": from_etcd(takeover.test_8, "etcd-3.5"),
+        "bitnami-back": from_etcd(takeover.test_back, "etcd-3.5"),
         "bitnami-unsupported": from_etcd(takeover.test_unsupported, "etcd-3.4"),
     }
 

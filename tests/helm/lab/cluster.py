@@ -29,11 +29,13 @@ CONTROLLERS = (
 )
 
 # Like most clusters, this one also caches the answer that a name does not exist.
+# The times are those of kubeadm.
 COREFILE = """\
 cluster.local in-addr.arpa {{
     bind {address}
     kubernetes cluster.local in-addr.arpa {{
         kubeconfig {kubeconfig} lab
+        ttl 30
     }}
     cache 30
 }}

@@ -8,6 +8,7 @@ image: ""
 tokenKey: ""
 
 # These have the names of the real chart.
+initContainers: []
 auth:
   rbac: {create: true}
   token: {enabled: true}

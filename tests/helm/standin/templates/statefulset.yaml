@@ -33,6 +33,7 @@ spec:
         {{- if .Values.auth.token.enabled }}
         - {name: token, secret: {secretName: {{ $name }}-jwt-token}}
         {{- end }}
+      initContainers: {{ toJson .Values.initContainers }}
       containers:
         - name: etcd
           image: {{ .Values.image }}
