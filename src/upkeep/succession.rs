@@ -120,7 +120,8 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     if cluster.answering.contains(&id) {
         return Err(Denial::Answers(id));
     }
-    if cluster.is_unused(old) {
+    // An earlier leader may have known of entries, and have added a successor.
+    if cluster.is_unused(old) && cluster.successor_of(id).is_none() {
         return Ok(Step::Admit(id));
     }
     let answers = |voter: &&Member| cluster.answering.contains(&MemberId(voter.id));
