@@ -97,6 +97,12 @@ const REGRESSIONS: &[(u64, &str)] = &[
 const REPAIR_REGRESSIONS: &[(u64, &str)] =
     &[(9030, "a successor that lost its log claimed with the id of its predecessor")];
 
+/// The same for the scenario of sizes.
+const SIZE_REGRESSIONS: &[(u64, &str)] = &[
+    (858, "a voter lost its volume before the others knew of the third one's promotion"),
+    (1300, "a new leader admitted a learner whose successor was added, and that one remained"),
+];
+
 /// Lines of the trace that a failure shows. With `KAT_TRACE=1` every run shows all.
 const LINES: usize = 400;
 
@@ -221,6 +227,9 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
 fn the_members_follow_the_size_of_their_statefulset_and_lose_nothing() {
     if let Ok(seed) = std::env::var("SEED") {
         return explain(seed.parse().expect("SEED is a number"), Scenario::Sizes);
+    }
+    for (seed, what) in SIZE_REGRESSIONS {
+        try_seed(*seed, Scenario::Sizes).unwrap_or_else(|why| panic!("{what}: {why}"));
     }
     let Range { start, end } = chosen_seeds();
     let seeds = (end - start).div_ceil(SIZE_SHARE).min(SIZE_SEEDS_MAX);

@@ -57,7 +57,7 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
     let stalls = matches!(scenario, Scenario::Stalls | Scenario::StallsWithoutWatchdog);
     let stalled = if stalls { world.stall_members() } else { Ok(()) };
     let mut outcome = stalled.and_then(|()| world.live());
-    if outcome.as_ref().is_err_and(|why| why == NO_QUORUM) {
+    if outcome.as_ref().is_err_and(|why| world.lacks_quorum(why)) {
         world.repairs.count(NO_QUORUM);
         outcome = Ok(());
     } else if scenario == Scenario::Sizes {

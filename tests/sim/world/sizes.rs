@@ -133,6 +133,14 @@ impl World {
         Ok(())
     }
 
+    /// Tells whether a run has ended because one of two voters lost its volume. That voter may have
+    /// applied the promotion of a third, without the others' knowing that it is committed.
+    pub(super) fn lacks_quorum(&self, why: &str) -> bool {
+        let voters = self.newest().map(|store| store.membership().voters).unwrap_or_default();
+        let has_lost = voters.iter().any(|id| self.record.sizes.lost.contains(id));
+        why == NO_QUORUM || why.starts_with("a repair has no end") && voters.len() == 2 && has_lost
+    }
+
     fn cause_event(&mut self) {
         let at = self.rng.place(self.members.len());
         match self.rng.between(1, 10) {
