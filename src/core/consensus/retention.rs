@@ -96,7 +96,8 @@ impl Durable {
         self.catches_up = sends_store || (self.catches_up && is_behind);
         let bytes_max = if self.catches_up { BYTES_MAX_FOR_STORE } else { BYTES_MAX };
         let bytes_max = bytes_max.min(free / PART_OF_FREE_BYTES);
-        let is_large = |bytes: u64| appended.saturating_sub(bytes) > bytes_max;
+        // The bytes of a place include those of later entries, so none may seem to be left.
+        let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
             last.saturating_sub(cut) > self.retention.cut_after || is_large(self.cut_bytes);
         if slowest.is_some() && !is_due {
@@ -128,6 +129,15 @@ mod tests {
             durable.push((*index, 1), index * bytes);
         }
         durable
+    }
+
+    #[test]
+    fn a_log_without_free_space_is_cut_also_after_a_late_report() {
+        let mut places = durable(&[], 1);
+        for index in [10, 20, 20] {
+            places.push((index, 1), 20);
+        }
+        assert_eq!(places.take_cut(1, Some(0), 20, false, 0), Some((20, 1)));
     }
 
     #[test]
