@@ -178,7 +178,8 @@ fn a_power_cut_at_each_step_of_preparing_and_switching_a_segment_loses_nothing()
         assert!(has(&server, 1_000_000, 8) && has(&server, 48_000, count), "step {step}");
         assert_eq!(put(&server, 48_000, 2), 2, "step {step}");
         server.kill();
-        image.unmounted("cp --sparse=always nearly-full image");
+        // A new file: the mount namespace of another test can keep the old one mounted.
+        image.unmounted("cp --sparse=always --remove-destination nearly-full image");
     }
 }
 
