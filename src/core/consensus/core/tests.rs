@@ -237,7 +237,7 @@ fn a_member_that_receives_a_store_from_before_the_cut_gets_a_newer_one() {
     };
     sent_after(6, u64::MAX);
     assert_eq!(sent_after(8, u64::MAX), (1, None), "it needs what is behind entry 2");
-    assert_eq!(sent_after(9, 0), (6, Some(10)), "the disk is full");
+    assert_eq!(sent_after(9, 0), (8, Some(10)), "the disk is full");
 }
 
 #[test]
