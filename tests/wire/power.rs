@@ -57,9 +57,11 @@ impl Image {
         Server::builder(Program::Kat).flags(&[&data_dir])
     }
 
-    /// Runs a script while the disk is not mounted.
+    /// Runs a script while the disk is not mounted. The mount namespace of another test can keep it
+    /// mounted: `umount` then writes nothing, and the script must replace the image by a new file.
     fn unmounted(&self, script: &str) {
-        assert!(self.run(&format!("umount disk && {script}")) && self.run(Image::MOUNT));
+        assert!(self.run(&format!("sync -f disk && umount disk && {script}")));
+        assert!(self.run(Image::MOUNT));
     }
 
     /// Cuts the power of a disk that no process uses. Returns whether an unsynced file was lost.
@@ -178,7 +180,6 @@ fn a_power_cut_at_each_step_of_preparing_and_switching_a_segment_loses_nothing()
         assert!(has(&server, 1_000_000, 8) && has(&server, 48_000, count), "step {step}");
         assert_eq!(put(&server, 48_000, 2), 2, "step {step}");
         server.kill();
-        // A new file: the mount namespace of another test can keep the old one mounted.
         image.unmounted("cp --sparse=always --remove-destination nearly-full image");
     }
 }
