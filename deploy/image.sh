@@ -19,13 +19,7 @@ peers=$(realpath -e "$3")
 cd "$(dirname "$0")/.."
 
 name=localhost/kat-etcd
-version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
-case $(uname -m) in
-x86_64) architecture=amd64 ;;
-aarch64) architecture=arm64 ;;
-*) architecture=$(uname -m) ;;
-esac
-: "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}"
+. deploy/release.sh
 
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

@@ -13,14 +13,7 @@ to=$(realpath "$1")
 program=$(realpath "$2")
 cd "$(dirname "$0")/.."
 
-version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
-case $(uname -m) in
-x86_64) architecture=amd64 ;;
-aarch64) architecture=arm64 ;;
-*) architecture=$(uname -m) ;;
-esac
-: "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}"
-export SOURCE_DATE_EPOCH
+. deploy/release.sh
 author=$(git log -1 --format='%an <%ae>' 2>/dev/null | tr -d '/&\\')
 : "${author:=kat <kat@localhost>}"
 commit=$(git rev-parse --short HEAD 2>/dev/null || echo unknown)
