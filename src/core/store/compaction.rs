@@ -6,7 +6,7 @@
 //! revision, as etcd does. It waits while the server itself reads at a revision
 //! below, and leaves the rows that older lists have yet to send (`pins.rs`) to
 //! the next purge, which a full store begins without a compaction. After a restart
-//! it begins anew: what is gone is gone.
+//! it begins at the first row that is left.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;

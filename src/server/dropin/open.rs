@@ -42,7 +42,7 @@ pub(super) async fn open(
     opened.map_err(|why| if settings.pod.is_some() { pod::on_refused(repairs, why) } else { why })
 }
 
-/// The other members are asked for the cluster before the port for them is bound: founders
+/// The other members are asked for the cluster before the port for them is bound: initial members
 /// that start at the same time would otherwise wait for one another's answers. With the setting
 /// `replace`, the standby answers them.
 async fn prepare_and_open(
@@ -92,8 +92,8 @@ async fn prepare_and_open(
     let was_initialized = member_exists(data_dir)?;
     log_start(settings, was_initialized);
     let mut settings = settings.clone();
-    // As in etcd, a member without data ignores the flag: founders with the same flags would
-    // otherwise remove one another.
+    // As in etcd, a member without data ignores the flag: initial members with the same flags
+    // would otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
     let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
     open_blocking(move || write_member(&settings, origin, takeover, was_initialized)).await?;
