@@ -37,6 +37,9 @@ pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String
 /// etcd cannot be members with authentication.
 pub(super) async fn require(member: &Member, password: &str) -> Result<(), Report> {
     let reader = member.replica().reader();
+    if password.trim() != password {
+        tracing::warn!("the root password begins or ends with white space, which is a part of it");
+    }
     if reader.is_compatible() && !reader.is_auth_on() {
         let text = "authentication is off; KAT_ROOT_PASSWORD_FILE enables it at the first start \
                     after `migrate finish`";
