@@ -140,7 +140,8 @@ impl Builder {
 
     /// Makes the members follow `replicas` of the StatefulSet with this name, in place of an
     /// initial cluster. The member needs the name of its pod, and a peer URL whose host begins with
-    /// it. This implies [`Repair::Replace`]. Above the size, a stop waits for the member's removal.
+    /// it. This implies [`Repair::Replace`]. Without data, [`Builder::start`] waits until the
+    /// member may bootstrap or join. Above the size, a stop waits for the member's removal.
     pub fn stateful_set(mut self, name: impl Into<String>) -> Builder {
         self.stateful_set = Some(name.into());
         self

@@ -13,6 +13,7 @@ use crate::dropin::{Settings, Stage, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
+use kat_upkeep::Place;
 use kat_wire::api::HostLink;
 use kat_wire::state::{EtcdClient, EtcdStore, client};
 
@@ -175,7 +176,10 @@ async fn run(
     };
     let repairs = repairs(settings, false);
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
-    drop(repairs);
+    // The stop of a pod above the size waits for its removal, which is then no failure.
+    let has_left = stop.is_cancelled() && repairs.host().exists(Place::Removed);
+    let was_removed = if has_left { Ok(false) } else { was_removed };
+    repairs.release_ports().await;
     let crash = replica.as_ref().and_then(Replica::crash_reason);
     if let Some(replica) = replica {
         close(replica).await;

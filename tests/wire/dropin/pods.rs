@@ -109,11 +109,16 @@ impl Pods {
     }
 
     pub(super) fn start_as(&mut self, pod: usize, program: Program, flags: &str) {
+        let mut plain = Server::builder(program).no_defaults().command();
+        self.run(pod, plain.args(flags.split_whitespace()));
+    }
+
+    /// Starts a pod with the program and the arguments of a command, unless it runs.
+    pub(super) fn run(&mut self, pod: usize, plain: &Command) {
         if self.running[pod].is_none() {
             self.set_claim(pod, true);
-            let plain = Server::builder(program).no_defaults().command();
             let mut command = self.command_in(pod, plain.get_program().into());
-            command.args(plain.get_args()).args(flags.split_whitespace());
+            command.args(plain.get_args());
             let log = self.folder.path(&format!("log-{pod}"));
             self.running[pod] = Some(Process::start(&mut command, log));
         }

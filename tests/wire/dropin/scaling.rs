@@ -1,9 +1,10 @@
 //! Members that follow the size of their StatefulSet. `tests/sim` has the same under faults.
 
-use std::fs;
 use std::process::Command;
+use std::{env, fs};
 
 use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
 use super::pods::{Pods, peer_url};
@@ -41,6 +42,53 @@ fn the_members_follow_each_size_and_lose_no_write() {
     let former = pods.data_dir(2).join("member.removed");
     let saved = pods.exec(2, &format!("snapshot save old.db --data-dir {}", former.display()));
     assert!(saved.status.success(), "{saved:?}");
+}
+
+/// Runs an embedded member with the names and the addresses of its pod, until SIGTERM.
+#[tokio::main]
+#[expect(clippy::print_stderr, reason = "the test waits for the line")]
+async fn host() {
+    let flag = |name| env::var(format!("ETCD_{name}")).unwrap();
+    let mut terminated = signal(SignalKind::terminate()).unwrap();
+    let builder = kat::embed::Server::builder(flag("NAME"), flag("DATA_DIR"))
+        .stateful_set("kat")
+        .client_urls([flag("ADVERTISE_CLIENT_URLS")])
+        .peer_urls([flag("INITIAL_ADVERTISE_PEER_URLS")])
+        .listen_client_urls([flag("LISTEN_CLIENT_URLS")])
+        .listen_peer_urls([flag("LISTEN_PEER_URLS")]);
+    let server = builder.start().await.unwrap();
+    server.ready().await.unwrap();
+    eprintln!("{READY}");
+    terminated.recv().await;
+    eprintln!("stopped: {:?}", server.stop().await);
+}
+
+/// Each pod runs this test too, and is then the host program.
+#[test]
+fn embedded_members_follow_the_size() {
+    if env::var_os("KAT_STATEFULSET").is_some() {
+        return host();
+    }
+    let Some(mut pods) = Pods::new() else { return };
+    let mut program = Command::new(env::current_exe().unwrap());
+    program.args(["--nocapture", "--exact", "dropin::scaling::embedded_members_follow_the_size"]);
+    let scale = |pods: &mut Pods, size| {
+        pods.declare(size);
+        pods.stop(size..3);
+        (0..size).for_each(|pod| pods.run(pod, &program));
+        pods.await_size(size)
+    };
+    let first = scale(&mut pods, 3);
+    pods.etcdctl(2, "put /a 1");
+    assert_eq!(scale(&mut pods, 1), first[..1]);
+    let log = fs::read_to_string(pods.folder.path("log-2")).unwrap();
+    assert!(log.contains("stopped: Ok(())"), "{log}");
+    pods.etcdctl(0, "put /b 1");
+    let second = scale(&mut pods, 3);
+    assert!(second[0] == first[0] && second[2] != first[2], "{first:?} {second:?}");
+    pods.lose_volume(0);
+    assert_ne!(scale(&mut pods, 3)[0], first[0]);
+    assert_eq!([keys(&pods, 0), keys(&pods, 2)], [["/a", "/b"]; 2]);
 }
 
 #[test]

@@ -92,6 +92,11 @@ impl Repairs {
         self.standby.maybe_begin(self, sockets, transport.beacon(), self.owns_process);
     }
 
+    /// Ends the standby, so that this process can bind the ports again.
+    pub(crate) async fn release_ports(self) {
+        self.standby.end().await;
+    }
+
     /// Takes over from the standby, and returns the task of the running member.
     pub(crate) fn attach(&self, member: &Member) -> impl Future<Output = ()> + use<> {
         let (replica, transport) = (member.replica().clone(), member.peers().clone());

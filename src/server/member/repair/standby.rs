@@ -11,6 +11,7 @@ use axum::Router;
 use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::process::notify;
 use kat_upkeep::Beacon;
@@ -40,6 +41,8 @@ pub(super) struct Standby {
     /// Cancelled when the member serves its peers, and its clients.
     pub(super) serves_peers: CancellationToken,
     pub(super) serves_clients: CancellationToken,
+    /// The tasks that hold duplicates of the sockets.
+    servers: TaskTracker,
 }
 
 impl Drop for Standby {
@@ -65,22 +68,30 @@ impl Standby {
             writeln!(metrics, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").ok();
         }
         let probes = standby_routes(beacon.clone(), move || metrics.clone());
-        serve(sockets.clients, &probes, &self.serves_clients);
-        serve(sockets.metrics, &probes, &self.serves_peers);
+        self.serve(sockets.clients, &probes, &self.serves_clients);
+        self.serve(sockets.metrics, &probes, &self.serves_peers);
         let for_peers = closed_routes(beacon.clone(), identity);
-        serve(sockets.peers, &for_peers, &self.serves_peers);
+        self.serve(sockets.peers, &for_peers, &self.serves_peers);
         if owns_process {
             let keeping = keep_service(beacon.clone());
             tokio::spawn(self.serves_clients.clone().run_until_cancelled_owned(keeping));
         }
     }
-}
 
-fn serve(listeners: &[Listener], routes: &Router, stop: &CancellationToken) {
-    for listener in listeners {
-        match listener.try_clone() {
-            Ok(listener) => drop(tokio::spawn(serve_pages(listener, routes.clone(), stop.clone()))),
-            Err(error) => tracing::warn!(%error, "cannot answer on a port during the repair"),
+    /// Stops answering, and waits until the duplicates are closed.
+    pub(super) async fn end(&self) {
+        self.serves_peers.cancel();
+        self.serves_clients.cancel();
+        self.servers.close();
+        self.servers.wait().await;
+    }
+
+    fn serve(&self, listeners: &[Listener], routes: &Router, stop: &CancellationToken) {
+        for listener in listeners {
+            match listener.try_clone() {
+                Ok(it) => drop(self.servers.spawn(serve_pages(it, routes.clone(), stop.clone()))),
+                Err(error) => tracing::warn!(%error, "cannot answer on a port during the repair"),
+            }
         }
     }
 }
