@@ -28,6 +28,8 @@ pub struct Sizes {
     voted: BTreeSet<MemberId>,
     /// The members whose volume is gone.
     pub lost: BTreeSet<MemberId>,
+    /// The members that have begun again with an empty log after that.
+    reused: BTreeSet<MemberId>,
 }
 
 impl Sizes {
@@ -56,9 +58,15 @@ impl Sizes {
 
     /// A member begins with an empty log.
     pub fn on_created(&mut self, member: MemberId) -> Result<(), String> {
-        self.lost.remove(&member);
+        self.reused.extend(self.lost.take(&member));
         let twice = format!("the id {member} of a voter is given to a second log");
         if self.voted.contains(&member) { Err(twice) } else { Ok(()) }
+    }
+
+    /// Tells whether a learner may lack entries that the leader counts on: an acknowledgement from
+    /// its first volume can arrive after the leader has handed out its id again.
+    pub fn may_lack_entries(&self, member: MemberId) -> bool {
+        self.reused.contains(&member) && !self.voted.contains(&member)
     }
 
     /// The newest store has applied an entry, and has these voters. Returns how many of them

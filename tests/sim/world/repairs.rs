@@ -213,9 +213,11 @@ impl World {
         stream
     }
 
-    /// Does what the panic hook does. Only a disk that was rolled back may cause a panic.
+    /// Does what the panic hook does. Only a disk that was rolled back or lost may cause a panic.
     pub(super) fn on_panic(&mut self, at: usize, panic: &Panic) -> Result<(), String> {
-        if panic.cause != Cause::EntriesLost || !self.has(at, Accident::RolledBack) {
+        let is_expected = self.has(at, Accident::RolledBack)
+            || self.record.sizes.may_lack_entries(self.members[at].id());
+        if panic.cause != Cause::EntriesLost || !is_expected {
             return Err(format!("{} panics: {}", self.members[at].id(), panic.text));
         }
         self.repairs.sites[at].process.as_ref().expect("it has run").repairer().on_panic(panic);
