@@ -102,6 +102,7 @@ const SIZE_REGRESSIONS: &[(u64, &str)] = &[
     (858, "a voter lost its volume before the others knew of the third one's promotion"),
     (1300, "a new leader admitted a learner whose successor was added, and that one remained"),
     (3261, "a learner with a second volume was replaced for a late acknowledgement of its first"),
+    (5536, "a learner's second log had the boots of its first, and an old entry answered a put"),
 ];
 
 /// Lines of the trace that a failure shows. With `KAT_TRACE=1` every run shows all.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use kat_core::engine::{Flaw, Generations as _, Panic};
 use kat_core::replica::repair::Fault;
-use kat_core::replica::{Clock, Engines, GENESIS, Identity, Replica, Scrubbed};
+use kat_core::replica::{Clock, Engines, GENESIS, Identity, Replica, Scrubbed, set_first_boot};
 use kat_core::store::Mark;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -60,6 +60,8 @@ pub struct State {
     pub is_off: bool,
     /// The actions that the world has not checked yet.
     pub actions: Vec<Action>,
+    /// The member that it has created last.
+    created: Option<MemberId>,
 }
 
 /// The state of a file system.
@@ -98,6 +100,7 @@ impl Machine {
             hangs_until: Duration::ZERO,
             is_off: false,
             actions: Vec::new(),
+            created: None,
         };
         Arc::new(Machine { url, clock, state: Mutex::new(state) })
     }
@@ -272,7 +275,15 @@ impl Host for Machine {
 
     fn create(&self, identity: Identity) -> Result<(), Report> {
         let mut state = self.writing()?;
-        state.volume = Some(Volume::of_member(identity, Vec::new(), (LogIndex(0), Term(0))));
+        let volume = Volume::of_member(identity, Vec::new(), (LogIndex(0), Term(0)));
+        // A real log counts its boots from a random number, which matters only if the id repeats.
+        if state.created.replace(identity.member) == Some(identity.member) {
+            set_first_boot(
+                &*volume.log,
+                u64::try_from(self.clock.now().as_millis()).expect("a run is short"),
+            );
+        }
+        state.volume = Some(volume);
         state.actions.push(Action::Created(identity.member));
         Ok(())
     }
