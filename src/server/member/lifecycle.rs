@@ -24,7 +24,7 @@ use super::repair::Repairs;
 use super::{closed_prefixes, du, memory, queries, scrub, status, stock_release, top, versions};
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
-use crate::process::crash_report;
+use crate::process::{AwaitedAnswer, crash_report};
 use kat_core::replica::Part;
 use kat_upkeep::corruption::{self, Checks};
 use kat_upkeep::{repair, scale};
@@ -246,6 +246,7 @@ impl Lifecycle {
     pub async fn await_stop(&self) {
         let (peers, replica) = (self.member.peers(), self.member.replica());
         if let Some(set) = peers.beacon().statefulset.get() {
+            let _awaited = AwaitedAnswer::begin();
             Box::pin(scale::await_stop(set, peers, replica, || self.stop_clients.cancel())).await;
         }
     }

@@ -1,7 +1,8 @@
 //! Members that follow the size of their StatefulSet. `tests/sim` has the same under faults.
 
 use std::process::Command;
-use std::{env, fs};
+use std::time::Duration;
+use std::{env, fs, thread};
 
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -141,6 +142,20 @@ fn a_pod_delays_its_stop_until_the_others_reach_each_other() {
     pods.process(0).end();
     pods.etcdctl(1, "put /c 1");
     assert_eq!(keys(&pods, 2), ["/a", "/b", "/c"]);
+}
+
+#[test]
+fn pods_above_the_size_wait_for_longer_than_an_ordinary_stop_may_take() {
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
+    pods.kill(0);
+    pods.declare(1);
+    (1..3).for_each(|pod| pods.process(pod).signal(Signal::TERM));
+    (1..3).for_each(|pod| drop(pods.process(pod).wait_for("member_leaving")));
+    thread::sleep(Duration::from_secs(10));
+    pods.start(0);
+    (1..3).for_each(|pod| drop(pods.process(pod).wait_for("member_left")));
+    assert_eq!(pods.await_size(1), ids[..1]);
+    assert_eq!(keys(&pods, 0), ["/a"]);
 }
 
 #[test]
