@@ -215,8 +215,9 @@ impl Lifecycle {
         let removed = async {
             let removed = member.removed().await;
             // A pod waits for the evidence of a raft leader, which stock etcd does not give.
-            if removed.is_ok() && set.is_some() && !replica.reader().is_compatible() {
-                pending::<()>().await;
+            if let Some(set) = set.filter(|_| removed.is_ok() && !replica.reader().is_compatible())
+            {
+                Box::pin(scale::await_removal(set, member.peers(), replica)).await;
             }
             removed
         };

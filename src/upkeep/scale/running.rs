@@ -61,6 +61,18 @@ pub async fn run(
     }
 }
 
+/// Returns when a raft leader confirms that this member was removed. [`run`] does not ask while the
+/// member has a quorum, as those have that `--force-new-cluster` has removed together.
+pub async fn await_removal(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
+    loop {
+        let peers = (set.size().await.unwrap_or(0), other_urls(replica));
+        if Box::pin(is_removed(set, network, replica.identity(), peers)).await {
+            return;
+        }
+        network.clock().sleep(CHECK_EVERY).await;
+    }
+}
+
 /// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
 /// votes until [`run`] ends with its removal: the others may need it for their quorum. Any other
 /// pod keeps serving for a limited time, while the cluster needs it.

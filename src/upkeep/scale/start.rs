@@ -103,8 +103,8 @@ async fn join(
         members.into_iter().partition(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own));
     if voters < 3 && own.iter().any(|member| !member.is_learner && !member.name.is_empty()) {
         let reason = "this pod has lost its data, and the other voters are no quorum without it";
-        let hint = "mount its volume. If that is gone for good: restore the archive, or start a \
-                    pod that has data with --force-new-cluster";
+        let hint = "mount its volume. If that is gone for good: restore the archive; or delete the \
+                    other claims, and start the pod that has data with --force-new-cluster";
         return Ok(Err(Wait::new(reason, hint)));
     }
     let last = others.iter().filter_map(|member| set.pod_at(&member.peer_ur_ls)).max();

@@ -159,6 +159,23 @@ fn pods_above_the_size_wait_for_longer_than_an_ordinary_stop_may_take() {
 }
 
 #[test]
+fn pods_that_a_forced_cluster_has_removed_give_up_their_own_quorum() {
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
+    pods.scale(0);
+    pods.declare(1);
+    pods.start_as(0, Program::Kat, "--force-new-cluster");
+    pods.etcdctl(0, "put /b 1");
+    pods.scale(0);
+    pods.declare(3);
+    (1..3).for_each(|pod| pods.start(pod));
+    pods.etcdctl(1, "get /a");
+    pods.start(0);
+    let after = pods.await_size(3);
+    assert!(after[0] == ids[0] && after[1] != ids[1] && after[2] != ids[2], "{ids:?} {after:?}");
+    assert_eq!([keys(&pods, 1), keys(&pods, 2)], [["/a", "/b"]; 2]);
+}
+
+#[test]
 fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
     let Some(mut pods) = Pods::new() else { return };
     pods.scale(1);
