@@ -13,7 +13,7 @@ use crate::states::{Surveyed, survey};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
-use kat_proto::etcdserverpb::Member;
+use kat_proto::etcdserverpb::{AlarmType, Member};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_proto::report::{Kind, Report};
@@ -176,8 +176,8 @@ async fn resize(
     Ok(())
 }
 
-/// Returns the members that answer now, follow this one, and have what it has applied. Stock etcd
-/// does not say that, and never counts.
+/// Returns the members that answer now, follow this one, have what it has applied, and are under
+/// no suspicion. Stock etcd does not say that, and never counts.
 async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
     let (own, applied) = (replica.identity(), replica.status().applied);
     network.clock().sleep(LAG).await;
@@ -187,7 +187,12 @@ async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId>
             && peer.leader == Some(own.member)
             && applied <= peer.applied
     });
-    healthy.map(|peer| peer.id).chain((!replica.is_suspect()).then_some(own.member)).collect()
+    let mut alarms = replica.reader().alarms();
+    alarms.retain(|it| it.alarm() == AlarmType::Corrupt);
+    // The id 0 stands for a member that the comparison could not single out.
+    let is_corrupt = |id: &MemberId| alarms.iter().any(|it| [0, id.0].contains(&it.member_id));
+    let healthy = healthy.map(|peer| peer.id).chain((!replica.is_suspect()).then_some(own.member));
+    healthy.filter(|id| !is_corrupt(id)).collect()
 }
 
 /// Checks, as the raft leader, that the pods which are no members have no cluster with this one's

@@ -138,6 +138,14 @@ impl Pods {
         command.args(arguments.split_whitespace()).output().unwrap()
     }
 
+    /// Sends a request to the JSON gateway of a pod.
+    pub(super) fn post(&self, pod: usize, path: &str, body: &Value) {
+        let mut command = self.sandbox.command("curl", &self.folder.path(""));
+        command.args(["--fail", "--data", &body.to_string()]);
+        let output = command.arg(format!("kat-{pod}.peers:2379/v3/{path}")).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
     /// Runs etcdctl against a pod.
     pub(super) fn try_etcdctl(&self, pod: usize, arguments: &str) -> Result<String, String> {
         let mut command = self.sandbox.command(peer("etcdctl"), &self.folder.path(""));

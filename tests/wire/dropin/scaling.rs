@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
@@ -173,6 +174,24 @@ fn pods_that_a_forced_cluster_has_removed_give_up_their_own_quorum() {
     let after = pods.await_size(3);
     assert!(after[0] == ids[0] && after[1] != ids[1] && after[2] != ids[2], "{ids:?} {after:?}");
     assert_eq!([keys(&pods, 1), keys(&pods, 2)], [["/a", "/b"]; 2]);
+}
+
+#[test]
+fn a_corrupt_member_is_not_left_alone_but_may_be_removed() {
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
+    let raise = |pods: &Pods, action: &str, pod: usize| {
+        let id = u64::from_str_radix(&ids[pod], 16).unwrap().to_string();
+        let alarm = json!({ "action": action, "memberID": id, "alarm": "CORRUPT" });
+        pods.post(0, "maintenance/alarm", &alarm);
+    };
+    raise(&pods, "ACTIVATE", 0);
+    pods.declare(1);
+    let log = |pod| fs::read_to_string(pods.folder.path(&format!("log-{pod}"))).unwrap();
+    until("the leader waits", || (0..3).find(|pod| log(*pod).contains("no quorum without kat-0")));
+    assert_eq!(until("a list", || pods.voters(0)), ids);
+    raise(&pods, "ACTIVATE", 2);
+    raise(&pods, "DEACTIVATE", 0);
+    assert_eq!(pods.await_size(1), ids[..1]);
 }
 
 #[test]
