@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use kat_core::replica::Clock;
 use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::MemberId;
 
 /// The most pods that become members. A greater size counts as this one.
 const PODS_MAX: usize = 9;
@@ -123,6 +124,14 @@ impl StatefulSet {
         members.iter().any(|member| self.pod_at(&member.peer_ur_ls).is_some())
     }
 
+    /// Returns the id of this pod, if an operator has added it as the second voter and it has never
+    /// started. The first one has no quorum to admit it, and has every committed entry.
+    pub fn awaited_voter(&self, members: &[Member]) -> Option<MemberId> {
+        let own = members.iter().find(|it| self.pod_at(&it.peer_ur_ls) == Some(self.own))?;
+        let is_new = !own.is_learner && own.name.is_empty() && own.client_ur_ls.is_empty();
+        (is_new && members.len() == 2).then_some(MemberId(own.id))
+    }
+
     /// Returns the number of pods that are to be members.
     ///
     /// # Errors
@@ -137,7 +146,10 @@ impl StatefulSet {
     /// It does not, or is unknown.
     pub async fn size_with(&self, pod: usize) -> Result<usize, Wait> {
         let size = self.size().await?;
-        let hint = format!("Kubernetes ends such a pod. A cluster has at most {PODS_MAX} members");
+        let hint = match pod < PODS_MAX {
+            true => "Kubernetes ends such a pod".to_owned(),
+            false => format!("a cluster has at most {PODS_MAX} members: scale down"),
+        };
         let surplus = Wait::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
         if pod < size { Ok(size) } else { Err(surplus) }
     }

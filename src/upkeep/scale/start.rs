@@ -33,7 +33,7 @@ pub enum Beginning {
     /// It begins as this member, with an empty log.
     Join(Identity),
     /// It adds itself through etcd's API of these members, whose migration is not finished.
-    Compatible(Vec<Member>),
+    Compatible(ClusterId, Vec<Member>),
 }
 
 /// Waits until a pod without data may begin.
@@ -96,7 +96,10 @@ async fn join(
     (url, Responder { cluster, members, .. }): (String, Responder),
 ) -> Result<Result<Beginning, Wait>, Report> {
     if network.is_migrated(&url).await == Some(false) {
-        return Ok(Ok(Beginning::Compatible(members)));
+        return Ok(Ok(Beginning::Compatible(cluster, members)));
+    }
+    if let Some(member) = set.awaited_voter(&members) {
+        return Ok(Ok(Beginning::Join(Identity { cluster, member })));
     }
     let voters = members.iter().filter(|member| !member.is_learner).count();
     let (own, others): (Vec<_>, Vec<_>) =

@@ -66,7 +66,7 @@ pub(super) async fn prepare(port: &Port, set: &StatefulSet) -> Result<(), Report
     machine.await_disk().await;
     match beginning {
         Beginning::Join(identity) => machine.create(identity)?,
-        Beginning::Compatible(_) => unreachable!("no simulated pod has run etcd"),
+        Beginning::Compatible(..) => unreachable!("no simulated pod has run etcd"),
         Beginning::Bootstrap => {
             let member = MemberId(machine.state().rng.next_u64());
             let (name, peer_ur_ls) = (set.pod(set.own), set.urls(set.own));

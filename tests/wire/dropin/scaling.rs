@@ -195,6 +195,20 @@ fn a_corrupt_member_is_not_left_alone_but_may_be_removed() {
 }
 
 #[test]
+fn a_second_voter_that_an_operator_has_added_restores_the_quorum() {
+    for program in [Program::Kat, Program::Older("3.5")] {
+        let Some(mut pods) = Pods::new() else { return };
+        pods.declare(1);
+        pods.start_as(0, program, &format!("--initial-cluster=kat-0={}", peer_url(0)));
+        pods.etcdctl(0, "put /a 1");
+        pods.etcdctl(0, &format!("member add kat-1 --peer-urls={}", peer_url(1)));
+        pods.scale(2);
+        pods.await_size(2);
+        assert_eq!(keys(&pods, 1), ["/a"]);
+    }
+}
+
+#[test]
 fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
     let Some(mut pods) = Pods::new() else { return };
     pods.scale(1);

@@ -23,33 +23,40 @@ use kat_wire::transport::{Program, check_stock_version};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Makes one attempt to become a learner beside these members.
+/// Makes one attempt to join these members, as a learner unless an operator has added the pod.
 pub(super) async fn join(
     settings: &Settings,
     set: &StatefulSet,
     transport: &Transport,
-    members: &[pb::Member],
+    (cluster, members): (ClusterId, &[pb::Member]),
 ) -> Result<Result<Origin, Wait>, Report> {
     let others = members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) != Some(set.own));
     let versions = join_all(others.clone().map(|it| transport.version(&it.peer_ur_ls))).await;
     let answered =
         others.zip(versions).filter_map(|(it, version)| Some((it, version.ok()?.into())));
     let answered: Vec<(&pb::Member, Program)> = answered.collect();
-    let voters = answered.iter().filter(|(member, _)| !member.is_learner);
-    let urls = voters.flat_map(|(member, _)| &member.client_ur_ls);
-    let connection = match log_in(settings, urls).await? {
-        Ok((connection, is_auth_on)) => {
-            for (_, program) in &answered {
-                if let Program::Stock(version) = program {
-                    check_stock_version(version, is_auth_on).map_err(|why| stock_cluster(&why))?;
-                }
+    let check_versions = |is_auth_on| {
+        answered.iter().try_for_each(|(_, program)| match program {
+            Program::Stock(it) => {
+                check_stock_version(it, is_auth_on).map_err(|it| stock_cluster(&it))
             }
-            connection
+            _ => Ok(()),
+        })
+    };
+    let origin = match set.awaited_voter(members).filter(|_| !answered.is_empty()) {
+        Some(member) => check_versions(false).map(|()| Ok(Origin::joined(member, cluster)))?,
+        None => {
+            let voters = answered.iter().filter(|(member, _)| !member.is_learner);
+            match log_in(settings, voters.flat_map(|(member, _)| &member.client_ur_ls)).await? {
+                Ok((connection, is_auth_on)) => {
+                    check_versions(is_auth_on)?;
+                    add(&connection, set).await
+                }
+                Err(why) => Err(refused(&why)),
+            }
         }
-        Err(why) => return Ok(Err(refused(&why))),
     };
     let stock_release = answered.iter().filter_map(|(_, it)| it.stock_release()).min();
-    let origin = add(&connection, set).await;
     Ok(origin.map(|origin| Origin { is_compatible: true, stock_release, ..origin }))
 }
 

@@ -28,8 +28,8 @@ pub(crate) async fn origin(
     loop {
         match scale::begin(set, repairs, network).await? {
             Beginning::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
-            Beginning::Compatible(list) => {
-                match compatible::join(settings, set, transport, &list).await? {
+            Beginning::Compatible(cluster, list) => {
+                match compatible::join(settings, set, transport, (cluster, &list)).await? {
                     Ok(origin) => return Ok(Some(origin)),
                     Err(wait) => scale::pause(set, network, wait).await,
                 }
