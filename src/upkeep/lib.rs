@@ -39,4 +39,4 @@ pub mod turns;
 pub use self::beacon::{Beacon, Bootstrapped, OldCluster, SILENCE_MAX, hash_of_secret};
 pub use self::host::{Files, Gauge, Host, Place};
 pub use self::network::{Network, Responder, Unanswered};
-pub use self::statefulset::{Kubernetes, StatefulSet, Unread, Wait};
+pub use self::statefulset::{FIRST_PODS, Kubernetes, StatefulSet, Unread, Wait};

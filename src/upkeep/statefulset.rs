@@ -12,6 +12,8 @@ use kat_proto::ids::MemberId;
 
 /// The most pods that become members. A greater size counts as this one.
 const PODS_MAX: usize = 9;
+/// The pods that a member asks if it knows neither the size nor its peers.
+pub const FIRST_PODS: usize = 3;
 /// How often an unchanged reason for a wait is logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 

@@ -17,11 +17,8 @@ use crate::member::{
     refuse_node, refuse_orphaned_wal, transport,
 };
 use crate::migration::{self, Plan};
-use kat_upkeep::{Place, scale};
+use kat_upkeep::{FIRST_PODS, Place, scale};
 use kat_wire::api::{Listener, Tls, Transport};
-
-/// The first pods of a StatefulSet, which a member asks if it has not recorded its peers.
-pub(super) const NAMED_PODS: usize = 3;
 
 /// A member that was opened, and the listeners for the others.
 pub(super) struct Opened {
@@ -157,7 +154,7 @@ async fn plan_takeover(
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
     // A scale-down under etcd has left this volume, if the migration is finished without it.
     if let Some(pod) = pod
-        && scale::is_removed(&pod.set, transport, plan.identity(), (NAMED_PODS, Vec::new())).await
+        && scale::is_removed(&pod.set, transport, plan.identity(), (FIRST_PODS, Vec::new())).await
     {
         return Err(scale::on_removed(repairs, plan.identity()));
     }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::bootstrap::named_urls;
 use super::listeners::{ClientListeners, bind_for_clients, log_ready};
 use super::messages::{log_end, log_failure, log_flags, log_removal};
-use super::open::{NAMED_PODS, Opened, open, wal_dir};
+use super::open::{Opened, open, wal_dir};
 use super::root_password;
 use super::settings::Settings;
 use crate::config::Repair;
@@ -24,9 +24,9 @@ use crate::member::{
 use crate::migration;
 use crate::process::{SecondSignal, Stop, notify, restart};
 use kat_core::replica::Identity;
-use kat_upkeep::Bootstrapped;
 use kat_upkeep::old_cluster::is_called;
 use kat_upkeep::repair::Setup;
+use kat_upkeep::{Bootstrapped, FIRST_PODS, scale};
 use kat_wire::api::Listener;
 
 /// How long another member may take to take over the raft leadership.
@@ -84,7 +84,7 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
     // The default of the flag names no other member.
     let names_members = settings.flags.is_given("initial-cluster") || settings.pod.is_some();
     let (setting, named_urls) = match &settings.pod {
-        Some(pod) => (Repair::Replace, pod.set.other_urls(NAMED_PODS)),
+        Some(pod) => (Repair::Replace, pod.set.other_urls(FIRST_PODS)),
         None if is_forced => (Repair::Off, named_urls(&settings.flags)),
         None => (settings.upkeep.settings.repair, named_urls(&settings.flags)),
     };
@@ -223,7 +223,10 @@ async fn serve_clients(
     }
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
     member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
-    if settings.pod.is_some() {
+    if let Some(pod) = &settings.pod {
+        if was_initialized {
+            scale::check_start(&pod.set, member.peers(), member.replica()).await?;
+        }
         // The pod is ready from here on, so its clients wait instead of reaching the standby.
         lifecycle.repairs.on_serving_clients();
     }

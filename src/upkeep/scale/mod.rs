@@ -18,5 +18,5 @@ mod running;
 mod start;
 
 pub use removal::{is_removed, on_refused, on_removed};
-pub use running::{await_removal, await_stop, run};
+pub use running::{await_removal, await_stop, check_start, run};
 pub use start::{Beginning, await_return, begin, pause};

@@ -8,7 +8,7 @@ use crate::network::Network;
 use crate::repair::Repairer;
 use crate::replacement::{LAG, is_pod_empty};
 use crate::sizing::{Change, View};
-use crate::statefulset::{StatefulSet, Unread, Wait};
+use crate::statefulset::{FIRST_PODS, StatefulSet, Unread, Wait};
 use crate::states::{Surveyed, survey};
 use crate::turns::State;
 use kat_core::replica::Replica;
@@ -39,7 +39,7 @@ pub async fn run(
         let is_member = !replica.reader().was_removed(own.member);
         let outcome = if is_member && replica.status().is_leader {
             let size = set.size().await;
-            let checked = check_not_outdated(set, size.clone().unwrap_or(0), network, replica);
+            let checked = check_not_outdated(set, size.clone().ok(), network, replica);
             if let Err(report) = Box::pin(checked).await {
                 return report;
             }
@@ -59,6 +59,21 @@ pub async fn run(
         maybe_promote_itself(set, network, replica).await;
         clock.sleep(CHECK_EVERY).await;
     }
+}
+
+/// Checks the volume of a lone voter before it serves clients. [`run`] repeats that later.
+///
+/// # Errors
+/// The other pods have a cluster that this volume does not know.
+pub async fn check_start(
+    set: &StatefulSet,
+    network: &dyn Network,
+    replica: &Replica,
+) -> Result<(), Report> {
+    if replica.reader().voters() != [replica.identity().member] {
+        return Ok(());
+    }
+    Box::pin(check_not_outdated(set, set.size().await.ok(), network, replica)).await
 }
 
 /// Returns when a raft leader confirms that this member was removed. [`run`] does not ask while the
@@ -199,13 +214,14 @@ async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId>
 /// ids. They have if its volume was rolled back to a time before they joined.
 async fn check_not_outdated(
     set: &StatefulSet,
-    size: usize,
+    size: Option<usize>,
     network: &dyn Network,
     replica: &Replica,
 ) -> Result<(), Report> {
     let (members, reader) = (replica.reader().members(), replica.reader());
     let is_member = |pod: &usize| members.iter().any(|it| set.pod_at(&it.peer_ur_ls) == Some(*pod));
-    let urls = Vec::from_iter((0..size).filter(|pod| !is_member(pod)).flat_map(|it| set.urls(it)));
+    let pods = (0..size.unwrap_or(FIRST_PODS)).filter(|pod| !is_member(pod));
+    let urls = Vec::from_iter(pods.flat_map(|pod| set.urls(pod)));
     let others = survey(network, replica.identity(), replica.history(), &urls).await;
     if others.is_empty() || replica.linearize().await.is_err() {
         return Ok(());

@@ -208,9 +208,9 @@ fn a_second_voter_that_an_operator_has_added_restores_the_quorum() {
     }
 }
 
-#[test]
-fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
-    let Some(mut pods) = Pods::new() else { return };
+/// Returns three stopped pods with a key, of which the first has its volume from the size of 1.
+fn three_with_an_early_volume() -> Option<(Pods, Vec<String>)> {
+    let mut pods = Pods::new()?;
     pods.scale(1);
     pods.await_size(1);
     pods.scale(0);
@@ -222,6 +222,24 @@ fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
     pods.scale(0);
     pods.lose_volume(0);
     fs::rename(copy, data_dir).unwrap();
+    Some((pods, ids))
+}
+
+#[test]
+fn a_volume_from_before_the_growth_serves_no_client_beside_the_others() {
+    let Some((mut pods, _)) = three_with_an_early_volume() else { return };
+    pods.declare(3);
+    (1..3).for_each(|pod| pods.start(pod));
+    pods.etcdctl(1, "get /a");
+    pods.delete_statefulset();
+    pods.start(0);
+    assert!(matches!(pods.process(0).end().code(), Some(8 | 11)));
+    assert!(!pods.process(0).log().contains(READY));
+}
+
+#[test]
+fn a_volume_from_before_the_growth_stops_its_pod_and_sets_no_other_aside() {
+    let Some((mut pods, ids)) = three_with_an_early_volume() else { return };
     pods.scale(1);
     pods.await_size(1);
     (0..30).for_each(|_| drop(pods.etcdctl(0, "put /fork 1")));
