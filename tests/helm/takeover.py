@@ -124,7 +124,9 @@ def take_over(release: Release, writer: Writer, values: Json) -> None:
     with writer.step("helm upgrade to kat", 3):
         # Without values, Helm would reuse those of the stand-in.
         release.helm("upgrade", CHART, "--reset-values", values=values)
-    release.show("kat-agent status", release.kat_agent("status"))
+    # DNS caches can keep the last pod's old address for 30 s, and the migration then cannot finish.
+    status = until("the status is OK", lambda: release.kat_agent("status", "--check"))
+    release.show("kat-agent status", status)
     with writer.step("kat-agent migrate finish", 3):
         (cluster_id,) = writer.cluster_ids
         output = release.kat_agent("migrate", "finish", "--confirm", f"{int(cluster_id):x}")
