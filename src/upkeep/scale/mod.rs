@@ -10,13 +10,16 @@
 //! decisions, and `replacement.rs` takes the claims.
 //!
 //! - `start.rs`: a pod without a member, or with a removed one.
-//! - `running.rs`: the leader's steps, the wait of a pod that stops, and the end of a removed one.
+//! - `running.rs`: the leader's steps, and the end of a removed or outdated member.
+//! - `stop.rs`: the wait of a pod that is asked to stop.
 //! - `removal.rs`: the evidence and the record of a removal.
 
 mod removal;
 mod running;
 mod start;
+mod stop;
 
 pub use removal::{is_removed, on_refused, on_removed};
-pub use running::{await_removal, await_stop, check_start, run};
+pub use running::{await_removal, check_start, run};
 pub use start::{Beginning, await_return, begin, pause};
+pub use stop::await_stop;

@@ -1,0 +1,81 @@
+//! The wait of a pod that is asked to stop, while its cluster needs it.
+
+use std::time::Duration;
+
+use super::running::{CHECK_EVERY, other_urls, view};
+use crate::network::Network;
+use crate::statefulset::{StatefulSet, Unread};
+use crate::states::{Surveyed, survey};
+use crate::turns::State;
+use kat_core::replica::Replica;
+use kat_proto::ids::MemberId;
+
+/// How long a pod that stays delays its stop for the others. CoreDNS keeps an address for 30 s.
+const DELAY_MAX: Duration = Duration::from_secs(40);
+/// How long a pod that is asked to stop waits for its first answer from the API.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
+/// votes until its removal ends it: the others may need it for their quorum. Any other pod
+/// keeps serving for a limited time, while the cluster needs it.
+pub async fn await_stop(
+    set: &StatefulSet,
+    network: &dyn Network,
+    replica: &Replica,
+    on_surplus: impl Fn(),
+) {
+    let (clock, mut last) = (network.clock(), None);
+    let began = clock.now();
+    loop {
+        let size = match set.size().await {
+            Ok(0) | Err(Unread::Gone(_)) => return,
+            Ok(size) => Some(size),
+            Err(Unread::Silent(_)) => last,
+        };
+        let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
+        let (event, text) = match size {
+            Some(size) if size <= set.own => {
+                on_surplus();
+                ("member_leaving", "this pod is above the size, and ends after its removal")
+            }
+            _ if replica.status().leader.is_none() || DELAY_MAX <= waited => return,
+            Some(size) if Box::pin(is_needed(set, size, network, replica)).await => {
+                ("stop_delayed", "the cluster needs this pod, which stops a little later")
+            }
+            None if waited < SILENCE_MAX => ("stop_delayed", "the size is not known"),
+            _ => return,
+        };
+        if is_news {
+            tracing::info!(event, size, "{text}");
+        }
+        clock.sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Tells whether a removal is due, or the other voters are no connected quorum although they could
+/// be. A roll-out waits for neither: it may come with a scale-down, and outrun the DNS caches.
+async fn is_needed(
+    set: &StatefulSet,
+    size: usize,
+    network: &dyn Network,
+    replica: &Replica,
+) -> bool {
+    let (own, voters) = (replica.identity(), replica.reader().voters());
+    if view(set, size, replica, &replica.reader().members(), &[]).has_surplus_voter() {
+        return true;
+    }
+    if voters.len() < 3 || !voters.contains(&own.member) {
+        return false;
+    }
+    let mut others = survey(network, own, replica.history(), &other_urls(replica)).await;
+    // Stock etcd names neither itself nor its connections.
+    if others.iter().any(|other| other.peer.state == State::Migrating && other.links.is_none()) {
+        return false;
+    }
+    others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
+    let reached = |one: &Surveyed| {
+        let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
+        others.iter().filter(|it| it.peer.id == one.peer.id || is_linked(it.peer.id)).count()
+    };
+    others.iter().all(|other| reached(other) <= voters.len() / 2)
+}
