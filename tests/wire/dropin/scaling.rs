@@ -3,8 +3,8 @@
 mod accidents;
 
 use std::process::Command;
-use std::time::Duration;
-use std::{env, fs, thread};
+use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -153,7 +153,11 @@ fn pods_above_the_size_wait_for_longer_than_an_ordinary_stop_may_take() {
     pods.declare(1);
     (1..3).for_each(|pod| pods.process(pod).signal(Signal::TERM));
     (1..3).for_each(|pod| drop(pods.process(pod).wait_for("member_leaving")));
-    thread::sleep(Duration::from_secs(10));
+    let began = Instant::now();
+    until("an ordinary stop would be cut off", || {
+        assert!(!pods.process(1).has_ended() && !pods.process(2).has_ended());
+        (Duration::from_secs(10) < began.elapsed()).then_some(())
+    });
     pods.start(0);
     (1..3).for_each(|pod| drop(pods.process(pod).wait_for("member_left")));
     assert_eq!(pods.await_size(1), ids[..1]);
