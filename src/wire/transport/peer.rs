@@ -114,6 +114,11 @@ impl Peer {
         false
     }
 
+    /// Tells whether the member has opened its stream to this one.
+    pub(super) fn has_called(&self) -> bool {
+        self.messages.is_connected()
+    }
+
     /// Sends the store to the member, in place of an earlier one that is on its way.
     pub(super) fn upload(&self, message: Message) -> impl Future<Output = ()> + Send + 'static {
         let (local, urls) = (Arc::clone(&self.local), Arc::clone(&self.urls));

@@ -93,6 +93,11 @@ impl Queue {
         Taker { queue: Arc::clone(self), number }
     }
 
+    /// Tells whether a connection takes the messages.
+    pub(super) fn is_connected(&self) -> bool {
+        self.state.lock().taker.is_some()
+    }
+
     /// Ends the connection, if there is one.
     pub(super) fn close(&self) {
         self.drain();

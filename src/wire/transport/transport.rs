@@ -446,6 +446,15 @@ impl Transport {
         self.with_peer(member, |peer| peer.known.is_stock()).unwrap_or(false)
     }
 
+    /// Tells whether this member has reached a stock one within a time, which has not reached it.
+    pub(crate) fn awaits_stock_call(&self, within: Duration) -> bool {
+        let members = self.shared.members.read();
+        members.iter().flat_map(|it| it.peers.values()).any(|peer| {
+            let is_recent = peer.activity.since().is_some_and(|since| since.elapsed() < within);
+            is_recent && peer.known.is_stock() && !peer.has_called()
+        })
+    }
+
     /// Returns the oldest release among the stock members that are connected.
     #[doc(hidden)]
     pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {

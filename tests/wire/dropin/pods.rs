@@ -146,6 +146,13 @@ impl Pods {
         assert!(output.status.success(), "{output:?}");
     }
 
+    /// Returns the response to the readiness probe of a pod.
+    pub(super) fn readiness(&self, pod: usize) -> String {
+        let mut command = self.sandbox.command("curl", &self.folder.path(""));
+        let output = command.arg(format!("127.0.1.{}:2379/readyz", pod + 1)).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     /// Runs etcdctl against a pod.
     pub(super) fn try_etcdctl(&self, pod: usize, arguments: &str) -> Result<String, String> {
         let mut command = self.sandbox.command(peer("etcdctl"), &self.folder.path(""));

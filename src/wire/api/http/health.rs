@@ -1,5 +1,7 @@
 //! The health routes: `/health`, and `/livez` and `/readyz` with their single checks.
 
+use std::time::Duration;
+
 use axum::extract::{Path, State};
 use axum::response::Response;
 use http::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
@@ -11,6 +13,9 @@ use crate::api::member::Member;
 use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use kat_core::replica::Doubt;
 use kat_proto::etcdserverpb as pb;
+
+/// How long a pod waits for stock members to resolve its name. CoreDNS keeps an answer for 30 s.
+const RESOLVED_WITHIN: Duration = Duration::from_secs(40);
 
 /// The route `/health`: one result for all checks.
 pub(crate) async fn health(State(member): Here, method: Method, uri: Uri) -> Response {
@@ -62,6 +67,13 @@ async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
 /// member with a damaged file gives none, and stays ready.
 fn is_avoided(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
+}
+
+/// Tells whether a pod holds up its roll-out, which stops another member once this one is ready.
+/// Stock etcd does not delay that stop until the others reach each other.
+fn holds_up_roll_out(member: &Member) -> bool {
+    let peers = &member.peers;
+    peers.beacon().statefulset.get().is_some() && peers.awaits_stock_call(RESOLVED_WITHIN)
 }
 
 /// Reads a key, which need not exist. A stuck member fails, although its memory could answer.
@@ -118,7 +130,12 @@ impl Check {
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
             Check::SerializableRead => read(member, true).await.map_err(reason),
-            Check::LinearizableRead => read(member, false).await.map_err(reason),
+            Check::LinearizableRead => match read(member, false).await {
+                Ok(()) if holds_up_roll_out(member) => {
+                    Err("a member with stock etcd does not reach this pod yet".to_owned())
+                }
+                read => read.map_err(reason),
+            },
             Check::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }

@@ -135,3 +135,21 @@ fn a_removed_member_with_a_damaged_log_joins_again() {
     pods.scale(3);
     assert_ne!(pods.await_size(3)[2], ids[2]);
 }
+
+#[test]
+fn a_pod_is_not_ready_until_the_stock_members_resolve_its_name() {
+    let Some(mut pods) = Pods::new() else { return };
+    let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
+    let flags = format!("--initial-cluster={}", members.join(","));
+    pods.declare(3);
+    (0..3).for_each(|pod| pods.start_as(pod, Program::Older("3.5"), &flags));
+    pods.await_size(3);
+    pods.stop(2..3);
+    pods.misdirect(2, 8);
+    let log = |pod| fs::read_to_string(pods.folder.path(&format!("log-{pod}"))).unwrap();
+    until("etcd has that address", || (0..2).find(|pod| log(*pod).contains("127.0.1.9:2380")));
+    pods.start(2);
+    until("it waits", || pods.readiness(2).contains("does not reach this pod").then_some(()));
+    pods.misdirect(0, 0);
+    until("it is ready", || pods.readiness(2).starts_with("ok").then_some(()));
+}
