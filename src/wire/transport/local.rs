@@ -119,8 +119,12 @@ impl Local {
 
     /// Messages to a member were lost, or may have been.
     pub(super) fn lost(&self, member: MemberId) {
-        self.metrics.sent_failures.with_label_values(&[member.to_string()]).inc();
+        self.count_failure(member);
         self.replica.unreachable(member);
+    }
+
+    pub(super) fn count_failure(&self, to: MemberId) {
+        self.metrics.sent_failures.with_label_values(&[to.to_string()]).inc();
     }
 
     /// Looks whether another member says that this one was removed from the cluster, that this

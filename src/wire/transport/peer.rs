@@ -14,7 +14,7 @@ use super::local::Local;
 use super::outgoing::Outgoing;
 use super::posts;
 use super::probe::probe;
-use super::queue::{Queue, Refused};
+use super::queue::{Limits, Queue, Refused};
 use super::snapshot::send;
 use super::urls::Urls;
 use kat_core::budget;
@@ -77,8 +77,8 @@ impl Peer {
             local: Arc::clone(local),
             activity: Arc::new(Activity::new(Arc::clone(&local.metrics), local.id(), id)),
             known: Arc::default(),
-            messages: Queue::new(MESSAGE_BYTES_MAX, usize::MAX),
-            appends: Queue::new(budget::scaled_queue(APPEND_BYTES_MAX), usize::MAX),
+            messages: Queue::new(Limits::of_bytes(MESSAGE_BYTES_MAX)),
+            appends: Queue::new(Limits::of_bytes(budget::scaled_queue(APPEND_BYTES_MAX))),
             posts: posts::queue(),
             uploads: TaskTracker::new(),
             newest_upload: send::Newest::default(),

@@ -16,12 +16,26 @@ use kat_proto::kat::peer::Message;
 /// What a message takes in memory beside its bytes.
 const MESSAGE_BYTES: usize = 256;
 
+/// What a queue takes.
+pub(super) struct Limits {
+    /// How many bytes may wait; one message may go beyond.
+    pub(super) bytes: usize,
+    /// How many messages may wait.
+    pub(super) messages: usize,
+    /// Larger messages are refused.
+    pub(super) message_bytes: usize,
+}
+
+impl Limits {
+    /// Limits only the bytes that wait.
+    pub(super) fn of_bytes(bytes: usize) -> Limits {
+        Limits { bytes, messages: usize::MAX, message_bytes: usize::MAX }
+    }
+}
+
 /// The messages of one channel to one member.
 pub(super) struct Queue {
-    /// How many bytes may wait; one message may go beyond.
-    bytes_max: usize,
-    /// Larger messages are refused.
-    message_bytes_max: usize,
+    limits: Limits,
     state: Mutex<State>,
 }
 
@@ -54,8 +68,8 @@ pub(super) struct Taker {
 
 impl Queue {
     /// An empty queue with these limits.
-    pub(super) fn new(bytes_max: usize, message_bytes_max: usize) -> Arc<Queue> {
-        Arc::new(Queue { bytes_max, message_bytes_max, state: Mutex::default() })
+    pub(super) fn new(limits: Limits) -> Arc<Queue> {
+        Arc::new(Queue { limits, state: Mutex::default() })
     }
 
     /// Adds a message.
@@ -65,7 +79,9 @@ impl Queue {
         if state.taker.is_none() {
             return Err(Refused::NoConnection(Box::new(message)));
         }
-        if bytes > self.message_bytes_max || state.bytes > self.bytes_max {
+        let is_full =
+            state.bytes > self.limits.bytes || state.messages.len() >= self.limits.messages;
+        if is_full || bytes > self.limits.message_bytes {
             return Err(Refused::Full);
         }
         let bytes = bytes + MESSAGE_BYTES;

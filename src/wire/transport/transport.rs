@@ -486,6 +486,12 @@ impl Peers for Transport {
         let suits_stock = || local.replica.reader().is_compatible() && !has_own_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
+        let counted = |is_queued: bool| {
+            if !is_queued {
+                local.count_failure(to);
+            }
+            is_queued
+        };
         match peers.get(&to) {
             Some(peer) if !peer.known.is_kat() && !suits_stock() => false,
             Some(peer) if is_snapshot => {
@@ -498,11 +504,11 @@ impl Peers for Transport {
                 });
                 true
             }
-            Some(peer) => peer.send(message),
+            Some(peer) => counted(peer.send(message)),
             None if is_snapshot => false,
             None => {
                 let queue = correspondents.iter().find(|(id, _)| *id == to);
-                queue.is_some_and(|(_, queue)| queue.push(message).is_ok())
+                queue.is_some_and(|(_, queue)| counted(queue.push(message).is_ok()))
             }
         }
     }

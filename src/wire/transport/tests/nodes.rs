@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prometheus::proto::MetricFamily;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -178,6 +179,14 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
         }
     };
     tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("{what}: never"));
+}
+
+/// What a member counts under this name.
+pub(super) fn metric(node: &Node, name: &str) -> f64 {
+    let families = node.transport.metrics();
+    let family = families.iter().filter(|family| family.name() == name);
+    let metrics = family.flat_map(MetricFamily::get_metric);
+    metrics.map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()
 }
 
 /// Proposes until a raft leader takes it.

@@ -1,10 +1,9 @@
 //! What members do together, while some of them are away.
 
 use futures::FutureExt as _;
-use prometheus::proto::MetricFamily;
 use tokio::net::TcpListener;
 
-use super::nodes::{Node, found, found_with, has, join, leader, put, start, stop, until};
+use super::nodes::{found, found_with, has, join, leader, metric, put, start, stop, until};
 use crate::net::tls::Authority;
 use crate::transport::identity;
 use kat_core::replica::Peers as _;
@@ -13,14 +12,6 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberAdd, MemberUpdate};
 use kat_proto::kat::peer::{Message, MessageType};
-
-/// What a member counts under this name.
-fn metric(node: &Node, name: &str) -> f64 {
-    let families = node.transport.metrics();
-    let family = families.iter().filter(|family| family.name() == name);
-    let metrics = family.flat_map(MetricFamily::get_metric);
-    metrics.map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_replicate_and_connect_again() {

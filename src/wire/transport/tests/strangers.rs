@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::body::Body;
 use axum::routing::{MethodRouter, get, post};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use http::{HeaderMap, Method, StatusCode};
@@ -19,10 +19,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::nodes::{
-    Machine, Node, PATIENCE, found, found_with, has, leader, put, start, stop, until,
+    Machine, Node, PATIENCE, found, found_with, has, leader, metric, put, start, stop, until,
 };
 use crate::net::client::{Client, request};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
+use crate::transport::posts::{REQUESTS_MAX, WAITING_MAX};
 use crate::transport::transport::LOOKUPS_MAX;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
@@ -241,6 +242,33 @@ async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
     end.cancel();
     answers.collect::<Vec<_>>().await;
     assert!(asked.load(Ordering::Relaxed) <= LOOKUPS_MAX, "{asked:?}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_member_without_a_stream_gets_several_messages_at_once_and_no_long_backlog() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let (arrived, answer) = (Arc::new(AtomicUsize::default()), CancellationToken::new());
+    let (count, wait) = (Arc::clone(&arrived), answer.clone());
+    let receive = post(move |_message: Bytes| async move {
+        count.fetch_add(1, Ordering::Relaxed);
+        wait.cancelled().await;
+        StatusCode::NO_CONTENT
+    });
+    let (url, _server) = serve("/raft", receive).await;
+    let (transport, cluster) = (&nodes[0].transport, nodes[0].replica.identity().cluster);
+    transport.learn(&identity::headers(cluster, MemberId(9), &[url]));
+    let offer = |count| {
+        (0..count).filter(|_| transport.send(Message { to: 9, ..Message::default() })).count()
+    };
+    let have_arrived = |count| arrived.load(Ordering::Relaxed) == count;
+    assert_eq!(offer(REQUESTS_MAX), REQUESTS_MAX);
+    until("none waits for a response", || have_arrived(REQUESTS_MAX)).await;
+    assert_eq!(offer(WAITING_MAX + 1000), WAITING_MAX);
+    assert_eq!(metric(&nodes[0], "etcd_network_peer_sent_failures_total"), 1000.0);
+    answer.cancel();
+    until("the others follow", || have_arrived(REQUESTS_MAX + WAITING_MAX)).await;
     stop(nodes).await;
 }
 
