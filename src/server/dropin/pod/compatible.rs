@@ -35,29 +35,29 @@ pub(super) async fn join(
     let answered =
         others.zip(versions).filter_map(|(it, version)| Some((it, version.ok()?.into())));
     let answered: Vec<(&pb::Member, Program)> = answered.collect();
-    let check_versions = |is_auth_on| {
-        answered.iter().try_for_each(|(_, program)| match program {
-            Program::Stock(it) => {
-                check_stock_version(it, is_auth_on).map_err(|it| stock_cluster(&it))
-            }
-            _ => Ok(()),
-        })
-    };
-    let origin = match set.awaited_voter(members).filter(|_| !answered.is_empty()) {
-        Some(member) => check_versions(false).map(|()| Ok(Origin::joined(member, cluster)))?,
-        None => {
-            let voters = answered.iter().filter(|(member, _)| !member.is_learner);
-            match log_in(settings, voters.flat_map(|(member, _)| &member.client_ur_ls)).await? {
-                Ok((connection, is_auth_on)) => {
-                    check_versions(is_auth_on)?;
-                    add(&connection, set).await
-                }
-                Err(why) => Err(refused(&why)),
-            }
-        }
-    };
     let stock_release = answered.iter().filter_map(|(_, it)| it.stock_release()).min();
-    Ok(origin.map(|origin| Origin { is_compatible: true, stock_release, ..origin }))
+    let compatible = |origin| Origin { is_compatible: true, stock_release, ..origin };
+    if let Some(member) = set.awaited_voter(members).filter(|_| !answered.is_empty()) {
+        check_versions(&answered, false)?;
+        return Ok(Ok(compatible(Origin::joined(member, cluster))));
+    }
+    let voters = answered.iter().filter(|(member, _)| !member.is_learner);
+    let urls = voters.flat_map(|(member, _)| &member.client_ur_ls);
+    let (connection, is_auth_on) = match log_in(settings, urls).await? {
+        Ok(session) => session,
+        Err(why) => return Ok(Err(refused(&why))),
+    };
+    check_versions(&answered, is_auth_on)?;
+    Ok(add(&connection, set).await.map(compatible))
+}
+
+fn check_versions(members: &[(&pb::Member, Program)], is_auth_on: bool) -> Result<(), Report> {
+    for (_, program) in members {
+        if let Program::Stock(version) = program {
+            check_stock_version(version, is_auth_on).map_err(|why| stock_cluster(&why))?;
+        }
+    }
+    Ok(())
 }
 
 /// Connects to the first of these URLs that answers, and tells whether it has authentication.
