@@ -19,7 +19,7 @@ mod running;
 mod start;
 mod stop;
 
-pub use removal::{is_removed, on_refused, on_removed};
-pub use running::{await_removal, check_start, run};
+pub use removal::{await_removal, is_removed, on_refused, on_removed};
+pub use running::{check_start, run};
 pub use start::{Beginning, await_return, begin, pause};
 pub use stop::await_stop;

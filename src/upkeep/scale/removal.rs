@@ -1,6 +1,7 @@
 //! Finds out that the member of a pod was removed, and records that for its next start.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +13,12 @@ use crate::replacement;
 use crate::statefulset::StatefulSet;
 use crate::states::{Surveyed, survey};
 use crate::succession::{Claim, succeeds};
-use kat_core::replica::Identity;
+use kat_core::replica::{Identity, Replica};
 use kat_proto::ids::MemberId;
 use kat_proto::report::{Kind, Report};
+
+/// How often the raft leader reads the size, and another member checks that it is still one.
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The contents of [`Place::Removed`]. Every later release must read them.
 #[derive(Serialize, Deserialize)]
@@ -60,6 +64,31 @@ pub async fn is_removed(
     let claim = Claim { name: set.pod(set.own), peer_urls: Vec::new(), old: Some(own.member) };
     let leader = std::slice::from_ref(&leader.url);
     replacement::claim(network, &claim, Some(own.cluster), leader).await == Decision::Removed
+}
+
+/// Does the same for a running member, which knows the URLs of the others.
+pub(super) async fn is_replica_removed(
+    set: &StatefulSet,
+    size: Option<usize>,
+    network: &dyn Network,
+    replica: &Replica,
+) -> bool {
+    let peers = (size.unwrap_or(0), other_urls(replica));
+    Box::pin(is_removed(set, network, replica.identity(), peers)).await
+}
+
+/// Returns when a raft leader confirms the removal of a member, even if that member has a quorum.
+/// The members that `--force-new-cluster` has removed together have one among themselves.
+pub async fn await_removal(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
+    while !is_replica_removed(set, set.size().await.ok(), network, replica).await {
+        network.clock().sleep(CHECK_EVERY).await;
+    }
+}
+
+pub(super) fn other_urls(replica: &Replica) -> Vec<String> {
+    let own = replica.identity().member.0;
+    let others = replica.reader().members().into_iter().filter(|member| member.id != own);
+    others.flat_map(|member| member.peer_ur_ls).collect()
 }
 
 pub(super) fn is_leader(other: &Surveyed) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::removal::{is_removed, on_removed};
+use super::removal::{CHECK_EVERY, is_replica_removed, on_removed, other_urls};
 use crate::network::Network;
 use crate::repair::Repairer;
 use crate::replacement::{LAG, is_pod_empty};
@@ -18,8 +18,6 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::log::{MemberPromote, MemberRemove};
 use kat_proto::report::{Kind, Report};
 
-/// How often the raft leader reads the size, and another member checks that it is still one.
-pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a change of members may wait for the log. Its evidence is too old after that.
 const CHANGE_WITHIN: Duration = Duration::from_secs(3);
 
@@ -45,8 +43,7 @@ pub async fn run(
             Ok(())
         } else {
             let size = set.size().await.ok();
-            let peers = (size.unwrap_or(0), other_urls(replica));
-            if Box::pin(is_removed(set, network, own, peers)).await {
+            if is_replica_removed(set, size, network, replica).await {
                 return on_removed(repairer, own);
             }
             check_size(set, replica, size.filter(|size| set.own < *size)).await
@@ -70,18 +67,6 @@ pub async fn check_start(
         return Ok(());
     }
     Box::pin(check_not_outdated(set, set.size().await.ok(), network, replica)).await
-}
-
-/// Returns when a raft leader confirms that this member was removed. [`run`] does not ask while the
-/// member has a quorum, as those have that `--force-new-cluster` has removed together.
-pub async fn await_removal(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
-    loop {
-        let peers = (set.size().await.unwrap_or(0), other_urls(replica));
-        if Box::pin(is_removed(set, network, replica.identity(), peers)).await {
-            return;
-        }
-        network.clock().sleep(CHECK_EVERY).await;
-    }
 }
 
 /// Takes all steps towards the size that are safe now, as the raft leader.
@@ -208,12 +193,6 @@ async fn change(network: &dyn Network, replica: &Replica, request: Request) -> b
     let agent = Caller::agent();
     let changing = replica.change_members(&agent, request);
     matches!(network.clock().timeout(CHANGE_WITHIN, changing).await, Some(Ok(_)))
-}
-
-pub(super) fn other_urls(replica: &Replica) -> Vec<String> {
-    let own = replica.identity().member.0;
-    let others = replica.reader().members().into_iter().filter(|member| member.id != own);
-    others.flat_map(|member| member.peer_ur_ls).collect()
 }
 
 pub(super) fn view<'a>(

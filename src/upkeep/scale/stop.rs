@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::running::{CHECK_EVERY, other_urls, view};
+use super::removal::{CHECK_EVERY, other_urls};
+use super::running::view;
 use crate::network::Network;
 use crate::statefulset::{StatefulSet, Unread};
 use crate::states::{Surveyed, survey};
@@ -12,6 +13,8 @@ use kat_proto::ids::MemberId;
 
 /// How long a pod that stays delays its stop for the others. CoreDNS keeps an address for 30 s.
 const DELAY_MAX: Duration = Duration::from_secs(40);
+/// How long a pod above the size waits for its removal. The process has two minutes for its stop.
+const REMOVAL_WITHIN: Duration = Duration::from_secs(100);
 /// How long a pod that is asked to stop waits for its first answer from the API.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
@@ -34,6 +37,13 @@ pub async fn await_stop(
         };
         let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
         let (event, text) = match size {
+            Some(size) if size <= set.own && REMOVAL_WITHIN <= waited => {
+                let hint = "the log of the raft leader has the reason; this member may be needed \
+                            for the quorum, and returns with the former size";
+                let text = "this pod is above the size, and ends without its removal";
+                tracing::warn!(event = "member_not_removed", size, hint, "{text}");
+                return;
+            }
             Some(size) if size <= set.own => {
                 on_surplus();
                 ("member_leaving", "this pod is above the size, and ends after its removal")

@@ -113,6 +113,15 @@ impl Pods {
         self.run(pod, plain.args(flags.split_whitespace()));
     }
 
+    /// Bootstraps three pods with etcd 3.5 and further flags, and returns their ids.
+    pub(super) fn start_three_with_etcd(&mut self, flags: &str) -> Vec<String> {
+        let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
+        let flags = format!("--initial-cluster={} {flags}", members.join(","));
+        self.declare(3);
+        (0..3).for_each(|pod| self.start_as(pod, Program::Older("3.5"), &flags));
+        self.await_size(3)
+    }
+
     /// Starts a pod with the program and the arguments of a command, unless it runs.
     pub(super) fn run(&mut self, pod: usize, plain: &Command) {
         if self.running[pod].is_none() {
@@ -126,6 +135,11 @@ impl Pods {
 
     pub(super) fn process(&mut self, pod: usize) -> &mut Process {
         self.running[pod].as_mut().expect("the pod runs")
+    }
+
+    /// Returns the log of the last process of a pod, which may have ended.
+    pub(super) fn log(&self, pod: usize) -> String {
+        fs::read_to_string(self.folder.path(&format!("log-{pod}"))).unwrap_or_default()
     }
 
     pub(super) fn data_dir(&self, pod: usize) -> PathBuf {
@@ -219,8 +233,8 @@ impl Drop for Pods {
     #[expect(clippy::print_stderr, reason = "a failed test shows the logs")]
     fn drop(&mut self) {
         for pod in (0..PODS).filter(|_| std::thread::panicking()) {
-            let log = fs::read_to_string(self.folder.path(&format!("log-{pod}")));
-            let lines = Vec::from_iter(log.iter().flat_map(|log| log.lines()).rev().take(25));
+            let log = self.log(pod);
+            let lines = Vec::from_iter(log.lines().rev().take(25));
             lines.iter().rev().for_each(|line| eprintln!("kat-{pod}: {line:.500}"));
         }
     }

@@ -10,9 +10,10 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
-use super::pods::{Pods, peer_url};
+use super::pods::Pods;
 use crate::server::Program;
-use crate::wait::until;
+use crate::slow::runs_slow_test;
+use crate::wait::{until, within};
 
 fn keys(pods: &Pods, pod: usize) -> Vec<String> {
     let keys = pods.etcdctl(pod, "get --prefix / --keys-only");
@@ -84,7 +85,7 @@ fn embedded_members_follow_the_size() {
     let first = scale(&mut pods, 3);
     pods.etcdctl(2, "put /a 1");
     assert_eq!(scale(&mut pods, 1), first[..1]);
-    let log = fs::read_to_string(pods.folder.path("log-2")).unwrap();
+    let log = pods.log(2);
     assert!(log.contains("stopped: Ok(())"), "{log}");
     pods.etcdctl(0, "put /b 1");
     let second = scale(&mut pods, 3);
@@ -165,6 +166,20 @@ fn pods_above_the_size_wait_for_longer_than_an_ordinary_stop_may_take() {
 }
 
 #[test]
+fn a_pod_that_is_not_removed_stops_in_order_and_returns_as_the_same_member() {
+    let Some((mut pods, ids)) = runs_slow_test().then(three_with_a_key).flatten() else { return };
+    pods.kill(0);
+    pods.declare(1);
+    pods.process(2).signal(Signal::TERM);
+    within(Duration::from_secs(120), "it ends", || pods.process(2).has_ended().then_some(()));
+    let log = pods.log(2);
+    assert!(log.contains("member_not_removed") && !log.contains("shutdown_stuck"), "{log}");
+    pods.kill(2);
+    pods.scale(3);
+    assert_eq!(pods.await_size(3), ids);
+}
+
+#[test]
 fn a_root_without_a_password_gets_one_before_authentication_is_enabled() {
     let Some(mut pods) = Pods::new() else { return };
     pods.scale(1);
@@ -175,6 +190,15 @@ fn a_root_without_a_password_gets_one_before_authentication_is_enabled() {
     pods.login = "--user=root:secret";
     pods.scale(1);
     assert!(pods.etcdctl(0, "auth status").contains("true"));
+}
+
+#[test]
+fn white_space_around_the_root_password_is_logged() {
+    let Some(mut pods) = Pods::new() else { return };
+    fs::write(pods.folder.path("password"), "secret \n").unwrap();
+    pods.variables.push(("KAT_ROOT_PASSWORD_FILE", "password".to_owned()));
+    pods.scale(1);
+    pods.process(0).wait_for("the root password begins or ends with white space");
 }
 
 #[test]
@@ -219,11 +243,8 @@ fn a_new_statefulset_restores_its_archive_once_and_under_its_own_password() {
 #[test]
 fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
     let Some(mut pods) = Pods::new() else { return };
-    let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
-    let flags = format!("--initial-cluster={} --strict-reconfig-check=false", members.join(","));
-    pods.declare(3);
-    (0..3).for_each(|pod| pods.start_as(pod, Program::Older("3.5"), &flags));
-    let ids = pods.await_size(3);
+    let flags = "--strict-reconfig-check=false";
+    let ids = pods.start_three_with_etcd(flags);
     for command in ["put /a 1", "user add root:secret", "auth enable"] {
         pods.etcdctl(0, command);
     }
@@ -250,7 +271,7 @@ fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
     pods.stop(2..3);
     let back = pods.exec(2, &format!("migrate back --data-dir {}", pods.data_dir(2).display()));
     assert!(back.status.success() && !removal.exists(), "{back:?}");
-    pods.start_as(2, Program::Older("3.5"), &flags);
+    pods.start_as(2, Program::Older("3.5"), flags);
     assert_eq!(pods.await_size(3)[2], fs::read_to_string(recorded).unwrap());
     // A scale-down of Bitnami's chart leaves etcd's files.
     pods.declare(2);
