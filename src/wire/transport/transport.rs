@@ -89,6 +89,7 @@ struct Shared {
     tasks: Tasks,
     members: RwLock<Option<Members>>,
     queries: Queries,
+    began: Instant,
     _runtime: OwnRuntime,
 }
 
@@ -145,6 +146,7 @@ impl Transport {
             tasks,
             members: RwLock::default(),
             queries: Queries::new(),
+            began: Instant::now(),
             _runtime: OwnRuntime(Some(runtime)),
         };
         Ok(Transport { shared: Arc::new(shared) })
@@ -446,13 +448,13 @@ impl Transport {
         self.with_peer(member, |peer| peer.known.is_stock()).unwrap_or(false)
     }
 
-    /// Tells whether this member has reached a stock one within a time, which has not reached it.
+    /// Tells whether this member started recently, and reaches a stock one that has not called it.
     pub(crate) fn awaits_stock_call(&self, within: Duration) -> bool {
-        let members = self.shared.members.read();
-        members.iter().flat_map(|it| it.peers.values()).any(|peer| {
-            let is_recent = peer.activity.since().is_some_and(|since| since.elapsed() < within);
-            is_recent && peer.known.is_stock() && !peer.has_called()
-        })
+        let awaits = |peer: &Peer| {
+            peer.activity.since().is_some() && peer.known.is_stock() && !peer.has_called()
+        };
+        self.shared.began.elapsed() < within
+            && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
     }
 
     /// Returns the oldest release among the stock members that are connected.

@@ -70,7 +70,8 @@ fn is_avoided(member: &Member) -> bool {
 }
 
 /// Tells whether a pod holds up its roll-out, which stops another member once this one is ready.
-/// Stock etcd does not delay that stop until the others reach each other.
+/// Stock etcd does not delay that stop until the others reach each other, and two new pods that
+/// have each other's old address are no quorum.
 fn holds_up_roll_out(member: &Member) -> bool {
     let peers = &member.peers;
     peers.beacon().statefulset.get().is_some() && peers.awaits_stock_call(RESOLVED_WITHIN)

@@ -38,8 +38,8 @@ fn a_corrupt_member_is_not_left_alone_but_may_be_removed() {
     };
     raise(&pods, "ACTIVATE", 0);
     pods.declare(1);
-    let log = |pod| fs::read_to_string(pods.folder.path(&format!("log-{pod}"))).unwrap();
-    until("the leader waits", || (0..3).find(|pod| log(*pod).contains("no quorum without kat-0")));
+    let waits = |pod: &usize| pods.log(*pod).contains("no quorum without kat-0");
+    until("the leader waits", || (0..3).find(waits));
     assert_eq!(until("a list", || pods.voters(0)), ids);
     raise(&pods, "ACTIVATE", 2);
     raise(&pods, "DEACTIVATE", 0);
@@ -137,19 +137,17 @@ fn a_removed_member_with_a_damaged_log_joins_again() {
 }
 
 #[test]
-fn a_pod_is_not_ready_until_the_stock_members_resolve_its_name() {
+fn a_pod_that_etcd_cannot_resolve_is_not_ready_but_serves_the_quorum() {
     let Some(mut pods) = Pods::new() else { return };
-    let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
-    let flags = format!("--initial-cluster={}", members.join(","));
-    pods.declare(3);
-    (0..3).for_each(|pod| pods.start_as(pod, Program::Older("3.5"), &flags));
-    pods.await_size(3);
+    pods.start_three_with_etcd("");
     pods.stop(2..3);
     pods.misdirect(2, 8);
-    let log = |pod| fs::read_to_string(pods.folder.path(&format!("log-{pod}"))).unwrap();
-    until("etcd has that address", || (0..2).find(|pod| log(*pod).contains("127.0.1.9:2380")));
+    until("etcd has that address", || (0..2).find(|pod| pods.log(*pod).contains("127.0.1.9:2380")));
     pods.start(2);
     until("it waits", || pods.readiness(2).contains("does not reach this pod").then_some(()));
+    pods.stop(1..2);
+    pods.etcdctl(0, "put /a 1");
     pods.misdirect(0, 0);
     until("it is ready", || pods.readiness(2).starts_with("ok").then_some(()));
+    assert_eq!(keys(&pods, 2), ["/a"]);
 }
