@@ -91,11 +91,12 @@ class Writer:
         figures = [f"{time.monotonic() - begin:3.0f} s"]
         if size:
             self.await_write()
-        pause = 0.0 if is_outage else self.longest_pause(begin)
+        pause, since = (0.0, begin) if is_outage else self.longest_pause(begin)
         if not is_outage:
             figures.append(f"longest pause {pause:.1f} s")
         if pause > PAUSE_TARGET_SECONDS:
-            figures.append(f"above the target of {PAUSE_TARGET_SECONDS} s")
+            clock = time.strftime("%T", time.gmtime(time.time() - time.monotonic() + since))
+            figures.append(f"above the target of {PAUSE_TARGET_SECONDS} s, from {clock}")
         if restarts := sum(map(restarts_of, self.release.pods())):
             figures.append(f"{restarts} restarts of containers")
         print(f"    {title:<46}{', '.join(figures)}")
@@ -103,9 +104,10 @@ class Writer:
             self.outages.append(title)
         check(len(self.cluster_ids) <= 1, f"{title}: a second cluster has acknowledged writes")
 
-    def longest_pause(self, begin: float) -> float:
+    def longest_pause(self, begin: float) -> tuple[float, float]:
+        """Returns its length and its beginning."""
         times = [begin, *sorted(it for it in self.times if it > begin)]
-        return max(later - earlier for earlier, later in itertools.pairwise(times))
+        return max((later - earlier, earlier) for earlier, later in itertools.pairwise(times))
 
     def verify(self) -> None:
         """Checks that every ready member has every acknowledged write."""
