@@ -234,8 +234,12 @@ deps:
 	@$(HAVE_GO) || have="missing: make test needs $(GO) or newer"; \
 	printf '    %-14s%s\n' Go "$${have#go}"
 
+# Cargo compares only times, so it would reuse the crates of a newer clone, with that clone's sources
+# and paths in them. All crates depend on the one that is touched.
 libraries: deps
 	@sh .cargo/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
+	@grep -qsxF '$(CURDIR)' '$(TARGET)/checkout' || \
+		{ touch src/proto/build.rs && echo '$(CURDIR)' >'$(TARGET)/checkout'; }
 
 rocksdb: deps
 	@sh .cargo/rocksdb.sh '$(COMPILED)'
