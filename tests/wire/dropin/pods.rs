@@ -113,12 +113,17 @@ impl Pods {
         self.run(pod, plain.args(flags.split_whitespace()));
     }
 
-    /// Bootstraps three pods with etcd 3.5 and further flags, and returns their ids.
-    pub(super) fn start_three_with_etcd(&mut self, flags: &str) -> Vec<String> {
+    /// Starts a pod with etcd 3.5 and further flags, as one of three initial members.
+    pub(super) fn start_etcd(&mut self, pod: usize, flags: &str) {
         let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
         let flags = format!("--initial-cluster={} {flags}", members.join(","));
+        self.start_as(pod, Program::Older("3.5"), &flags);
+    }
+
+    /// Bootstraps those three, and returns their ids.
+    pub(super) fn start_three_with_etcd(&mut self, flags: &str) -> Vec<String> {
         self.declare(3);
-        (0..3).for_each(|pod| self.start_as(pod, Program::Older("3.5"), &flags));
+        (0..3).for_each(|pod| self.start_etcd(pod, flags));
         self.await_size(3)
     }
 

@@ -11,7 +11,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
 use super::pods::Pods;
-use crate::server::Program;
 use crate::slow::runs_slow_test;
 use crate::wait::{until, within};
 
@@ -271,7 +270,7 @@ fn pods_take_over_from_etcd_also_after_a_hook_has_removed_their_member() {
     pods.stop(2..3);
     let back = pods.exec(2, &format!("migrate back --data-dir {}", pods.data_dir(2).display()));
     assert!(back.status.success() && !removal.exists(), "{back:?}");
-    pods.start_as(2, Program::Older("3.5"), flags);
+    pods.start_etcd(2, flags);
     assert_eq!(pods.await_size(3)[2], fs::read_to_string(recorded).unwrap());
     // A scale-down of Bitnami's chart leaves etcd's files.
     pods.declare(2);

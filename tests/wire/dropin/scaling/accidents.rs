@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -9,7 +10,8 @@ use super::{keys, three_with_a_key};
 use crate::dropin::READY;
 use crate::dropin::pods::{Pods, peer_url};
 use crate::server::Program;
-use crate::wait::until;
+use crate::slow::runs_slow_test;
+use crate::wait::{until, within};
 
 #[test]
 fn pods_that_a_forced_cluster_has_removed_give_up_their_own_quorum() {
@@ -136,15 +138,28 @@ fn a_removed_member_with_a_damaged_log_joins_again() {
     assert_ne!(pods.await_size(3)[2], ids[2]);
 }
 
-#[test]
-fn a_pod_that_etcd_cannot_resolve_is_not_ready_but_serves_the_quorum() {
-    let Some(mut pods) = Pods::new() else { return };
+/// Returns three pods, of which the last has kat and is not ready: etcd has a wrong address of it.
+fn takeover_with_a_stale_name() -> Option<Pods> {
+    let mut pods = Pods::new()?;
     pods.start_three_with_etcd("");
     pods.stop(2..3);
     pods.misdirect(2, 8);
     until("etcd has that address", || (0..2).find(|pod| pods.log(*pod).contains("127.0.1.9:2380")));
     pods.start(2);
     until("it waits", || pods.readiness(2).contains("does not reach this pod").then_some(()));
+    Some(pods)
+}
+
+#[test]
+fn a_pod_that_etcd_never_resolves_becomes_ready_in_the_end() {
+    let Some(pods) = runs_slow_test().then(takeover_with_a_stale_name).flatten() else { return };
+    let is_ready = || pods.readiness(2).starts_with("ok").then_some(());
+    within(Duration::from_secs(50), "it is ready", is_ready);
+}
+
+#[test]
+fn a_pod_that_etcd_cannot_resolve_is_not_ready_but_serves_the_quorum() {
+    let Some(mut pods) = takeover_with_a_stale_name() else { return };
     pods.stop(1..2);
     pods.etcdctl(0, "put /a 1");
     pods.misdirect(0, 0);
