@@ -127,4 +127,5 @@ fn other_options_keep_their_fields_and_renamed_methods_their_names() {
         kat::agent::RemoteStore { endpoints: Vec::new(), user: None, allow_plaintext: false };
     assert!(format!("{remote:?}").ends_with("allow_plaintext: false }"));
     let _: fn(&kat::replica::Replica) -> u64 = kat::replica::Replica::events_told;
+    let _: fn(kat::embed::Builder, String) -> _ = kat::embed::Builder::stateful_set;
 }
