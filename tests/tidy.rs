@@ -60,7 +60,14 @@ const WRAPPERS: &[(&str, &[&str])] = &[
     ("raft", &["src/core/consensus/"]),
     ("protobuf", &["src/core/consensus/"]),
     ("slog", &["src/core/consensus/"]),
-    ("rocksdb", &["src/core/engine/rocks.rs", "src/core/engine/rocks_options.rs"]),
+    (
+        "rocksdb",
+        &[
+            "src/core/engine/rocks.rs",
+            "src/core/engine/rocks_options.rs",
+            "src/core/engine/rewrites.rs",
+        ],
+    ),
     (
         "prometheus",
         &[

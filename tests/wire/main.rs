@@ -9,6 +9,7 @@
 //! | members in a StatefulSet | `dropin/scaling.rs` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts, a full ext4 | `power.rs` |
+//! | a disk that is full of deleted data | `reclaiming.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |
 //! | `kat-agent top` | `top.rs`; its keys and its screen: `terminal.rs` |
@@ -51,6 +52,7 @@ mod network;
 mod pages;
 mod power;
 mod process;
+mod reclaiming;
 mod released;
 mod routes;
 mod rows;

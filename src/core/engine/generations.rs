@@ -16,10 +16,13 @@ use parking_lot::Mutex;
 use super::pinned;
 use super::rocks_files::{CURRENT, restore_current};
 use super::synced::sync_directory;
-use super::{Damage, Engine, Memory, Options, Rocks, saved};
+use super::{Damage, Engine, Memory, Options, Rocks, free_bytes, saved};
 
 /// The name of the copy of a store that a snapshot has replaced.
 pub const SUPERSEDED: &str = "superseded";
+
+/// More than a start writes before RocksDB removes its unfinished files by itself.
+const OPENING_BYTES: u64 = 64 << 20;
 
 /// Returns the free space without which no files of this size are kept for the operator: that for a
 /// snapshot and a backup, and a margin.
@@ -55,6 +58,9 @@ pub trait Generations: Send + Sync {
 
     /// Removes the files of a generation that was never in use, unless it is still open.
     fn remove(&self, generation: u64);
+
+    /// Removes the unfinished files of a closed generation that has passed its checks.
+    fn remove_unfinished(&self, _generation: u64) {}
 
     /// Copies an open generation into a data directory with this name, beside the generations.
     ///
@@ -190,6 +196,14 @@ impl Generations for RocksGenerations {
 
     fn remove(&self, generation: u64) {
         self.remove_closed(|found| found == generation);
+    }
+
+    fn remove_unfinished(&self, generation: u64) {
+        let directory = self.directory(generation);
+        if free_bytes(&directory) < OPENING_BYTES && !saved::path(&directory).exists() {
+            // Opening reports what is wrong.
+            Rocks::remove_unlisted(&directory, self.options).ok();
+        }
     }
 
     fn keep_copy(&self, generation: u64, name: &str) -> io::Result<()> {

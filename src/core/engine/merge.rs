@@ -27,12 +27,14 @@ const REWRITTEN_BYTES_MAX: u64 = 128 << 20;
 pub(super) const FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// A file of sorted rows.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Table {
     pub(super) family: String,
     pub(super) level: i32,
     pub(super) first_key: Vec<u8>,
     pub(super) last_key: Vec<u8>,
     pub(super) bytes: u64,
+    pub(super) deletions: u64,
 }
 
 /// Returns one table that stands for the next run to merge, if there is one. Its bytes are all that
@@ -63,6 +65,7 @@ fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
                 first_key: first.first_key.clone(),
                 last_key: last.last_key.clone(),
                 bytes,
+                deletions: 0,
             });
         }
         from += run.start + run.len() / TABLES_MIN;
@@ -149,7 +152,14 @@ mod tests {
     fn a_run_that_would_rewrite_a_large_store_is_passed_over() {
         let table = |level, first: u8, last: u8, bytes| {
             let (first_key, last_key) = (vec![first], vec![last]);
-            Table { family: "revisions".to_owned(), level, first_key, last_key, bytes }
+            Table {
+                family: "revisions".to_owned(),
+                level,
+                first_key,
+                last_key,
+                bytes,
+                deletions: 0,
+            }
         };
         let next = |deletions: Table| {
             let old = (0..50).map(|key| table(6, key, key, 64 << 20));

@@ -25,11 +25,13 @@ mod directory;
 mod durable;
 mod failure;
 mod generations;
+mod headroom;
 mod memory;
 mod merge;
 pub mod pinned;
 mod raft_log;
 mod reports;
+mod rewrites;
 mod rocks;
 mod rocks_files;
 mod rocks_options;
@@ -132,6 +134,12 @@ pub trait Engine: Send + Sync {
     /// Merges some of the small files that flushes have left (`merge.rs`), which takes a moment.
     /// Returns whether the caller should call it again at once.
     fn merge_tables(&self) -> bool {
+        false
+    }
+
+    /// On a tight disk, gives some space of deleted rows back (`rewrites.rs`); the other rows have
+    /// about this size. Returns whether the caller should call it again at once.
+    fn reclaim(&self, _live_bytes: u64) -> bool {
         false
     }
 

@@ -1,4 +1,4 @@
-//! [`Rocks`]: the engine on RocksDB. Only this file and `rocks_options.rs` use that crate.
+//! [`Rocks`]: the engine on RocksDB. `rocks_options.rs` and `rewrites.rs` use that crate too.
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -10,14 +10,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBRawIterator, Error, ErrorKind,
-    FlushOptions, LiveFile, ReadOptions, Snapshot, WriteBatch, WriteOptions,
+    ColumnFamily, DB, DBRawIterator, Error, ErrorKind, FlushOptions, ReadOptions, Snapshot,
+    WriteBatch, WriteOptions,
 };
 use tempfile::TempDir;
 
 use super::directory::Directory;
 use super::failure::{Cause, Failure, Panic};
-use super::merge::{self, Table};
+use super::rewrites::{Compactions, Steps};
 use super::rocks_files::{lock, open_directory};
 use super::rocks_options::{db_options, descriptors};
 use super::scrub::{Flaw, SLICE_BYTES, Throttle, evict_in, is_about_data};
@@ -40,17 +40,19 @@ const LOST: &str = "missing or truncated";
 
 /// An engine on RocksDB.
 pub struct Rocks {
-    db: DB,
-    options: Options,
+    pub(super) db: DB,
+    pub(super) options: Options,
     /// Closed after `db`, which opens its files through it.
-    directory: Directory,
+    pub(super) directory: Directory,
     buffered: WriteOptions,
     synced: WriteOptions,
     /// The mark of the next batch; for a write-ahead log, whose writers take
     /// turns.
     mark: Mutex<Mark>,
     failure: Failure,
-    is_damaged: AtomicBool,
+    pub(super) is_damaged: AtomicBool,
+    /// Held during the steps of `rewrites.rs`.
+    pub(super) steps: Mutex<Steps>,
     /// Held while lost files are looked for, and the rows are saved.
     guarding: Mutex<()>,
     /// The directory, locked for as long as the engine is open.
@@ -76,10 +78,30 @@ impl Rocks {
     ) -> Result<Rocks, Damage> {
         wal::check(path, options.wal)?.iter().try_for_each(Torn::remove)?;
         let directory = open_directory(path)?;
+        let mut compactions = if options.wal {
+            Compactions::Automatic
+        } else {
+            Compactions::at_start(free_bytes(path))
+        };
+        let families = descriptors(options, compactions == Compactions::Automatic);
         let db = db_options(path, options.wal)
-            .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, descriptors(options)))
+            .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, families))
             .map_err(|why| damage(&directory, &why))?;
-        Ok(Rocks::new(db, directory, options, lock))
+        let rocks = Rocks::new(db, directory, options, lock);
+        if compactions == Compactions::Suspended {
+            rocks.regulate(&mut compactions);
+        }
+        rocks.steps.lock().compactions = compactions;
+        Ok(rocks)
+    }
+
+    /// Deletes the tables that an interrupted flush or rewrite has left in a closed engine. RocksDB
+    /// does that only at the end of an opening, which needs their space.
+    pub(super) fn remove_unlisted(path: &Path, options: Options) -> Result<(), Damage> {
+        let (_lock, rocks) = (lock(path)?, Rocks::inspect(path, options)?);
+        let tables = rocks.db.live_files().map_err(|why| damage(&rocks.directory, &why))?;
+        let names = tables.iter().map(|table| table.name.trim_matches('/')).collect();
+        rocks_files::remove_unlisted(path, &names).map_err(|why| Damage::Io(why.to_string()))
     }
 
     /// Opens an existing engine for reading, as [`Rocks::open`] would find it, and changes no file.
@@ -101,7 +123,7 @@ impl Rocks {
         let files = preview.as_ref().map_or(path, TempDir::path);
         let db = db_options(path, options.wal)
             .and_then(|it| {
-                DB::open_cf_descriptors_read_only(&it, files, descriptors(options), false)
+                DB::open_cf_descriptors_read_only(&it, files, descriptors(options, false), false)
             })
             .map_err(|why| damage(&directory, &why))?;
         let mut rocks = Rocks::new(db, directory, options, None);
@@ -254,18 +276,19 @@ impl Rocks {
             mark: Mutex::new(mark),
             failure: Failure::default(),
             is_damaged: AtomicBool::new(false),
+            steps: Mutex::default(),
             guarding: Mutex::default(),
             _lock: lock,
             preview: None,
         }
     }
 
-    fn family(&self, family: Family) -> &ColumnFamily {
+    pub(super) fn family(&self, family: Family) -> &ColumnFamily {
         let name = self.options.families[usize::from(family.0)];
         self.db.cf_handle(name).expect("every family was opened with the engine")
     }
 
-    fn all_families(&self) -> Vec<&ColumnFamily> {
+    pub(super) fn all_families(&self) -> Vec<&ColumnFamily> {
         (0u8..).zip(self.options.families).map(|(number, _)| self.family(Family(number))).collect()
     }
 
@@ -306,21 +329,7 @@ impl Rocks {
         self.survive(rows.status());
     }
 
-    /// The next run of small tables, and the number of all tables.
-    fn small_tables(&self) -> (Option<Table>, usize) {
-        let table = |file: LiveFile| Table {
-            family: file.column_family_name,
-            level: file.level,
-            first_key: file.start_key.unwrap_or_default(),
-            last_key: file.end_key.unwrap_or_default(),
-            bytes: file.size as u64,
-        };
-        let files = self.db.live_files().unwrap_or_default();
-        let count = files.len();
-        (merge::next_run(files.into_iter().map(table).collect()), count)
-    }
-
-    fn sum(&self, property: &str) -> u64 {
+    pub(super) fn sum(&self, property: &str) -> u64 {
         let of = |family| self.db.property_int_value_cf(family, property).ok().flatten();
         self.all_families().into_iter().filter_map(of).sum()
     }
@@ -390,19 +399,11 @@ impl Engine for Rocks {
     }
 
     fn merge_tables(&self) -> bool {
-        let (Some(run), before) = self.small_tables() else { return false };
-        // The merge might have to wait for a compaction, which can take hours.
-        let is_busy = self.sum("rocksdb.num-running-compactions") > 0;
-        let is_damaged = self.is_damaged.load(Ordering::Relaxed);
-        if is_busy || is_damaged || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
-            return false;
-        }
-        let Some(family) = self.db.cf_handle(&run.family) else { return false };
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_cf_opt(family, Some(&run.first_key), Some(&run.last_key), &options);
-        let (next, after) = self.small_tables();
-        next.is_some() && after < before
+        self.merge_run()
+    }
+
+    fn reclaim(&self, live_bytes: u64) -> bool {
+        self.reclaim_space(live_bytes)
     }
 
     fn discard(&self, family: Family, last: &[u8]) {
@@ -501,7 +502,7 @@ fn read_files(
     tuning.set_use_direct_reads(is_direct);
     tuning.set_max_open_files(SCRUB_FILES_MAX);
     tuning.set_max_file_opening_threads(1);
-    let db = DB::open_cf_descriptors_read_only(&tuning, path, descriptors(options), false)?;
+    let db = DB::open_cf_descriptors_read_only(&tuning, path, descriptors(options, false), false)?;
     let mut bytes = 0;
     for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
         let mut reads = scan_options(None);

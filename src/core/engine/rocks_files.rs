@@ -3,6 +3,7 @@
 //! RocksDB continues to use an open file that was deleted or emptied, and reports no error. The
 //! loss would show only at the next start.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -107,6 +108,16 @@ pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
         [only] => pinned::write(&directory.join(CURRENT), format!("{only}\n")),
         _ => Ok(()),
     }
+}
+
+/// Deletes the temporary files of a closed database, and all tables but these.
+pub(super) fn remove_unlisted(directory: &Path, tables: &BTreeSet<&str>) -> io::Result<()> {
+    let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
+    let is_left =
+        |name: &str| name.ends_with(".dbtmp") || name.ends_with(".sst") && !tables.contains(name);
+    names
+        .filter(|name| is_left(name))
+        .try_for_each(|name| pinned::remove_file(directory.join(name)))
 }
 
 /// Deletes a database from a directory that also has other files.

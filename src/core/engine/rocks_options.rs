@@ -39,16 +39,25 @@ const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
 /// The buffer of a table that is written. RocksDB's own grows to 1 MiB, in new pages for each file.
 const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
-pub(super) fn descriptors(options: Options) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+/// Describes the families, with or without RocksDB's own compactions.
+pub(super) fn descriptors(
+    options: Options,
+    compacts: bool,
+) -> impl Iterator<Item = ColumnFamilyDescriptor> {
     // RocksDB always has the family `default`, whose own options would depend on its build.
     let families = options.families.iter().chain(&["default"]);
-    families.map(move |family| ColumnFamilyDescriptor::new(*family, family_options(options.wal)))
+    families.map(move |family| {
+        let mut tuning = family_options(options.wal);
+        tuning.set_disable_auto_compactions(!compacts);
+        ColumnFamilyDescriptor::new(*family, tuning)
+    })
 }
 
 pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
-    // The crate has no setter for `strict_bytes_per_sync`.
-    let mut options =
-        rocksdb::Options::default().get_options_from_string("strict_bytes_per_sync=true")?;
+    // The crate has no setters for these. A compaction would allocate as much as it reads, even if
+    // all those rows are deleted.
+    let text = format!("strict_bytes_per_sync=true;allow_fallocate={wal}");
+    let mut options = rocksdb::Options::default().get_options_from_string(text)?;
     options.set_bytes_per_sync(if overwrites(statfs(directory)) {
         WRITEBACK_BYTES
     } else {

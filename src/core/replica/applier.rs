@@ -9,6 +9,7 @@ use super::compactor::Compactor;
 use super::counters::Operations;
 use super::failure::Failure;
 use super::fair::Meter;
+use super::flusher::SPARE_BYTES;
 use super::inbox::Input;
 use super::options::Options;
 use super::received::Restored;
@@ -134,6 +135,10 @@ impl Applier {
     pub fn maybe_purge(&mut self) -> Option<Duration> {
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
+            if self.shared.reader.free_bytes() < SPARE_BYTES {
+                // The flusher gives the space back.
+                self.unflushed_entries = self.flush_after.max(1);
+            }
         }
         let settling = std::mem::take(&mut *self.shared.settling.lock());
         if !settling.is_empty() {

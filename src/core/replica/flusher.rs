@@ -22,8 +22,8 @@ pub(super) const FLUSH_EVERY: Duration = Duration::from_secs(30);
 /// The size up to which the log is not cut while another member fetches the store for a repair.
 const HELD_BYTES_MAX: u64 = 4 << 30;
 
-/// With less free space, flushes are as small as they can be.
-const SPARE_BYTES: u64 = 256 << 20;
+/// With less free space, flushes are as small as they can be, and one follows each purge.
+pub(super) const SPARE_BYTES: u64 = 256 << 20;
 
 /// Knows how far the state is durable.
 pub(super) struct Flusher {

@@ -191,8 +191,9 @@ fn open_checked(
     options: &store::Options,
 ) -> Result<(Log, Store, u64), Unusable> {
     let ((log, store, generation), states) = (inspect(engines, options)?, &engines.states);
-    // First: a store that has arrived in part may have filled the disk, and opening takes space.
+    // First: a part of a store or of a table may have filled the disk, and opening takes space.
     states.retain(generation);
+    states.remove_unfinished(generation);
     log.resume().map_err(damaged)?;
     Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
 }

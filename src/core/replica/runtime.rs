@@ -368,15 +368,15 @@ fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher 
     }
     shared.contain(|| flusher.report_start());
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.
-    let merge_tables = || {
-        if shared.contain(|| shared.reader.merge_tables()) == Some(true) {
+    let rewrite_tables = || {
+        if shared.contain(|| shared.reader.rewrite_tables()) == Some(true) {
             flushes.wake();
         }
     };
-    merge_tables();
+    rewrite_tables();
     while flushes.wait(Some(FLUSH_EVERY)) {
         shared.contain(|| flusher.turn());
-        merge_tables();
+        rewrite_tables();
     }
     flusher
 }

@@ -527,10 +527,12 @@ impl Reader {
         self.shared().engine.flush();
     }
 
-    /// Merges some small files of the engine. Returns whether more of them wait.
-    pub(crate) fn merge_tables(&self) -> bool {
+    /// Rewrites some files of the engine: small ones, and on a tight disk those with deleted rows.
+    /// Returns whether more of them wait.
+    pub(crate) fn rewrite_tables(&self) -> bool {
         // Held, so that the store may be replaced meanwhile.
-        Arc::clone(&self.shared()).engine.merge_tables()
+        let shared = Arc::clone(&self.shared());
+        shared.engine.reclaim(self.sizes().in_use.unsigned_abs()) || shared.engine.merge_tables()
     }
 
     /// Gives the space of deleted rows back to the file system, which may take long. The engine
@@ -540,7 +542,9 @@ impl Reader {
         // Held, so that the store may be replaced meanwhile.
         let shared = Arc::clone(&self.shared());
         // A quarter more, because clients go on writing.
-        let is_affordable = shared.engine.free_bytes() >= in_use + in_use / 4;
+        let fits = || shared.engine.free_bytes() >= in_use + in_use / 4;
+        while !fits() && shared.engine.reclaim(in_use) {}
+        let is_affordable = fits();
         if is_affordable {
             shared.engine.compact();
         }

@@ -1,0 +1,310 @@
+//! Rewrites the tables of a store within the free space of its disk.
+//!
+//! RocksDB begins a compaction whether or not its output fits, and takes no more writes once one
+//! has filled the disk. It also keeps deleted rows for as long as no new ones arrive. So on a tight
+//! disk its own compactions are off, and the flusher asks for small ones, which are called steps.
+//!
+//! - A step moves one range of keys down to the last level, where deletions remove their rows.
+//! - It begins only if what it writes takes at most three quarters of the free space.
+//! - RocksDB's sizes shrink with the free space. The first level is then above the last one, and
+//!   the deletions of a purge are cut at the tables of their rows: each piece is a step.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompactOptions};
+
+use super::headroom::Headroom;
+use super::merge::{self, Table};
+use super::{Engine as _, Family, Rocks};
+
+/// More than RocksDB rewrites at once with its own sizes.
+const COMPACTION_BYTES_MAX: u64 = 2 << 30;
+/// The space for the writes of clients during such a compaction.
+const MARGIN_BYTES: u64 = 256 << 20;
+/// RocksDB's defaults: the size of a table, the tables of level 0, and the last level.
+const TABLE_BYTES: u64 = 64 << 20;
+const FLUSHED_TABLES_MAX: usize = 4;
+const LAST_LEVEL: i32 = 6;
+/// The most steps between two flushes, which the raft log waits for.
+const STEPS_MAX: usize = 64;
+/// The longest wait for the end of a rewrite: a long compaction may have begun after it.
+const CLEANUP_MICROS_MAX: u64 = 2_000_000;
+/// More than a deletion takes in a table.
+const DELETION_BYTES: u64 = 32;
+
+/// The first and the last key of a range.
+type Span<'a> = (&'a [u8], &'a [u8]);
+
+/// The state between two calls of [`Rocks::reclaim_space`].
+#[derive(Default)]
+pub(super) struct Steps {
+    pub(super) compactions: Compactions,
+    /// The tables whose step did not fit. They wait until all others had their turn.
+    unfit: BTreeSet<Table>,
+    headroom: Headroom,
+}
+
+/// The state of RocksDB's own compactions.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Compactions {
+    #[default]
+    Automatic,
+    /// Off, until the tables are known.
+    Suspended,
+    /// Off; steps write tables of this size.
+    InSteps(u64),
+}
+
+impl Compactions {
+    /// Returns the state in which a store is opened: RocksDB would begin to compact at once.
+    pub(super) fn at_start(free: u64) -> Compactions {
+        match Compactions::of(free, u64::MAX) {
+            Compactions::Automatic => Compactions::Automatic,
+            _ => Compactions::Suspended,
+        }
+    }
+
+    fn of(free: u64, table_bytes: u64) -> Compactions {
+        if table_bytes.min(COMPACTION_BYTES_MAX) + MARGIN_BYTES <= free {
+            return Compactions::Automatic;
+        }
+        Compactions::InSteps((free / 32).next_power_of_two().clamp(256 << 10, TABLE_BYTES))
+    }
+}
+
+impl Rocks {
+    /// Adapts RocksDB to the free space.
+    pub(super) fn regulate(&self, compactions: &mut Compactions) {
+        let wanted = Compactions::of(self.free_bytes(), self.table_bytes());
+        if std::mem::replace(compactions, wanted) != wanted {
+            self.options.families.iter().for_each(|family| self.tune(family, wanted, 0));
+        }
+    }
+
+    /// Sets the sizes of a family. RocksDB does not split a compaction of up to `whole_bytes`.
+    fn tune(&self, family: &str, compactions: Compactions, whole_bytes: u64) {
+        let numbers = match compactions {
+            Compactions::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
+            _ => [0, TABLE_BYTES, 4 * TABLE_BYTES, 25 * TABLE_BYTES],
+        };
+        let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
+        let options = [
+            ("disable_auto_compactions", &*is_off),
+            ("target_file_size_base", &table),
+            ("max_bytes_for_level_base", &level),
+            ("max_compaction_bytes", &compaction),
+        ];
+        // They take effect also if the disk has no room for RocksDB's record of them.
+        self.db.set_options_cf(self.family(self.number(family)), &options).ok();
+    }
+
+    /// Takes some steps if the disk is tight. Returns whether more of them would free space.
+    pub(super) fn reclaim_space(&self, live_bytes: u64) -> bool {
+        let steps = &mut *self.steps.lock();
+        let has_more = self.take_steps(steps, live_bytes);
+        if steps.compactions != Compactions::Automatic {
+            let unflushed = self.sum("rocksdb.cur-size-all-mem-tables");
+            steps
+                .headroom
+                .grow(&self.directory.stable, self.free_bytes().saturating_sub(unflushed));
+        }
+        has_more
+    }
+
+    fn take_steps(
+        &self,
+        Steps { compactions, unfit, headroom }: &mut Steps,
+        live_bytes: u64,
+    ) -> bool {
+        let (before, mut work) = (self.table_bytes(), 0);
+        for _ in 0..STEPS_MAX {
+            self.regulate(compactions);
+            if *compactions == Compactions::Automatic || !self.may_rewrite() {
+                return false;
+            }
+            // A frozen engine keeps its rows in every rewrite.
+            let reclaims = self.free_bytes() / 4 < self.table_bytes().saturating_sub(live_bytes)
+                && self.sum("rocksdb.num-snapshots") == 0;
+            if reclaims {
+                headroom.release();
+                if self.sum("rocksdb.num-deletes-active-mem-table") > 0 {
+                    self.flush();
+                }
+            }
+            let (tables, room) = (self.tables(), self.free_bytes() / 4 * 3);
+            let due = tables.iter().filter(|it| !unfit.contains(it));
+            let due = due.filter(|it| self.is_due(it, &tables, reclaims));
+            let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
+                // Those that did not fit may fit now.
+                return !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
+            };
+            if let Some((span, read)) = self.find_span(table, &tables, room, reclaims) {
+                // Half of the deletions of a table would leave half of its dead rows to write.
+                let tune =
+                    |bytes| (room < read).then(|| self.tune(&table.family, *compactions, bytes));
+                tune(read);
+                self.rewrite(&table.family, span, table.level == LAST_LEVEL);
+                tune(0);
+                work += read;
+            } else {
+                unfit.insert(table.clone());
+                work += room;
+            }
+            if TABLE_BYTES < work {
+                break;
+            }
+        }
+        self.table_bytes() < before
+    }
+
+    fn is_due(&self, table: &Table, tables: &[Table], reclaims: bool) -> bool {
+        let flushed = tables.iter().filter(|it| it.level == 0 && it.family == table.family);
+        match table.level {
+            _ if reclaims && 0 < table.deletions => true,
+            0 => FLUSHED_TABLES_MAX <= flushed.count(),
+            // The next deletions would be rewritten together with it.
+            level => level < LAST_LEVEL && table.deletions == 0 && level == self.first_level(table),
+        }
+    }
+
+    /// Finds a step that begins at a table and fits. Returns its span, and the bytes that it reads.
+    fn find_span<'a>(
+        &self,
+        table: &'a Table,
+        tables: &'a [Table],
+        room: u64,
+        reclaims: bool,
+    ) -> Option<(Span<'a>, u64)> {
+        let tables = Vec::from_iter(tables.iter().filter(|it| it.family == table.family));
+        let mut span = (&table.first_key[..], &table.first_key[..]);
+        // Only rows inside the span are sure to meet their deletions: a wider one may write less.
+        loop {
+            let inputs = inputs(&tables, self.first_level(table), span);
+            let (read, widest) = (inputs.iter().map(|it| it.bytes).sum(), widen(span, &inputs));
+            let wider = widen(span, &meeting(&inputs, LAST_LEVEL, widest));
+            if read <= room || reclaims && wider == span && self.fits(&inputs, span, room) {
+                return Some((span, read));
+            }
+            span = [wider, widest].into_iter().find(|it| *it != span)?;
+        }
+    }
+
+    /// Tells whether the rows that a step keeps fit into so many bytes.
+    fn fits(&self, inputs: &[&Table], span: Span<'_>, room: u64) -> bool {
+        let beside = |it: &&Table| match widen(span, &[it]) == span {
+            true => it.bytes.min(it.deletions * DELETION_BYTES),
+            // The deletions of its rows are on level 0 too, and so among the inputs.
+            false if it.level == 0 && it.deletions == 0 => {
+                self.live_bytes(&it.family, (&it.first_key, &it.last_key), it.bytes)
+            }
+            false => it.bytes,
+        };
+        let left = room.checked_sub(inputs.iter().map(beside).sum());
+        left.is_some_and(|left| self.live_bytes(&inputs[0].family, span, left) <= left)
+    }
+
+    /// Adds up the rows of a span, until they exceed a limit.
+    fn live_bytes(&self, family: &str, (first, last): Span<'_>, limit: u64) -> u64 {
+        let (mut bytes, end) = (0, [last, &[0]].concat());
+        self.scan_long(self.number(family), first, Some(&end), &mut |key, value| {
+            bytes += (key.len() + value.len()) as u64;
+            if bytes <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        bytes
+    }
+
+    /// Merges a run of small tables (`merge.rs`). Returns whether another one waits.
+    pub(super) fn merge_run(&self) -> bool {
+        let tables = self.tables();
+        let before = tables.len();
+        let Some(run) = merge::next_run(tables) else { return false };
+        if !self.may_rewrite() || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
+            return false;
+        }
+        self.rewrite(&run.family, (&run.first_key, &run.last_key), true);
+        let tables = self.tables();
+        tables.len() < before && merge::next_run(tables).is_some()
+    }
+
+    fn may_rewrite(&self) -> bool {
+        // A rewrite might have to wait for a compaction, which can take hours. During a scrub,
+        // its inputs would stay.
+        self.sum("rocksdb.num-running-compactions") == 0
+            && self.sum("rocksdb.is-file-deletions-enabled") > 0
+            && !self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    fn rewrite(&self, family: &str, (first, last): Span<'_>, includes_last_level: bool) {
+        let mut options = CompactOptions::default();
+        if includes_last_level {
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        }
+        let family = self.family(self.number(family));
+        self.db.compact_range_cf_opt(family, Some(first), Some(last), &options);
+        // That call can return before RocksDB's thread has deleted the inputs.
+        let mut wait = WaitForCompactOptions::default();
+        wait.set_timeout(CLEANUP_MICROS_MAX);
+        self.db.wait_for_compact(&wait).ok();
+    }
+
+    fn tables(&self) -> Vec<Table> {
+        let table = |file: LiveFile| Table {
+            family: file.column_family_name,
+            level: file.level,
+            first_key: file.start_key.unwrap_or_default(),
+            last_key: file.end_key.unwrap_or_default(),
+            bytes: file.size as u64,
+            // RocksDB counts the rows of only 20 new tables at a time.
+            deletions: match file.num_entries {
+                0 if file.level < LAST_LEVEL => file.size as u64 / DELETION_BYTES,
+                _ => file.num_deletions,
+            },
+        };
+        self.db.live_files().unwrap_or_default().into_iter().map(table).collect()
+    }
+
+    fn table_bytes(&self) -> u64 {
+        self.sum("rocksdb.live-sst-files-size")
+    }
+
+    /// Returns the level that takes the tables of level 0, in the family of a table.
+    fn first_level(&self, table: &Table) -> i32 {
+        let family = self.family(self.number(&table.family));
+        let level = self.db.property_int_value_cf(family, "rocksdb.base-level").ok().flatten();
+        level.and_then(|level| level.try_into().ok()).unwrap_or(LAST_LEVEL)
+    }
+
+    fn number(&self, family: &str) -> Family {
+        let found = (0..).zip(self.options.families).find(|(_, name)| **name == family);
+        Family(found.expect("only the engine's families have rows").0)
+    }
+}
+
+/// Returns the tables that a step reads: on each level those in its span, and those that the
+/// tables from the level above overlap.
+fn inputs<'a>(tables: &[&'a Table], first_level: i32, span: Span<'a>) -> Vec<&'a Table> {
+    let (mut above, mut inputs) = (span, meeting(tables, 0, span));
+    // The tables of level 0 overlap one another.
+    while widen(above, &inputs) != above {
+        above = widen(above, &inputs);
+        inputs = meeting(tables, 0, above);
+    }
+    for level in first_level..=LAST_LEVEL {
+        inputs.extend(meeting(tables, level, above));
+        above = widen(span, &meeting(tables, level, span));
+    }
+    inputs
+}
+
+fn meeting<'a>(tables: &[&'a Table], level: i32, (first, last): Span<'_>) -> Vec<&'a Table> {
+    let meets = |it: &&Table| it.level == level && *it.first_key <= *last && *first <= *it.last_key;
+    tables.iter().copied().filter(meets).collect()
+}
+
+fn widen<'a>(span: Span<'a>, tables: &[&'a Table]) -> Span<'a> {
+    tables
+        .iter()
+        .fold(span, |(first, last), it| (first.min(&it.first_key[..]), last.max(&it.last_key[..])))
+}

@@ -1,0 +1,138 @@
+//! Members on a disk that holds mostly deleted data: they get out of it without more disk.
+//!
+//! These tests mount a small file system in memory, which takes root.
+
+use std::fs;
+
+use etcd_client::{CompactionOptions, DeleteOptions};
+
+use crate::disk::SmallDisk;
+use crate::process::Folder;
+use crate::server::{Program, Server, connect, value};
+use crate::wait::{block_on, until};
+
+const VALUE_BYTES: usize = 128 << 10;
+
+fn start(disk: &SmallDisk) -> Server {
+    let data_dir = format!("--data-dir={}", disk.path("data").display());
+    Server::builder(Program::Kat).flags(&[&data_dir]).start()
+}
+
+fn text(number: usize) -> String {
+    format!("{number:08}").repeat(VALUE_BYTES / 8)
+}
+
+fn delete_and_compact(server: &Server) {
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        let deleted = client.delete("gone/", Some(DeleteOptions::new().with_prefix())).await;
+        let revision = deleted.unwrap().header().unwrap().revision();
+        client.compact(revision, Some(CompactionOptions::new().with_physical())).await.unwrap();
+    });
+}
+
+/// Writes 160 MiB, and leaves 10 MiB free. Then it deletes three quarters of the keys: the others
+/// are four times the free space.
+fn frees_space(disk_mib: u32, is_kept: fn(&usize) -> bool, is_killed: bool) {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), disk_mib) else { return };
+    let (mut server, numbers) = (start(&disk), 0..1280);
+    let endpoint = server.endpoint();
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        for number in numbers.clone() {
+            let prefix = if is_kept(&number) { "kept" } else { "gone" };
+            client.put(format!("{prefix}/{number}"), text(number), None).await.unwrap();
+        }
+    });
+    // No rows wait for a flush, and the raft log is short.
+    server.terminate();
+    server.start_again();
+    disk.fill_up_to(10 << 20);
+    delete_and_compact(&server);
+    if is_killed {
+        server.start_again();
+    }
+    until("the space is free", || {
+        assert!(!server.has_ended(), "a rewrite has filled the disk");
+        (disk.free() > 90 << 20).then_some(())
+    });
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        client.put("after", "1", None).await.unwrap();
+        for number in numbers.filter(is_kept) {
+            assert!(value(&mut client, &format!("kept/{number}")).await == text(number));
+        }
+    });
+}
+
+#[test]
+fn deleted_keys_between_live_ones_give_their_space_back() {
+    frees_space(300, |number| number % 4 == 0, false);
+}
+
+#[test]
+fn the_next_start_frees_the_space_of_a_killed_member() {
+    frees_space(300, |number| number % 4 == 0, true);
+}
+
+#[test]
+fn a_large_disk_that_another_program_has_filled_gets_the_space_back() {
+    frees_space(700, |number| (300..620).contains(number), false);
+}
+
+#[test]
+fn a_small_disk_takes_updates_of_several_times_its_size() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 160) else { return };
+    let server = start(&disk);
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for number in 0..3200 {
+            let put = client.put(format!("key/{}", number % 400), text(number), None).await;
+            let revision = put.unwrap().header().unwrap().revision();
+            if number % 100 == 0 {
+                let physical = Some(CompactionOptions::new().with_physical());
+                client.compact(revision, physical).await.unwrap();
+            }
+        }
+        assert!(value(&mut client, "key/0").await == text(2800));
+    });
+}
+
+#[test]
+fn a_start_removes_the_table_with_which_a_rewrite_has_filled_the_disk() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount(folder.path("disk")) else { return };
+    let mut server = start(&disk);
+    let endpoint = server.endpoint();
+    block_on(async { connect(&endpoint).await.put("kept", "1", None).await.unwrap() });
+    server.terminate();
+    let table = disk.path("data/member/state/009999.sst");
+    fs::rename(disk.fill(), &table).unwrap();
+    server.start_again();
+    assert!(!table.exists());
+    assert_eq!(block_on(async { value(&mut connect(&endpoint).await, "kept").await }), "1");
+}
+
+#[test]
+fn a_member_that_has_filled_its_disk_starts_again_and_deletes_keys() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 100) else { return };
+    let mut server = start(&disk);
+    block_on(async {
+        let mut client = connect(&server.endpoint()).await;
+        for number in 0..1000 {
+            let prefix = if number % 10 == 0 { "kept" } else { "gone" };
+            if client.put(format!("{prefix}/{number}"), text(number), None).await.is_err() {
+                break;
+            }
+        }
+    });
+    assert_eq!(server.end().code(), Some(14));
+    server.start_again();
+    delete_and_compact(&server);
+    until("the space is free", || (disk.free() > 40 << 20).then_some(()));
+    let kept = block_on(async { value(&mut connect(&server.endpoint()).await, "kept/300").await });
+    assert!(kept == text(300));
+}
