@@ -203,7 +203,7 @@ impl Pods {
 
     fn command_in(&self, pod: usize, program: PathBuf) -> Command {
         let (mut command, ip) = (self.sandbox.command(program, &self.folder.path("")), pod + 1);
-        command.env("HOME", self.folder.path("home")).envs([
+        command.envs([
             ("KAT_STATEFULSET", "kat".to_owned()),
             ("KUBERNETES_SERVICE_HOST", "127.0.0.1".to_owned()),
             ("KUBERNETES_SERVICE_PORT", "6443".to_owned()),

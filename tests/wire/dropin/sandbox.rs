@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::network::PROGRAMS;
-use crate::process::{Folder, Process, peer};
+use crate::process::{Folder, Process, confine, peer};
 use crate::server::{Program, Server};
 use crate::skip::skip;
 use crate::wait::until;
@@ -62,12 +62,12 @@ impl Sandbox {
         fs::write(self.folder.path(file), text).unwrap();
     }
 
-    /// Returns a command that runs in the sandbox.
+    /// Returns a command that runs in the sandbox, and finds no node of this machine.
     pub(super) fn command(&self, program: impl AsRef<Path>, directory: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--net", "--mount", "--target", &self.holder.id().to_string()]);
         command.args(["env", "--chdir"]).arg(directory).arg(program.as_ref());
-        command.env_clear().env("PATH", PROGRAMS);
+        confine(&mut command, directory).env("PATH", PROGRAMS);
         command
     }
 
