@@ -1,7 +1,9 @@
 //! The flags that `kat-agent init`, `join` and `run` share.
 
+use std::env;
+use std::ffi::OsStr;
 use std::io::{IsTerminal as _, stdout};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
@@ -112,47 +114,72 @@ impl NodeArgs {
 pub(crate) fn greet_when_ready() -> OnReady {
     Box::new(|ready: &Ready| {
         if stdout().is_terminal() {
-            print(greeting(ready));
+            let (program, path) = (env::current_exe().unwrap_or_default(), env::var_os("PATH"));
+            print(greeting(ready, &program, &path.unwrap_or_default()));
         }
     })
 }
 
-fn greeting(ready: &Ready) -> String {
+/// The commands work in a shell with this `PATH`, which may lack this program and etcdctl.
+fn greeting(ready: &Ready, program: &Path, path: &OsStr) -> String {
     let Ready { cluster, uid, node, client_urls, data_dir } = ready;
     let text = format!("\nCluster   {cluster}  (uid {uid})\nNode      {node}\n");
     if client_urls.is_empty() {
         return text;
     }
-    let env = match data_dir {
-        Some(dir) => format!("kat-agent env --data-dir {}", quoted(dir)),
-        None => "kat-agent env".to_owned(),
-    };
-    let clients = client_urls.join(", ");
-    format!(
-        "{text}Clients   {clients}\n\n\
-         Next      eval \"$({env})\"\n          \
-         etcdctl get /kat --prefix\n          \
-         etcdctl elect -l /kat/leader_election\n"
-    )
+    let find = |name| env::split_paths(path).find_map(|it| it.join(name).canonicalize().ok());
+    let own = program.parent().filter(|_| find("kat-agent").as_deref() != Some(program));
+    let mut next = Vec::from_iter(own.map(|it| format!("export PATH={}:\"$PATH\"", quoted(it))));
+    let flag =
+        data_dir.as_ref().map(|it| format!(" --data-dir {}", quoted(it))).unwrap_or_default();
+    if find("etcdctl").is_some() || own.is_some_and(|it| it.join("etcdctl").exists()) {
+        let variables = "kat-agent env".to_owned() + &flag;
+        next.push(format!("eval \"$({variables})\""));
+        next.push("etcdctl get /kat --prefix".to_owned());
+        next.push("etcdctl elect -l /kat/leader_election".to_owned());
+    } else {
+        next.push("kat-agent status".to_owned() + &flag);
+    }
+    let (clients, next) = (client_urls.join(", "), next.join("\n          "));
+    format!("{text}Clients   {clients}\n\nNext      {next}\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_next_command_has_the_data_directory_if_it_is_needed() {
-        let ready = |data_dir: Option<&str>| Ready {
+    /// Returns the greeting of a program in the folder `its bin`, which has these files.
+    fn greet(data_dir: Option<&str>, files: &[&str], is_in_path: bool) -> String {
+        let ready = Ready {
             cluster: "home".into(),
             uid: "7f3c".into(),
             node: "node-a".into(),
             client_urls: vec!["http://127.0.0.1:2379".into()],
             data_dir: data_dir.map(Into::into),
         };
-        let text = greeting(&ready(None));
+        let folder = tempfile::tempdir().unwrap();
+        let bin = folder.path().canonicalize().unwrap().join("its bin");
+        std::fs::create_dir(&bin).unwrap();
+        files.iter().for_each(|name| std::fs::write(bin.join(name), "").unwrap());
+        let path = if is_in_path { &bin } else { folder.path() };
+        greeting(&ready, &bin.join("kat-agent"), path.as_os_str())
+    }
+
+    #[test]
+    fn the_next_command_has_the_data_directory_if_it_is_needed() {
+        let text = greet(None, &["kat-agent", "etcdctl"], true);
         assert!(text.contains("Next      eval \"$(kat-agent env)\"\n"), "{text}");
-        let text = greeting(&ready(Some("/srv/its data")));
+        let text = greet(Some("/srv/its data"), &["kat-agent", "etcdctl"], true);
         let next = "Next      eval \"$(kat-agent env --data-dir '/srv/its data')\"\n";
         assert!(text.contains(next), "{text}");
+    }
+
+    #[test]
+    fn the_next_commands_name_only_programs_that_the_shell_finds() {
+        let text = greet(None, &["kat-agent", "etcdctl"], false);
+        assert!(text.contains("Next      export PATH='/"), "{text}");
+        assert!(text.contains("/its bin':\"$PATH\"\n          eval "), "{text}");
+        let text = greet(None, &["kat-agent"], true);
+        assert!(text.ends_with("Next      kat-agent status\n"), "{text}");
     }
 }
