@@ -27,10 +27,8 @@
 //! leases; one that is far behind receives a snapshot. In a fifth of the seeds the cluster has
 //! etcd's entries until it finishes its migration, and members go back to etcd's files and return.
 //!
-//! `SEED=7 cargo test --release --test sim` runs one seed and, if it fails,
-//! prints what happened before; `KAT_SLOW=1` runs two hundred thousand, and
-//! `KAT_SEEDS=5000..9000` those seeds. `docs/contributing.md` says how to turn on the overflow
-//! checks and debug assertions of `make test`.
+//! `SEED=7 make test TESTS=sim::no_seed` runs one seed and, if it fails, prints what happened
+//! before. `KAT_SEEDS=5000..9000` runs those seeds.
 
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
@@ -68,8 +66,9 @@ use world::run;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Seeds in every run of the tests, and in the long one.
+/// The seeds of `make test`, the further ones of `make test-more`, and those of its long run.
 const SEEDS: u64 = 400;
+const SEEDS_MORE: u64 = 1000;
 const SEEDS_SLOW: u64 = 200_000;
 /// The stalls run with one seed for so many of those.
 const STALL_SHARE: u64 = 16;
@@ -165,8 +164,11 @@ fn chosen_seeds() -> Range<u64> {
         let number = |text: &str| text.parse().expect("KAT_SEEDS has two numbers");
         return number(first)..number(end);
     }
+    if std::env::var("KAT_TIER").as_deref() != Ok("test-more") {
+        return 1..1 + SEEDS;
+    }
     let is_slow = std::env::var_os("KAT_SLOW").is_some();
-    1..1 + if is_slow { SEEDS_SLOW } else { SEEDS }
+    1 + SEEDS..1 + SEEDS + if is_slow { SEEDS_SLOW } else { SEEDS_MORE }
 }
 
 /// Runs a seed again, to see how it came about.
@@ -274,6 +276,12 @@ fn the_archive_restores_all_that_its_status_offers() {
 fn the_check_of_stalls_fails_without_the_watchdog() {
     let failure = (1..10).find_map(|seed| try_seed(seed, Scenario::StallsWithoutWatchdog).err());
     assert!(failure.is_some_and(|why| why.contains("has granted and renewed no lease")));
+}
+
+#[test]
+fn the_check_of_the_last_right_copy_fails_if_a_repair_discards_right_stores() {
+    let mut failures = (1..10).filter_map(|seed| try_seed(seed, Scenario::RecklessRepairs).err());
+    assert!(failures.any(|why| why.contains("has destroyed the last right copy")));
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub enum Scenario {
     StallsWithoutWatchdog,
     /// Faults of all kinds, and accidents that the members repair (`world/accidents.rs`).
     Repairs,
+    /// The same with a faulty repair: after an accident, the other members discard their files.
+    RecklessRepairs,
     /// Faults of all kinds in a StatefulSet whose size changes (`world/sizes.rs`).
     Sizes,
 }
@@ -151,7 +153,7 @@ impl Plan {
             Scenario::StallsWithoutWatchdog => {
                 Plan { acts_on_stalls: false, ..self.of(Scenario::Stalls, seed) }
             }
-            Scenario::Repairs => Plan {
+            Scenario::Repairs | Scenario::RecklessRepairs => Plan {
                 members: self.members.max(3),
                 change_every: None,
                 damage_every: Some(Duration::from_secs(1 << (seed % 4))),

@@ -49,8 +49,9 @@ const LEAVE_AFTER: Duration = Duration::from_secs(1);
 /// What a checker found.
 pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, String>) {
     let mut world = World::new(seed, scenario, trace);
+    world.repairs.is_reckless = scenario == Scenario::RecklessRepairs;
     match scenario {
-        Scenario::Repairs => world.install(),
+        Scenario::Repairs | Scenario::RecklessRepairs => world.install(),
         Scenario::Sizes => world.install_pods(),
         _ => {}
     }

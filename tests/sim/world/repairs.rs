@@ -45,6 +45,8 @@ pub(super) struct Repairs {
     next_scrub: Duration,
     next_operation: Duration,
     pub(super) counts: BTreeMap<String, u64>,
+    /// Whether the scenario is `RecklessRepairs`.
+    pub(super) is_reckless: bool,
 }
 
 /// A machine and its process.
@@ -108,6 +110,12 @@ impl World {
     /// Lets accidents happen while there are faults, and each process take its next steps.
     pub(super) fn step_repairs(&mut self) -> Result<(), String> {
         self.step_accidents()?;
+        if self.repairs.is_reckless && !self.repairs.cases.is_empty() {
+            for at in self.places().into_iter().filter(|at| !self.repairs.cases.contains_key(at)) {
+                self.repairs.sites[at].machine.set_aside(Files::Member, 0).ok();
+            }
+            self.places().into_iter().try_for_each(|at| self.check_actions(at))?;
+        }
         for at in 0..self.repairs.sites.len() {
             if !self.members[at].is_paused(self.now) {
                 self.step_process(at)?;
