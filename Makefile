@@ -3,11 +3,23 @@
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help deps libraries env run dist dist-etcd quick test suites kubernetes bench fuzz lint
-.PHONY: clippy deny peers clients buckets rocksdb image chart helm
+.PHONY: clippy deny peers clients buckets rocksdb image chart helm test-more doctests previous go etcdctl
+
+ifneq ($(shell uname -s),Linux)
+$(error kat builds and runs only on Linux: use a virtual machine or a container)
+endif
 
 # Outside the checkout, so that a new clone reuses the compiled dependencies.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kat/target
 TARGET := $(abspath $(CARGO_TARGET_DIR))
+
+# Neither make's rules nor LD_PRELOAD can name such a path. That of the checkout may have spaces.
+ifneq ($(words $(TARGET)),1)
+$(error the build directory "$(CARGO_TARGET_DIR)" has a space in its path: set CARGO_TARGET_DIR to another one)
+endif
+
+# tests/peers/go.sh installs Go there, if the machine's is missing or too old.
+export PATH := $(TARGET)/go/bin:$(PATH)
 
 # .cargo/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
 # Without a prebuilt RocksDB, .cargo/rocksdb.sh compiles it, in half the time that its crate takes.
@@ -17,16 +29,17 @@ LINKED := . '$(LIBRARIES)/env' &&
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release, 0.3.0. With KAT_SLOW=1, the tests upgrade clusters from its program, and run
-# members beside 0.2.0, which has no scrub, repair or archive.
-RELEASE := 2fb16c8
+# The last release, 0.4.0. `make test-more` upgrades clusters from its program. With KAT_SLOW=1,
+# members also run beside 0.2.0, which has no scrub, repair or archive.
+RELEASE := 3e35c1e
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
 
 help:
 	@echo 'make run     build the agent, and start a node in the foreground'
 	@echo 'make quick   unit tests and house rules, incrementally (TESTS=words: a subset)'
-	@echo 'make test    lints and all tests (KAT_SLOW=1: more seeds, faults and versions)'
+	@echo 'make test    unit tests, the simulator, and process tests of every feature (TESTS=words)'
+	@echo 'make test-more  all other tests, and the lints (KAT_SLOW=1: more seeds, faults and versions)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: faster, without a profile)'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo 'make image   build an image in dist/, without a container engine (PROGRAM=path: of that kat)'
@@ -38,7 +51,7 @@ help:
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
 	@echo 'make lint    check format, lints and documentation'
 	@echo 'make deny    check the dependencies: advisories, bans, licences (needs the network)'
-	@echo 'make deps    install the Debian packages that the build needs'
+	@echo 'make deps    install the system packages that the build needs'
 	@echo 'make peers   build stock etcd, etcdctl, etcdutl and benchmark'
 	@echo 'make clients install the third-party etcd clients that the tests run'
 	@echo 'make buckets install the servers of S3 that the tests of the archive run'
@@ -48,9 +61,14 @@ help:
 
 run: libraries
 	@echo '==> building kat-agent'
-	$(LINKED) cargo build --release
-	@echo '==> starting a node; Ctrl-C stops it'
-	exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
+	@$(LINKED) cargo build --release
+	@command -v etcdctl >/dev/null || $(MAKE) --silent etcdctl || echo 'warning: continuing without etcdctl'
+	@echo '==> starting a node; Ctrl-C stops it. To use it from another terminal:'
+	@echo '    export PATH="$(TARGET)/release:$$PATH"'
+	@exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
+
+etcdctl: $(PEERS)/etcdctl
+	ln -sf '$<' '$(TARGET)/release/etcdctl'
 
 dist: rocksdb
 	@PGO='$(PGO)' sh .cargo/dist.sh '$(TARGET)' '$(COMPILED)'
@@ -65,11 +83,9 @@ image: $(PEERS)/etcdctl $(PEERS)/etcdutl $(if $(PROGRAM),,dist)
 	@echo '==> packing the image'
 	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(TARGET)/dist/kat-agent)' '$(PEERS)'
 
-# Tests that cannot run here append their names to this file (tests/wire/skip.rs).
-SKIPPED := $(TARGET)/skipped-tests
-
-# Tests mostly wait for processes, so more of them run at a time than there are cores.
-TEST_THREADS := 6
+# Builds in the same directory, but leaves the programs in another one, so that the program of
+# `make run` stays. Cargo 1.90 ignores the variable, and compiles the dependencies again.
+apart = CARGO_BUILD_BUILD_DIR='$(TARGET)' CARGO_TARGET_DIR='$(TARGET)/$(1)'
 
 # Tests build kat's own crates, and clap, with overflow checks and debug assertions. The other
 # dependencies are those of `make run`.
@@ -81,41 +97,43 @@ CHECKED := --release --config profile.release.debug-assertions=true \
 HOT := kat-proto kat-core kat-wire kat-archive
 
 quick: libraries
-	$(LINKED) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=$(TEST_THREADS) \
+	$(LINKED) $(call apart,quick) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=6 \
 		cargo test $(CHECKED) $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
 
-CARGO_TEST = $(LINKED) KAT_SKIPPED='$(SKIPPED)' \
-	$(if $(KAT_SLOW),KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)') \
-	RUSTC_WRAPPER='$(CURDIR)/tests/rustc.sh' RUST_TEST_THREADS=$(TEST_THREADS) \
-	cargo test $(CHECKED) $(call level,1,$(HOT)) --no-fail-fast \
-	--config 'target."cfg(unix)".runner="$(CURDIR)/tests/isolate.sh"'
+CARGO_TEST = $(LINKED) $(call apart,checked) RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
+	cargo test $(CHECKED) $(call level,1,$(HOT))
 
-# `peers` comes first, so that a missing Go is reported before RocksDB is compiled. The lints use
-# the time in which the tests wait. They begin late, because cargo locks the build directory.
-test: deps peers clients buckets chart libraries $(if $(KAT_SLOW),$(PREVIOUS) $(KAT_0_2))
-	cargo fmt --check
+# Both tiers share one build; tests/tiers.txt divides the tests. Only cargo's default targets
+# include the examples as programs.
+test test-more: libraries
+	@$(MAKE) --silent --keep-going peers || echo 'warning: the tests that need stock etcd will be skipped'
 	@echo '==> building the tests'
-	$(CARGO_TEST) --no-run
-	@echo '==> tests: house rules, scripts, simulation, real processes'
-	@: >'$(SKIPPED)'
-	@{ sleep 10; nice -n 19 $(MAKE) --no-print-directory $(if $(KAT_SLOW),lint,clippy); } \
-		>'$(TARGET)/lint.log' 2>&1 & \
-	lints=$$!; $(CARGO_TEST); tests=$$?; \
-	wait $$lints; lints=$$?; cat '$(TARGET)/lint.log'; exit $$((tests | lints))
-	@sort -u '$(SKIPPED)' | awk '{ print; count += !seen[$$2]++ } \
-		END { print "==> all tests passed; " count + 0 " skipped, in whole or in part" }'
+	@$(CARGO_TEST) --lib --test '*' --no-run --message-format json-render-diagnostics \
+		>'$(TARGET)/$@.json'
+	@$(CARGO_TEST) --no-run --quiet
+	@KAT_TIER=$@ KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)' \
+		bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
 
-# Built from the history of this repository. A profile of its own keeps it apart from the current
-# sources in the build directory, and reuses the dependencies.
+# A tarball or a shallow clone lacks the releases, and their tests are skipped.
+test-more: clients buckets $(shell git cat-file -e $(RELEASE) 2>/dev/null && echo previous)
+
+doctests: libraries
+	$(CARGO_TEST) --doc
+
+previous: $(PREVIOUS) $(if $(KAT_SLOW),$(KAT_0_2))
+
+# Built from the history of this repository, with the compiled dependencies. `strip` keeps its
+# crates apart from the current ones.
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
 	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
 	git archive $* | tar -x -C '$(@D)/source'
-	$(LINKED) cd '$(@D)/source' && cargo build --locked --release --bins --test tidy \
-		--config profile.release.package.kat.opt-level=0 --config profile.release.package.kat.strip=true
-	cp '$(TARGET)/release/kat-agent' '$@' && rm -rf '$(@D)/source'
+	$(LINKED) cd '$(@D)/source' && $(call apart,released/$*/source/target) \
+		cargo build --locked --release --config profile.release.package.kat-proto.strip=true \
+		$(call level,0,kat kat-server kat-upkeep $(HOT))
+	cp '$(@D)/source/target/release/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
 
-suites: libraries peers
+suites: libraries peers go
 	$(LINKED) cargo build --release
 	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(SUITES)'
 
@@ -179,10 +197,11 @@ fuzz: libraries
 		exit 1; }; \
 	done
 
+# --all-targets would leave out the tests that a plain `cargo test` does.
 clippy: libraries
 	@echo '==> format and lints'
 	cargo fmt --check
-	$(LINKED) cargo clippy --release --all-targets -- -D warnings
+	$(LINKED) cargo clippy --release --lib --bins --examples --benches --test '*' -- -D warnings
 
 # With the examples, rustdoc needs the dependencies as clippy has checked them.
 lint: clippy
@@ -197,49 +216,15 @@ deny:
 		echo '  fix: cargo install --locked cargo-deny' >&2; exit 1; }
 	cargo deny check advisories bans licenses
 
-# RocksDB needs g++ and libclang; etcd-client needs protoc and its .proto files.
-APT := apt-get install --yes --no-install-recommends
-RUST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-
 deps:
-	@echo '==> checking the build dependencies'
-	@missing=''; \
-	need() { printf '    %-14s' "$$1"; shift; pkg=$$1; shift; \
-		if "$$@" >/dev/null 2>&1; then echo found; \
-		else echo "missing: $$pkg"; missing="$$missing $$pkg"; fi; }; \
-	any() { for path; do [ ! -e "$$path" ] || return 0; done; return 1; }; \
-	need 'C++ compiler' g++ sh -c 'command -v c++'; \
-	need libclang libclang-dev any /usr/lib/llvm-*/lib/libclang.so \
-		/usr/lib/*/libclang.so /usr/lib*/libclang.so "$$LIBCLANG_PATH"/libclang.*; \
-	need curl curl sh -c 'command -v curl'; \
-	need openssl openssl sh -c 'command -v openssl'; \
-	need protoc protobuf-compiler sh -c 'command -v "$${PROTOC:-protoc}"'; \
-	need 'proto files' libprotobuf-dev any /usr/include/google/protobuf/descriptor.proto \
-		/usr/local/include/google/protobuf/descriptor.proto "$$PROTOC_INCLUDE"/google; \
-	[ -z "$$missing" ] || { \
-		if ! command -v apt-get >/dev/null; then as=; \
-		elif [ "$$(id -u)" = 0 ]; then as=env; \
-		elif command -v sudo >/dev/null && { [ -t 0 ] || sudo -n true 2>/dev/null; }; \
-		then as=sudo; else as=; fi; \
-		if [ -n "$$as" ]; then echo "==> installing:$$missing"; \
-			$$as apt-get update && $$as $(APT) $$missing; else false; fi || { \
-		echo "error: cannot install the missing packages" >&2; \
-		echo "  fix: as root, $(APT)$$missing" >&2; exit 1; }; }
-	@have=$$(rustc --version 2>/dev/null | cut -d' ' -f2); \
-	command -v cargo >/dev/null || have=; \
-	printf '    %-14s%s\n' Rust "$${have:-missing}"; \
-	[ -n "$$have" ] && printf '%s\n' $(RUST) "$$have" | sort -CV || { \
-		echo 'error: kat needs Rust $(RUST) or newer, with cargo' >&2; \
-		echo '  fix: follow https://rustup.rs' >&2; exit 1; }
-	@$(HAVE_GO) || have="missing: make test needs $(GO) or newer"; \
-	printf '    %-14s%s\n' Go "$${have#go}"
+	@sh .cargo/deps.sh
 
 # Cargo compares only times, so it would reuse the crates of a newer clone, with that clone's sources
 # and paths in them. All crates depend on the one that is touched.
 libraries: deps
 	@sh .cargo/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
-	@grep -qsxF '$(CURDIR)' '$(TARGET)/checkout' || \
-		{ touch src/proto/build.rs && echo '$(CURDIR)' >'$(TARGET)/checkout'; }
+	@grep -qsxF "$$(pwd -P)" '$(TARGET)/checkout' || \
+		{ touch src/proto/build.rs && pwd -P >'$(TARGET)/checkout'; }
 
 rocksdb: deps
 	@sh .cargo/rocksdb.sh '$(COMPILED)'
@@ -249,16 +234,16 @@ env:
 	@echo "export CARGO_TARGET_DIR='$(TARGET)'" && cat '$(LIBRARIES)/env'
 
 # The tests, the bench and the profile of `dist` need Go. etcd is built without cgo, as released.
-GO := $(shell sed -n 's/^go //p' tests/peers/go.mod)
-HAVE_GO = have=$$(cd tests/peers && go env GOVERSION 2>/dev/null); \
-	[ -n "$$have" ] && printf '%s\n' $(GO) "$${have\#go}" | sort -CV
+go:
+	@sh tests/peers/go.sh '$(TARGET)/go'
+
 ETCD := go.etcd.io/etcd
 $(PEERS)/etcd: PACKAGE := $(ETCD)/server/v3
 $(PEERS)/etcdctl: PACKAGE := $(ETCD)/etcdctl/v3
 $(PEERS)/etcdutl: PACKAGE := $(ETCD)/etcdutl/v3
 $(PEERS)/benchmark: PACKAGE := $(ETCD)/v3/tools/benchmark
 
-# The older versions that kat takes over from. `make test` uses 3.5; with KAT_SLOW=1, all of them.
+# The older versions that kat takes over from. The tests use 3.5; with KAT_SLOW=1, all of them.
 OLDER := 3.5 $(if $(KAT_SLOW),3.6 3.4)
 
 peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDER:%=$(PEERS)/etcd-%)
@@ -266,7 +251,7 @@ peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDE
 $(PEERS)/etcd-3.%: tests/peers/3.%/go.mod tests/peers/3.%/go.sum | $(PEERS)/etcd
 	@echo '==> building stock etcd 3.$*'
 	cd $(<D) && CGO_ENABLED=0 GOFLAGS=-mod=mod \
-		go build -trimpath -ldflags='-s -w' -o '$@' $(ETCD)/server/v3 && touch '$@'
+		go build -buildvcs=false -trimpath -ldflags='-s -w' -o '$@' $(ETCD)/server/v3 && touch '$@'
 
 # 3.4 is not a Go module. Debian 12's packages are unpacked, not installed.
 $(PEERS)/etcd-3.4: | $(PEERS)/etcd
@@ -277,18 +262,16 @@ $(PEERS)/etcd-3.4: | $(PEERS)/etcd
 		echo "error: this system's etcd-server is not 3.4; Debian 12 has it" >&2; exit 1; }
 	cp '$@.d/usr/bin/etcdctl' '$(PEERS)/etcdctl-3.4' && cp '$@.d/usr/bin/etcd' '$@' && rm -rf '$@.d'
 
-$(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
-	@echo '==> building stock $*, for comparison'
-	@$(HAVE_GO) || { \
-		echo 'error: the tests compare kat with stock etcd, which needs Go $(GO) or newer' >&2; \
-		echo '  fix: follow https://go.dev/doc/install' >&2; exit 1; }
+$(PEERS)/%: tests/peers/go.mod tests/peers/go.sum | go
+	@echo '==> building stock $*'
 	mkdir -p '$(PEERS)'
 	cd tests/peers && CGO_ENABLED=0 GOFLAGS=-mod=mod \
-		go build -trimpath -ldflags='-s -w' -o '$@' $(PACKAGE) && touch '$@'
+		go build -buildvcs=false -trimpath -ldflags='-s -w' -o '$@' $(PACKAGE) && touch '$@'
 
 # The tests skip a client that cannot be installed, and name it at their end.
 clients:
 	@echo "==> installing the third-party etcd clients"
+	@$(MAKE) --silent go || :
 	@sh tests/clients/install.sh '$(CLIENTS)'
 
 buckets:

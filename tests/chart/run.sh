@@ -11,7 +11,7 @@ if [ ! -x "$1/bin/helm" ] && command -v micromamba >/dev/null; then
 fi
 PATH=$(realpath -m "$1")/bin:$PATH
 if ! command -v helm >/dev/null || ! command -v python3 >/dev/null; then
-	echo 'skipped: the checks of the chart need python3, and helm or micromamba'
+	echo 'SKIPPED chart (needs python3, and helm or micromamba)'
 	exit 0
 fi
 exec python3 -B "$(dirname "$0")/render.py"

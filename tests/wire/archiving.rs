@@ -58,7 +58,7 @@ impl Operator {
     fn member(&self, program: Program) -> Builder {
         let variables: Vec<_> =
             self.variables.iter().map(|(name, value)| (&**name, &**value)).collect();
-        Server::builder(program).variables(&variables).print_log_on_failure()
+        Server::builder(program).variables(&variables)
     }
 
     fn founders(&self, programs: &[Program]) -> Vec<Builder> {

@@ -2,7 +2,7 @@
 //!
 //! Each program in `tests/clients` uses one library, and prints which of its checks failed.
 //! `make clients` installs the libraries. One that could not be installed is skipped, and
-//! listed in the file `skipped`, which `make test` prints at its end.
+//! listed in the file `skipped`.
 
 mod rust;
 
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::server::Server;
 use super::wait::within;
+use crate::process::tool;
 use crate::skip::skip;
 
 /// How long a program may take for its start and all its checks, on a busy machine.
@@ -151,8 +152,7 @@ fn command(program: &Program, installed: &Path) -> Command {
 
 /// The folder of the installed clients.
 fn installed() -> PathBuf {
-    let beside = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../clients");
-    std::env::var_os("KAT_CLIENTS").map_or(beside, PathBuf::from)
+    std::env::var_os("KAT_CLIENTS").map_or_else(|| tool("clients"), PathBuf::from)
 }
 
 /// The reason why a client could not be installed.

@@ -37,7 +37,7 @@ fn put(server: &Server, text: &str) {
 /// Starts a member on a link to `own`, beside a `volume` with an earlier one. `change` makes a path
 /// name the same part of the volume, or undoes that.
 fn survives(part: &str, stops: bool, change: &dyn Fn(&Path, &Path, bool)) {
-    let builder = Server::builder(Program::Kat).print_log_on_failure();
+    let builder = Server::builder(Program::Kat);
     let [data, own, volume] = ["data", "own", "volume"].map(|name| builder.path(name));
     let mut server = builder.start();
     put(&server, "on the volume");

@@ -77,7 +77,7 @@ impl Network {
 
     fn connect(&self, own: Ipv4Addr) -> Result<(), String> {
         let name = &self.name;
-        ip(&format!("netns add {name}"))?;
+        ip(&format!("netns add {name}")).map_err(|why| why.replace(name, "NAME"))?;
         ip(&format!("-n {name} link add bridge type bridge"))?;
         ip(&format!("-n {name} link set bridge up"))?;
         ip(&format!("link add {name} type veth peer name clients netns {name}"))?;

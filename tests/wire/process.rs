@@ -3,12 +3,14 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -17,10 +19,12 @@ use tokio::net::TcpSocket;
 use super::wait::until;
 
 /// The ports that servers get.
-const PORTS_FIRST: u16 = 10_000;
-const PORTS_COUNT: u16 = 20_000;
-/// How far apart the first ports of two test runs are: one run takes fewer ports.
-const PORTS_STEP: u32 = 5_003;
+const PORTS: Range<u16> = 10_000..30_000;
+const PORTS_IN_BLOCK: u16 = 100;
+
+/// The part of each log that a failed test prints.
+const PRINTED_LINES: usize = 100;
+const PRINTED_COLUMNS: usize = 700;
 
 /// A folder under the target directory, which is on a real disk. It is deleted with
 /// the last clone.
@@ -93,11 +97,12 @@ impl Process {
     /// Waits until the log contains a text, and returns the whole log.
     pub(crate) fn wait_for(&mut self, text: &str) -> String {
         until(text, || {
-            let log = self.log();
+            // In this order: the process may log the text and end between the two.
+            let (ended, log) = (self.child.try_wait().unwrap(), self.log());
             if log.contains(text) {
                 return Some(log);
             }
-            if let Some(status) = self.child.try_wait().unwrap() {
+            if let Some(status) = ended {
                 panic!("it ended with {status} before it logged {text:?}:\n{log}");
             }
             None
@@ -176,32 +181,71 @@ impl Process {
 }
 
 impl Drop for Process {
+    #[expect(clippy::print_stderr, reason = "the log explains a failed test, and is deleted")]
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.log();
+            eprintln!("\n==> the end of {}", self.log.display());
+            for line in log.lines().skip(log.lines().count().saturating_sub(PRINTED_LINES)) {
+                eprintln!("{line:.PRINTED_COLUMNS$}");
+            }
+        }
         self.child.kill().ok();
         self.child.wait().ok();
     }
 }
 
+/// The path of a file that `make` installs into the build directory.
+pub(crate) fn tool(below: &str) -> PathBuf {
+    let beside = Path::new(env!("CARGO_TARGET_TMPDIR")).join("..");
+    std::env::var_os("KAT_TOOLS").map_or(beside, PathBuf::from).join(below)
+}
+
 /// The path of a stock program that `make peers` built.
 pub(crate) fn peer(name: &str) -> PathBuf {
-    let beside = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../peers");
-    let folder = std::env::var_os("KAT_PEERS").map_or(beside, PathBuf::from);
-    let program = folder.join(name);
-    assert!(program.exists(), "{} is missing: run `make peers`", program.display());
+    let folder = std::env::var_os("KAT_PEERS").map_or_else(|| tool("peers"), PathBuf::from);
+    require(folder.join(name), "stock etcd: run `make peers`, and then `make test`")
+}
+
+/// The path of the `kat-agent` of a release, which a variable names.
+pub(crate) fn release(variable: &str) -> PathBuf {
+    let program = std::env::var_os(variable).unwrap_or_default().into();
+    require(program, "an earlier release: run `make test-more` in a clone with its history")
+}
+
+/// Ends the test if a program is missing. `tests/run.sh` reports this message as a skip.
+fn require(program: PathBuf, what: &str) -> PathBuf {
+    assert!(program.exists(), "cannot run: needs {what}");
     program
 }
 
-/// Ports on which no process listened a moment ago; each is handed out once. They are
+/// Ports on which no process listened a moment ago, and which no other test gets. They are
 /// below the ports of outgoing connections, which could take them before a server does.
 pub(crate) fn free_ports<const N: usize>() -> [u16; N] {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Other test runs on this machine begin elsewhere.
-    let begin = std::process::id().wrapping_mul(PORTS_STEP);
-    let mut ports = std::iter::repeat_with(|| begin.wrapping_add(NEXT.fetch_add(1, Relaxed)))
-        .take(usize::from(PORTS_COUNT))
-        .map(|number| PORTS_FIRST + u16::try_from(number % u32::from(PORTS_COUNT)).unwrap())
-        .filter(|port| is_free(*port));
-    [(); N].map(|()| ports.next().expect("a port is free"))
+    static BLOCK: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut block = BLOCK.lock();
+    [(); N].map(|()| {
+        loop {
+            match block.find(|port| is_free(*port)) {
+                Some(port) => return port,
+                None => *block = reserve_ports(),
+            }
+        }
+    })
+}
+
+/// Reserves a block of ports until this process ends. The lock is an abstract socket: like a port,
+/// its name belongs to the network namespace, whichever user or checkout runs the tests.
+fn reserve_ports() -> Range<u16> {
+    let reserve = |first: u16| {
+        let name = SocketAddr::from_abstract_name(format!("kat-test-ports-{first}")).unwrap();
+        std::mem::forget(UnixDatagram::bind_addr(&name).ok()?);
+        Some(first..first + PORTS_IN_BLOCK)
+    };
+    let blocks = PORTS.step_by(PORTS_IN_BLOCK.into());
+    // The block of a test that has just ended still has closing connections.
+    let later = blocks.clone().skip(std::process::id() as usize % blocks.len());
+    later.chain(blocks).find_map(reserve).expect("a block of ports is free")
 }
 
 /// Whether a server could listen on a port. The probe does not listen: a child that another thread

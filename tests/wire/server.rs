@@ -20,7 +20,7 @@ use std::time::Duration;
 use etcd_client::Client;
 
 use super::network::{Host, PROGRAMS};
-use super::process::{Folder, Process, free_ports, peer};
+use super::process::{Folder, Process, free_ports, peer, release};
 use super::tls::certificates::Certificates;
 use super::wait::until;
 
@@ -30,10 +30,6 @@ pub(crate) const PORTS: [&str; 3] = ["CLIENT", "PEER", "EXTRA"];
 pub(crate) const CLIENT: usize = 0;
 pub(crate) const PEER: usize = 1;
 pub(crate) const EXTRA: usize = 2;
-
-/// The part of a log that a failed test prints.
-const PRINTED_LINES: usize = 80;
-const PRINTED_COLUMNS: usize = 700;
 
 /// The flags of a server, but for those that a test gives itself. Cluster and member
 /// ids follow from the advertised URLs, so all servers have the same. No server
@@ -56,7 +52,7 @@ pub(crate) enum Program {
     Older(&'static str),
     /// `kat-agent etcd`.
     Kat,
-    /// The same of another version, if `KAT_PREVIOUS` names its program.
+    /// The last release, which `KAT_PREVIOUS` names.
     Previous,
     /// Release 0.2.0, which `KAT_0_2` names.
     Kat02,
@@ -97,7 +93,6 @@ pub(crate) struct Builder {
     host: Option<Host>,
     ready: Option<&'static str>,
     has_peer_tls: bool,
-    prints_log: bool,
 }
 
 impl Builder {
@@ -163,12 +158,6 @@ impl Builder {
         self
     }
 
-    /// Prints the end of the log if the test fails while the server exists.
-    pub(crate) fn print_log_on_failure(mut self) -> Builder {
-        self.prints_log = true;
-        self
-    }
-
     /// The value of a flag that was given as `--name=value`.
     pub(crate) fn value(&self, flag: &str) -> Option<&str> {
         let given = self.defaults.iter().chain(&self.flags).rfind(|given| name(given) == flag);
@@ -216,10 +205,8 @@ impl Builder {
             Program::Etcd => (peer("etcd"), None),
             Program::Older(version) => (peer(&format!("etcd-{version}")), None),
             Program::Kat => (kat, Some("etcd")),
-            Program::Kat02 => (std::env::var_os("KAT_0_2").unwrap().into(), Some("etcd")),
-            Program::Previous => {
-                (std::env::var_os("KAT_PREVIOUS").map_or(kat, PathBuf::from), Some("etcd"))
-            }
+            Program::Kat02 => (release("KAT_0_2"), Some("etcd")),
+            Program::Previous => (release("KAT_PREVIOUS"), Some("etcd")),
         };
         let mut command = match (&self.host, self.files_max) {
             (Some(host), _) => host.command(&program),
@@ -299,19 +286,6 @@ impl DerefMut for Server {
     }
 }
 
-impl Drop for Server {
-    #[allow(clippy::print_stdout, reason = "the log explains a failed test")]
-    fn drop(&mut self) {
-        if self.builder.prints_log && std::thread::panicking() {
-            let (name, log) = (self.builder.value("name").unwrap_or_default(), self.whole_log());
-            println!("\n==> {name} at {}, last run by {:?}", self.endpoint(), self.program());
-            for line in log.lines().skip(log.lines().count().saturating_sub(PRINTED_LINES)) {
-                println!("{line:.PRINTED_COLUMNS$}");
-            }
-        }
-    }
-}
-
 impl Server {
     pub(crate) fn builder(program: Program) -> Builder {
         Builder {
@@ -325,7 +299,6 @@ impl Server {
             host: None,
             ready: None,
             has_peer_tls: false,
-            prints_log: false,
         }
     }
 

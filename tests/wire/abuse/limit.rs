@@ -22,7 +22,7 @@ use crate::wait::{block_on, until};
 
 /// Starts a member that sees a folder with this file in place of the machine's cgroups.
 fn in_cgroup(file: &str, bytes: u64) -> Option<Server> {
-    let builder = Server::builder(Program::Kat).print_log_on_failure();
+    let builder = Server::builder(Program::Kat);
     let path = builder.path("cgroup").join(file);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, format!("{bytes}\n")).unwrap();
@@ -41,7 +41,7 @@ fn in_cgroup(file: &str, bytes: u64) -> Option<Server> {
 }
 
 pub(super) fn limited(limit: &str) -> Server {
-    let builder = Server::builder(Program::Kat).print_log_on_failure();
+    let builder = Server::builder(Program::Kat);
     builder.variables(&[("KAT_MEMORY_LIMIT", limit)]).start()
 }
 

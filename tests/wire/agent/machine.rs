@@ -59,7 +59,7 @@ impl Machine {
     /// Puts a program where the shell finds it.
     pub(super) fn install(&self, program: &Path, name: &str) {
         let (from, to) = (program.display(), format!("/usr/local/bin/{name}"));
-        self.run(&format!("ln -sf {from} {to}"));
+        self.run(&format!("ln -sf '{from}' {to}"));
     }
 
     /// A line for bash, in the home directory of root.

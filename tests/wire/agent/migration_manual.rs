@@ -107,7 +107,7 @@ impl Site {
             }
             let (set_up, files) = (script("set_up.sh"), folder.path(""));
             let (set_up, files, address) = (set_up.display(), files.display(), host.address);
-            machine.run(&format!("{set_up} {tool} {address} {cluster} {files}"));
+            machine.run(&format!("'{set_up}' {tool} {address} {cluster} {files}"));
             if section == KUBEADM {
                 kubelets.push(machine.start("kubelet", "watching the manifests"));
             }

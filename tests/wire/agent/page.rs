@@ -321,7 +321,7 @@ fn the_commands_on_each_page_name_the_cluster_that_it_shows() {
 /// A prefix that a careless page would turn into an element.
 const MARKUP: &str = "/<img src=x id=injected>/";
 
-/// Without a browser there is nothing to test, and `make test` says so.
+/// Without a browser there is nothing to test, and the summary says so.
 fn has_browser() -> bool {
     let installed = Command::new("chromium").arg("--version").stdin(Stdio::null()).output();
     if installed.is_err() {

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
-use crate::process::{Folder, Process, free_ports};
+use crate::process::{Folder, Process, free_ports, tool};
 use crate::skip::skip;
 use crate::wait::until;
 
@@ -29,7 +29,7 @@ impl Bucket {
     }
 
     pub(super) fn start_in(program: &str, data: &Path, folder: Folder) -> Option<Bucket> {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../buckets/bin").join(program);
+        let path = tool("buckets/bin").join(program);
         if !path.exists() {
             skip(format!("{program} is not installed: it needs micromamba"));
             return None;

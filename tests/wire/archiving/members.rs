@@ -8,7 +8,7 @@ use super::{Operator, at, etcdctl, keys_of};
 use crate::cluster::Cluster;
 use crate::process::peer;
 use crate::server::{Program, Server, connect};
-use crate::skip::skip;
+use crate::slow::runs_slow_test;
 use crate::wait::{block_on, in_time, until};
 
 #[test]
@@ -177,8 +177,8 @@ fn write_beside(other: Program) -> Option<(Operator, Cluster, Bucket, String)> {
 
 #[test]
 fn release_0_2_skips_time_and_author() {
-    if std::env::var_os("KAT_0_2").is_none() {
-        return skip("it needs the program of 0.2.0, which KAT_SLOW=1 builds");
+    if !runs_slow_test() {
+        return;
     }
     let Some((.., history)) = write_beside(Program::Kat02) else { return };
     assert!(

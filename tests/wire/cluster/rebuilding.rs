@@ -28,7 +28,7 @@ fn start_with(flag: &str) -> Cluster {
     let folder = Folder::new();
     let member = |at: usize| {
         let builder = Server::builder(Program::Kat).folder(&folder).peer_tls();
-        builder.default_flag(&format!("--data-dir=m{at}")).ready_when(READY).print_log_on_failure()
+        builder.default_flag(&format!("--data-dir=m{at}")).ready_when(READY)
     };
     let members: Vec<_> = (0..3).map(member).collect();
     members[0].certificates().server(1);
@@ -123,7 +123,6 @@ fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
     }
 }
 
-/// Without `KAT_PREVIOUS`, all members run this release.
 #[test]
 fn stores_are_repaired_from_and_by_the_last_release() {
     let mut cluster = start();
@@ -257,7 +256,7 @@ fn a_repair_that_is_killed_at_any_step_resumes_and_counts_once() {
     let (mut cluster, disk) = (start(), CrashingDisk::new());
     let (ids, data) = (cluster.ids(), data_dir(&cluster[0]));
     let written = write_while(&followers(&cluster, 0), || {});
-    for step in (1..).step_by(if is_slow() { 1 } else { 29 }) {
+    for step in (1..).step_by(if is_slow() { 1 } else { 7 }) {
         stop_and_damage(&mut cluster[0]);
         fs::remove_file(data.join("member/repairs.json")).ok();
         let variables = disk.variables(step);
@@ -343,7 +342,7 @@ fn a_stranger_on_the_peer_port_gets_no_store() {
 
 #[test]
 fn members_of_release_0_2_count_for_the_majority_and_send_no_store() {
-    if !runs_slow_test() || std::env::var_os("KAT_0_2").is_none() {
+    if !runs_slow_test() {
         return;
     }
     let mut cluster = start();

@@ -13,8 +13,7 @@ use super::{Cluster, READY, found_on};
 use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
-use crate::skip::skip;
-use crate::slow::is_slow;
+use crate::slow::{is_slow, runs_slow_test};
 use crate::wait::{block_on, until, until_async};
 
 const REPLACE: [(&str, &str); 1] = [("KAT_REPAIR", "replace")];
@@ -186,7 +185,7 @@ fn founders(count: usize, variables: &[(&str, &str)]) -> Vec<Builder> {
     let member = |at| {
         let builder = Server::builder(Program::Kat).folder(&folder).peer_tls().flags(&PEER_TLS);
         let builder = builder.default_flag(&format!("--data-dir=m{at}")).variables(variables);
-        builder.ready_when(READY).print_log_on_failure()
+        builder.ready_when(READY)
     };
     let members = found_on((0..count).map(member).collect(), &[]);
     members[0].certificates().server(1);
@@ -495,8 +494,8 @@ fn no_member_is_replaced_during_a_migration() {
 
 #[test]
 fn a_leader_of_release_0_2_is_asked_for_no_replacement() {
-    if std::env::var_os("KAT_0_2").is_none() {
-        return skip("needs KAT_0_2");
+    if !runs_slow_test() {
+        return;
     }
     is_refused_by(Program::Kat02, "replaces no member");
 }
@@ -504,7 +503,7 @@ fn a_leader_of_release_0_2_is_asked_for_no_replacement() {
 /// A cluster as kubeadm builds it: the first member names only itself.
 pub(super) fn grown(variables: &[(&str, &str)]) -> Cluster {
     let first = found_on(vec![Server::builder(Program::Kat)], &["--strict-reconfig-check=false"]);
-    let first = first[0].clone().variables(variables).ready_when(READY).print_log_on_failure();
+    let first = first[0].clone().variables(variables).ready_when(READY);
     let mut cluster = Cluster::found(Program::Kat, &[first]);
     put(&cluster[0].endpoint(), "written/before");
     for _ in 0..2 {

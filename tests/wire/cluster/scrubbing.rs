@@ -25,8 +25,7 @@ fn start(repair: &str) -> Cluster {
 
 pub(super) fn start_with(repair: &str, flags: &[&str]) -> Cluster {
     let founders = founders(Program::Kat, 3, flags).into_iter();
-    let founders =
-        founders.map(|it| it.variables(&[("KAT_REPAIR", repair)]).print_log_on_failure());
+    let founders = founders.map(|it| it.variables(&[("KAT_REPAIR", repair)]));
     Cluster::found(Program::Kat, &founders.collect::<Vec<_>>())
 }
 
@@ -311,7 +310,7 @@ fn an_overdue_scrub_begins_by_itself_on_all_members() {
 
 #[test]
 fn members_of_release_0_2_are_compared_by_their_keys() {
-    if !runs_slow_test() || std::env::var_os("KAT_0_2").is_none() {
+    if !runs_slow_test() {
         return;
     }
     let mut cluster = start("store");

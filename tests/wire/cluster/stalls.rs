@@ -32,7 +32,7 @@ impl HangingDisk {
     /// A server on this disk. Its probes have a port, and so threads, of their own.
     fn under(&self, server: Builder) -> Builder {
         let library = self.0.path(LIBRARY).display().to_string();
-        let server = server.flags(&["--listen-metrics-urls=EXTRA_URL"]).print_log_on_failure();
+        let server = server.flags(&["--listen-metrics-urls=EXTRA_URL"]);
         server.variables(&[("LD_PRELOAD", &library), ("HANG_WHILE", HANGS)])
     }
 

@@ -1,7 +1,6 @@
 //! Members that are upgraded one after the other, and rolled back, while clients write.
 //!
-//! `KAT_PREVIOUS` is the path of the `kat-agent` that the members have before; without it, the
-//! program does not change. `KAT_SLOW=1 make test` builds the last release and sets it.
+//! The members begin with the last release, which `make test-more` builds.
 
 use super::founding::{check_all, followers, write_while};
 use super::{Cluster, READY};

@@ -37,8 +37,6 @@ use tested::Tested;
 const QUICK: [&str; 2] = ["--bcrypt-cost=4", "--unsafe-no-fsync"];
 
 const SEQUENCES: u64 = 500;
-/// Of one member, unless `KAT_SLOW` is set.
-const SEQUENCES_OF_ONE: u64 = 100;
 /// Of a cluster, unless `KAT_SLOW` is set: two clusters have six processes.
 const SEQUENCES_OF_CLUSTERS: u64 = 25;
 const STEPS: usize = 60;
@@ -254,8 +252,7 @@ fn print(text: &str) {
 
 #[test]
 fn random_requests_make_no_difference() {
-    let count = if is_slow() { SEQUENCES } else { SEQUENCES_OF_ONE };
-    run(|| (Server::etcd_with(&QUICK).into(), Server::kat_with(&QUICK).into()), count);
+    run(|| (Server::etcd_with(&QUICK).into(), Server::kat_with(&QUICK).into()), SEQUENCES);
 }
 
 #[test]

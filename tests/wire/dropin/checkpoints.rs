@@ -1,7 +1,5 @@
 //! The feature gate `LeaseCheckpoint`: a new leader continues the time of long leases, and never
 //! shortens one that was renewed.
-//!
-//! `KAT_PREVIOUS` names the version to roll back to; without it, this one runs without the gate.
 
 use std::time::Instant;
 

@@ -40,7 +40,7 @@ impl Proxy {
         let usual = [kind, "start", "--listen-addr=127.0.0.1:CLIENT", &endpoints];
         let started = if kind == "gateway" { "ready to proxy" } else { "started gRPC proxy" };
         let builder = Server::builder(program).no_defaults().flags(&usual).flags(flags);
-        let server = builder.ready_when(started).print_log_on_failure().start();
+        let server = builder.ready_when(started).start();
         Proxy { port: server.port(crate::server::CLIENT), server }
     }
 

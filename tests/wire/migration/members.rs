@@ -18,7 +18,7 @@ const FLAGS: [&str; 4] = [
 
 /// The flags that all members of these tests have.
 pub(super) fn member(program: Program) -> Builder {
-    FLAGS.into_iter().fold(Server::builder(program).print_log_on_failure(), Builder::default_flag)
+    FLAGS.into_iter().fold(Server::builder(program), Builder::default_flag)
 }
 
 /// Shortens elections, for tests that restart whole clusters and need no steady leader.
