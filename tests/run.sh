@@ -138,6 +138,8 @@ tests=$(list_all | select_tests) || exit 2
 [ -n "${TESTS:-}" ] || rm -rf "$logs"
 mkdir -p "$logs" && : >"$logs/results" || exit
 echo "$network" | unshare --net ip -batch - 2>/dev/null || network=
+# A login shell has a soft limit of 1,024, which etcd and kat would raise to different values.
+ulimit -n 65536 2>/dev/null || ulimit -n "$(ulimit -Hn)"
 export logs limit network
 export -f run_one first_error
 for _ in $(seq "${BUSY:-0}"); do while kill -0 $$; do :; done 2>/dev/null & done
