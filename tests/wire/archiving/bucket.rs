@@ -31,7 +31,7 @@ impl Bucket {
     pub(super) fn start_in(program: &str, data: &Path, folder: Folder) -> Option<Bucket> {
         let path = tool("buckets/bin").join(program);
         if !path.exists() {
-            skip(format!("{program} is not installed: it needs micromamba"));
+            skip(format!("{program} is missing: run `make buckets`, with micromamba"));
             return None;
         }
         // Both take a directory for a bucket.
