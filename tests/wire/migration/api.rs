@@ -161,11 +161,12 @@ impl Api {
     }
 
     /// Renews a lease once.
-    pub(super) fn keep_alive(&self, id: i64) -> Result<(), Status> {
+    pub(super) fn keep_alive(&self, id: i64) -> Result<i64, Status> {
         let requests = self.with_token(tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
         let mut client = LeaseClient::new(self.channel.clone());
         let mut responses = wait(client.lease_keep_alive(requests))?.into_inner();
-        wait(responses.message()).map(drop)
+        let response = wait(responses.message())?;
+        response.map(|it| it.ttl).ok_or_else(|| Status::unavailable("the stream has ended"))
     }
 
     /// Watches all keys from a revision on.

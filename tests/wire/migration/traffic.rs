@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use kat::proto::etcdserverpb::RangeRequest;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -79,9 +80,17 @@ impl Traffic {
         let first = ask(&members[0], "the revision is read", Api::header).revision + 1;
         let mut traffic = Traffic::write(members, "rolling");
         traffic.watched = Some(first);
-        traffic.spawn(traffic.endpoints.clone(), |api, _| {
+        let mut last = (Timestamp::now(), LEASE_SECONDS);
+        traffic.spawn(traffic.endpoints.clone(), move |api, _| {
             thread::park_timeout(RETRY);
-            api.keep_alive(LEASE)
+            let (renewed, now) = (api.keep_alive(LEASE), Timestamp::now());
+            // If the lease expires, these lines show whether the client or the cluster was late.
+            let ttl = renewed.inspect_err(|why| println!("{now} a renewal fails: {why}"))?;
+            if ttl != last.1 || now.duration_since(last.0).as_secs() >= 2 {
+                println!("{now} the lease has {ttl} s; the last response came at {}", last.0);
+            }
+            last = (now, ttl);
+            Ok(())
         });
         traffic.spawn(traffic.endpoints.clone(), move |api, shared| {
             let next = shared.events.lock().last().map_or(first, |(revision, _)| revision + 1);
