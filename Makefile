@@ -117,8 +117,10 @@ test test-more: libraries
 # A tarball or a shallow clone lacks the releases, and their tests are skipped.
 test-more: clients buckets $(shell git cat-file -e $(RELEASE) 2>/dev/null && echo previous)
 
+# The examples of the inner crates name the facade, which includes them. --doc would also compile
+# them in their own crates.
 doctests: libraries
-	$(CARGO_TEST) --doc
+	$(CARGO_TEST) --doc -- src/lib.rs
 
 previous: $(PREVIOUS) $(if $(KAT_SLOW),$(KAT_0_2))
 
