@@ -267,6 +267,18 @@ fn refuse_to_defragment(node: &mut Node<'_>, disk: &SmallDisk) {
     fs::remove_file(&foreign).unwrap();
 }
 
+/// Fills the disk of a killed node, which must not start then. A start deletes obsolete segments
+/// and unfinished tables, if the kill has left any: links keep their space taken.
+fn refuse_to_start(node: &Node<'_>, disk: &SmallDisk) {
+    let [member, links] = ["etcd/member", "links"].map(|below| disk.path(below));
+    must(&Command::new("cp").arg("-al").args([&member, &links]).output().unwrap());
+    disk.fill();
+    let mut agent = node.host.start("refused.log", &["run", "--data-dir", &node.data_dir]);
+    let (exit, said) = (agent.end(), agent.log());
+    assert!(exit.code() == Some(DISK_FULL) && said.contains("pace"), "{exit}: {said}");
+    fs::remove_dir_all(links).unwrap();
+}
+
 #[test]
 fn a_node_survives_a_full_disk() {
     let host = Host::new("home");
@@ -319,9 +331,7 @@ fn a_node_survives_a_full_disk() {
     node.must_soon(&["del", "after"]);
     // Without one it fails, and harms nothing.
     node.agent.kill();
-    disk.fill();
-    let (exit, said) = host.refused(&["run", "--data-dir", &node.data_dir]);
-    assert!(exit == DISK_FULL && said.contains("pace"), "{exit}: {said}");
+    refuse_to_start(&node, &disk);
     fs::remove_file(&foreign).unwrap();
     node.agent = host.start("run.log", &["run", "--data-dir", &node.data_dir]);
     node.must_soon(&["put", "after", "3"]);
