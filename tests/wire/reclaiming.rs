@@ -136,3 +136,30 @@ fn a_member_that_has_filled_its_disk_starts_again_and_deletes_keys() {
     let kept = block_on(async { value(&mut connect(&server.endpoint()).await, "kept/300").await });
     assert!(kept == text(300));
 }
+
+#[test]
+fn the_raft_log_leaves_the_last_space_to_the_store() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 700) else { return };
+    let mut server = start(&disk);
+    let write = |server: &Server, numbers| {
+        block_on(async {
+            let mut client = connect(&server.endpoint()).await;
+            for number in numbers {
+                client.put(format!("kept/{number}"), text(number), None).await.unwrap();
+            }
+        });
+    };
+    write(&server, 0..70);
+    server.terminate();
+    disk.fill_up_to(6 << 20);
+    server.start_again();
+    let is_small = || {
+        let files = fs::read_dir(disk.path("data/member/log")).unwrap().flatten();
+        let bytes: u64 = files.filter_map(|it| it.metadata().ok()).map(|it| it.len()).sum();
+        (bytes < 5 << 20).then_some(())
+    };
+    until("the first segment is deleted", is_small);
+    write(&server, 70..88);
+    until("the second segment has allocated little", is_small);
+}

@@ -17,6 +17,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompac
 
 use super::headroom::Headroom;
 use super::merge::{self, Table};
+use super::rocks_options::state_memtable_bytes;
 use super::{Engine as _, Family, Rocks};
 
 /// More than RocksDB rewrites at once with its own sizes.
@@ -90,11 +91,14 @@ impl Rocks {
             _ => [0, TABLE_BYTES, 4 * TABLE_BYTES, 25 * TABLE_BYTES],
         };
         let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
+        // Limits the rows that wait while the flusher takes steps: the next start must write them.
+        let memtable = (numbers[2] + (2 << 20)).min(state_memtable_bytes() as u64).to_string();
         let options = [
             ("disable_auto_compactions", &*is_off),
             ("target_file_size_base", &table),
             ("max_bytes_for_level_base", &level),
             ("max_compaction_bytes", &compaction),
+            ("write_buffer_size", &memtable),
         ];
         // They take effect also if the disk has no room for RocksDB's record of them.
         self.db.set_options_cf(self.family(self.number(family)), &options).ok();

@@ -92,11 +92,14 @@ fn family_options(wal: bool) -> rocksdb::Options {
     options.set_block_based_table_factory(&blocks);
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
-    let state = budget::scaled(STATE_MEMTABLE_BYTES).max(LOG_MEMTABLE_BYTES);
-    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state });
+    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state_memtable_bytes() });
     options.set_max_write_buffer_number(3);
     options.set_arena_block_size(256 << 10);
     options
+}
+
+pub(super) fn state_memtable_bytes() -> usize {
+    budget::scaled(STATE_MEMTABLE_BYTES).max(LOG_MEMTABLE_BYTES)
 }
 
 /// The share of an engine in what the process may have open. The raft log has few tables, and most

@@ -17,7 +17,7 @@ use kat_proto::ids::LogIndex;
 
 /// The longest that something applied stays undurable: bounds what a restart
 /// replays where writes are rare, at a negligible cost.
-pub(super) const FLUSH_EVERY: Duration = Duration::from_secs(30);
+const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
 /// The size up to which the log is not cut while another member fetches the store for a repair.
 const HELD_BYTES_MAX: u64 = 4 << 30;
@@ -25,17 +25,24 @@ const HELD_BYTES_MAX: u64 = 4 << 30;
 /// With less free space, flushes are as small as they can be, and one follows each purge.
 pub(super) const SPARE_BYTES: u64 = 256 << 20;
 
+/// With less free space, the log need not keep the entries of the last flush.
+const SHORT_BYTES: u64 = 16 << 20;
+/// The first pause after such a cut. Its space arrives later, and rewrites may need it.
+const CUT_PAUSE: Duration = Duration::from_secs(1);
+
 /// Knows how far the state is durable.
 pub(super) struct Flusher {
     shared: Arc<Shared>,
     log: Arc<dyn Engine>,
     durable: LogIndex,
+    /// The longest wait before the next turn.
+    pub(super) pause: Duration,
 }
 
 impl Flusher {
     /// What the store held when it was opened came from its disk, up to `durable`.
     pub(super) fn new(shared: Arc<Shared>, log: Arc<dyn Engine>, durable: LogIndex) -> Flusher {
-        Flusher { shared, log, durable }
+        Flusher { shared, log, durable, pause: FLUSH_EVERY }
     }
 
     /// Tells whether all members know the newest format of the log, and this one does not have it.
@@ -46,8 +53,17 @@ impl Flusher {
 
     /// Notifies the driver of what was durable at the start. The member may stop before its first
     /// flush, at every run.
-    pub(super) fn report_start(&self) {
-        self.shared.inbox.push(Input::Durable(self.durable, self.free_bytes()));
+    pub(super) fn report_start(&mut self) {
+        self.report(self.free_bytes());
+    }
+
+    fn report(&mut self, free: u64) {
+        self.shared.inbox.push(Input::Durable(self.durable, free));
+        if free < SHORT_BYTES {
+            // The log is cut at the report before the newest one.
+            self.shared.inbox.push(Input::Durable(self.durable, free));
+            self.pause = CUT_PAUSE;
+        }
     }
 
     fn free_bytes(&self) -> u64 {
@@ -58,7 +74,8 @@ impl Flusher {
 
     /// Makes everything durable that is applied, if it is not.
     pub(super) fn turn(&mut self) {
-        let shared = &self.shared;
+        let shared = Arc::clone(&self.shared);
+        self.pause = FLUSH_EVERY.min(2 * self.pause);
         // Read first: the flush then covers the entry that has set the format.
         let upgrades = self.is_upgrade_due();
         let applied = shared.progress.applied();
@@ -71,7 +88,7 @@ impl Flusher {
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
                 && self.log.disk_bytes() < HELD_BYTES_MAX.min(free / 4);
             if !is_held {
-                shared.inbox.push(Input::Durable(applied, free));
+                self.report(free);
             }
         }
         if upgrades {

@@ -32,7 +32,7 @@ use super::applier::{Applier, weight};
 use super::clock::Clock;
 use super::driver::{Driver, Outbox};
 use super::fair::Meter;
-use super::flusher::{FLUSH_EVERY, Flusher};
+use super::flusher::Flusher;
 use super::inbox::{Inbox, Input};
 use super::open::{Engines, Parts, Unusable, open_with_limits};
 use super::options::Options;
@@ -374,7 +374,7 @@ fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher 
         }
     };
     rewrite_tables();
-    while flushes.wait(Some(FLUSH_EVERY)) {
+    while flushes.wait(Some(flusher.pause)) {
         shared.contain(|| flusher.turn());
         rewrite_tables();
     }

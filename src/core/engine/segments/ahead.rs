@@ -12,7 +12,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use rustix::fs::{FallocateFlags, fallocate, fstatfs};
+use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 
 use crate::engine::space::overwrites;
 
@@ -52,8 +52,11 @@ impl Ahead {
     /// Allocates space for a record from `start` to `end`, and for later ones up to `limit`.
     pub(super) fn allocate(&mut self, file: &File, (start, end): (usize, usize), limit: usize) {
         if end > self.requested && end < limit {
-            self.requested =
-                (4 * end).max(ALLOCATED_BYTES_MIN).next_multiple_of(PAGE.len()).min(limit);
+            // The store needs the last space of a disk, to drop its deleted rows.
+            let free = fstatvfs(file).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
+            let spare = usize::try_from(free / 16).unwrap_or(limit).max(ALLOCATED_BYTES_MIN);
+            let wanted = (4 * end).clamp(ALLOCATED_BYTES_MIN, end.saturating_add(spare));
+            self.requested = wanted.next_multiple_of(PAGE.len()).min(limit);
             let length = (self.requested - start) as u64;
             // Without the space, or the call, the file grows with each write.
             if fallocate(file, FallocateFlags::empty(), start as u64, length).is_ok() {
