@@ -93,8 +93,8 @@ level = $(foreach crate,$(2),--config profile.release.package.$(crate).opt-level
 CHECKED := --release --config profile.release.debug-assertions=true \
 	--config profile.release.overflow-checks=true \
 	--config profile.release.package.clap_builder.debug-assertions=true \
-	$(call level,0,kat kat-cli kat-node kat-server)
-HOT := kat-proto kat-core kat-wire kat-archive
+	$(call level,0,kat kat-cli kat-node kat-server kat-state)
+HOT := kat-proto kat-net kat-core kat-wire kat-archive
 
 quick: libraries
 	$(LINKED) $(call apart,quick) CARGO_INCREMENTAL=1 RUST_TEST_THREADS=6 \

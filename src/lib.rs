@@ -18,18 +18,20 @@
 //!           member               the lifecycle and the tasks of every member
 //!           config · errors …    `cluster.kat`, failures, log lines, signals
 //!  archive                       all changes in a bucket or a directory; restore, history, undo
-//!  wire     api · state          etcd's gRPC services and HTTP routes · the client of the store
+//!  wire     api                  etcd's gRPC services and HTTP routes
 //!           transport            the peer protocol: raft messages and snapshots
-//!           net                  TLS, dialling, HTTP and gRPC clients
+//!           net                  HTTP and gRPC clients
 //!  upkeep                        repair, replacement, scrub, scale: no runtime, file or socket
 //!  core     replica              the running member: threads, clock, watchers, leases
 //!           consensus · store    raft and its log · the state machine; both are deterministic
 //!           engine               sorted rows on disk: RocksDB, and the segments of the raft log
+//!  state                         the client of the store; it depends only on `net` and `proto`
+//!  net                           TLS and dialling
 //!  proto                         generated messages, typed numbers, URLs, error reports
 //! ```
 //!
-//! Each crate is a folder of `src/`. The inner crates are not published and promise nothing;
-//! `released.rs` keeps the paths of earlier releases.
+//! Each crate is a folder of `src/`. A program may depend on `kat-state` alone. The other inner
+//! crates promise nothing; `released.rs` keeps the paths of earlier releases.
 //!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
 //! Large dependencies are wrapped in one place: raft in `consensus`, RocksDB in `engine/rocks.rs`,
@@ -89,7 +91,7 @@
 //! | a field of the API | `proto/etcd/`, then `wire/api/services/` |
 //! | a new RPC | `proto/etcd/rpc.proto`, `wire/api/services/`; steps in `docs/contributing.md` |
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/security.md` |
-//! | how certificates are verified | `wire/net/tls/` (`verifier.rs`, `chain.rs`) |
+//! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
 //! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `raft_log/` |
 //! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
@@ -136,7 +138,7 @@
 #[doc(inline)]
 pub use kat_server::embed;
 #[doc(inline)]
-pub use kat_wire::state;
+pub use kat_state as state;
 
 mod released;
 

@@ -2,7 +2,7 @@
 //!
 //! One task campaigns, and another observes the leader. Scripts read what they log, so the
 //! events and their fields are stable. Deliberately not here: the work of a KAT Leader, and
-//! the protocol of the election, which is in `kat_wire::state`.
+//! the protocol of the election, which is in `kat_state`.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::state_file::HeldKey;
 use kat_core::replica::Replica;
-use kat_wire::state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
+use kat_state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
 
 /// The pause before a node campaigns again after it lost leadership. A random part of up to
 /// the same length is added.
@@ -107,7 +107,7 @@ impl Election {
 /// Removes the election key of this node that a crash has left, so that the site does not
 /// wait until its lease expires.
 pub(super) async fn remove_stale_key(store: &dyn StateStore, held: &HeldKey) {
-    let fence = kat_wire::state::Compare {
+    let fence = kat_state::Compare {
         key: held.key.clone(),
         expected_version: kat_proto::ids::Revision(held.create_revision),
     };

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use kat_proto::ids::Revision;
 use kat_server::config::Stored;
-use kat_wire::state::{Compare, Error, KV, Op, OpResult, StateStore};
+use kat_state::{Compare, Error, KV, Op, OpResult, StateStore};
 
 /// The prefix of the keys.
 const PREFIX: &str = "/kat/config/";

@@ -17,7 +17,7 @@
 //!   before anything in it changes.
 //! - Each completed step is written to `kat-state.json` before the next one begins, so that the
 //!   same command resumes after an interruption.
-//! - The node reads and writes its keys like any client, through `kat_wire::state`. For members,
+//! - The node reads and writes its keys like any client, through `kat_state`. For members,
 //!   status and backups it uses the replica directly.
 //!
 //! This crate is a part of `kat`, and promises nothing by itself.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::config::Invalid;
 use kat_core::engine::pinned::Changed;
 pub use kat_proto::report::{Kind, Report, damaged, newer, quoted};
-use kat_wire::state::{Denial, Error, Fault, Obstacle};
+use kat_state::{Denial, Error, Fault, Obstacle};
 
 /// Why a command ends.
 #[derive(Debug, thiserror::Error)]

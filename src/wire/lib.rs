@@ -1,9 +1,9 @@
 //! All that a member sends and receives: etcd's API, the peer protocol, and their clients.
 //!
 //! ```text
-//!  api · state    etcd's gRPC services and HTTP routes · the client of the store
+//!  api            etcd's gRPC services and HTTP routes
 //!  transport      the peer protocol: raft messages and snapshots between members
-//!  net            TLS, dialling, HTTP and gRPC clients
+//!  net            HTTP and gRPC clients
 //! ```
 //!
 //! Imports go down. This crate is a part of `kat`, and promises nothing by itself.
@@ -12,5 +12,4 @@ pub mod api;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod net;
-pub mod state;
 pub mod transport;

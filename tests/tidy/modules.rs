@@ -56,13 +56,12 @@ const ORDER: &[(&str, &[&str])] = &[
         "wire::net",
         &[
             "agent_client connection forwarder outside",
-            "channel client proxy",
-            "connector",
-            "dial",
-            "blocking io resolver respond tls version",
-            "chunked dns filter",
+            "client proxy",
+            "blocking respond version",
+            "chunked",
         ],
     ),
+    ("net", &["channel", "connector", "dial", "io resolver tls", "dns filter"]),
 ];
 
 /// Files that import a module above their own, and that module. This list only shrinks.

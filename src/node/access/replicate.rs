@@ -18,8 +18,8 @@ use crate::pki::{Ledger, Pki, Step};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
+use kat_state::StateStore as _;
 use kat_wire::api::AgentClient;
-use kat_wire::state::StateStore as _;
 
 /// The key of the ledger. It is below the prefix that no version lets clients write.
 pub(super) const KEY: &str = "/kat/join/access";

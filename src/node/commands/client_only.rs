@@ -21,8 +21,8 @@ use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::migration::TlsFiles;
 use kat_server::process::{SecondSignal, Stop, notify};
+use kat_state::{Credentials, Error, EtcdStore, Options};
 use kat_wire::api::ClientTls;
-use kat_wire::state::{Credentials, Error, EtcdStore, Options};
 
 /// The pause before a request to an unavailable store is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

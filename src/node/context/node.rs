@@ -10,8 +10,8 @@ use kat_core::replica::Replica;
 use kat_server::config::Config;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::status::Observer;
+use kat_state::EtcdStore;
 use kat_wire::api::{Api, Transport};
-use kat_wire::state::EtcdStore;
 
 /// The running node; cheap to clone.
 #[derive(Clone)]

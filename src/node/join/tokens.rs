@@ -10,7 +10,7 @@ use super::token::{Token, hash};
 use super::wire::{Credentials, TokenRow};
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
-use kat_wire::state::{Compare, KV, Op, StateStore};
+use kat_state::{Compare, KV, Op, StateStore};
 
 /// What clients of the store can read and delete, but not write.
 pub(crate) const KEYS: &str = "/kat/join/";

@@ -46,9 +46,9 @@ use kat_server::member::{
     End, Lifecycle, Listeners, Lock, MEMBER, Member, Upkeep, limit_memory, transport,
 };
 use kat_server::process::{Stop, notify, restart, set_repair};
+use kat_state::{EtcdStore, StateStore};
 use kat_upkeep::Bootstrapped;
 use kat_upkeep::repair::Setup;
-use kat_wire::state::{EtcdStore, StateStore};
 
 /// How long another member may take to take over the raft leadership.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);

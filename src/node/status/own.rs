@@ -14,8 +14,8 @@ use crate::data_dir::state_file::Record;
 use crate::pki::Ledger;
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::{RangeRequest, range_request};
+use kat_state::LEADER_ELECTION;
 use kat_wire::api::ClientCertificate;
-use kat_wire::state::LEADER_ELECTION;
 
 /// How long the node waits for its store.
 const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);

@@ -17,8 +17,8 @@ use super::tls::for_discovery;
 use super::url::client_url;
 use crate::errors::{Kind, Report};
 use kat_proto::ids::{MemberId, Revision};
+use kat_state::{Credentials, Error, EtcdStore, KV, Options, StateStore as _};
 use kat_wire::api::{ClientTls, TlsOptions, connect_to};
-use kat_wire::state::{Credentials, Error, EtcdStore, KV, Options, StateStore as _};
 
 /// Where etcd keeps what members write for each token.
 const REGISTRY: &str = "/_etcd/registry";

@@ -13,9 +13,9 @@ use crate::dropin::{Settings, Stage, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
+use kat_state::{EtcdClient, EtcdStore, client};
 use kat_upkeep::Place;
 use kat_wire::api::HostLink;
-use kat_wire::state::{EtcdClient, EtcdStore, client};
 
 /// How long open calls may keep the store open after the member has stopped.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);

@@ -15,9 +15,9 @@ use crate::member::{
     make_private, member_exists, refuse_node, replica_options, transport,
 };
 use crate::process::crash_report;
+use kat_state::{EtcdClient, EtcdStore, client};
 use kat_upkeep::repair::{Repair, Setup};
 use kat_wire::api::{self, Listener};
-use kat_wire::state::{EtcdClient, EtcdStore, client};
 
 /// The election timeout of a member that is always alone: it elects itself at once.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);

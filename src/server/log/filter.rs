@@ -23,7 +23,7 @@ const NAMES: &[(&str, &str)] = &[
     ("upkeep", "kat_upkeep"),
 ];
 
-/// Modules of 0.3.0 whose events now have another target.
+/// Modules of earlier releases whose events now have another target.
 const MOVED: &[(&str, &str)] = &[
     ("kat_server::member::corruption", "kat_upkeep::corruption"),
     ("kat_server::member::repair", "kat_upkeep::repair"),
@@ -33,6 +33,8 @@ const MOVED: &[(&str, &str)] = &[
     ("kat_server::member::repair::replace", "kat_upkeep::repair::claim"),
     ("kat_server::member::repair::start", "kat_upkeep::repair::procedure"),
     ("kat_server::member::scrub", "kat_upkeep::scrub"),
+    ("kat_wire::net::tls", "kat_net::tls"),
+    ("kat_wire::state", "kat_state"),
     ("kat_wire::transport::old_cluster", "kat_upkeep::old_cluster"),
     ("kat_wire::transport::replacement", "kat_upkeep::replacement"),
 ];
@@ -120,6 +122,8 @@ mod tests {
             ("error,member::repair::rebuild=info", "kat_upkeep::repair::sources", Level::INFO),
             ("info,upkeep=debug", "kat_upkeep::repair::sources", Level::DEBUG),
             ("info,api::net=trace", "kat_wire::api::listen::connection", Level::TRACE),
+            ("info,state=debug", "kat_state::session", Level::DEBUG),
+            ("info,net=debug", "kat_net::tls::accept", Level::DEBUG),
             ("info,cli=debug", "kat_cli::run", Level::DEBUG),
         ] {
             let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];

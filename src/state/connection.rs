@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{self, Channel};
 
-use super::error::{Error, Obstacle, Result, is_auth_off, is_stale_identity};
+use crate::error::{Error, Obstacle, Result, is_auth_off, is_stale_identity};
 
 /// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,17 +69,17 @@ impl fmt::Debug for Credentials {
 
 /// The services of one endpoint, ready to call.
 #[derive(Clone)]
-pub(super) struct Clients {
-    pub(super) kv: KvClient,
-    pub(super) lease: LeaseClient,
+pub(crate) struct Clients {
+    pub(crate) kv: KvClient,
+    pub(crate) lease: LeaseClient,
     /// Asks for etcd's "has leader" guarantee.
-    pub(super) watch: WatchClient,
+    pub(crate) watch: WatchClient,
     /// Which endpoint, for [`Connection::turn_from`].
-    pub(super) endpoint: usize,
+    pub(crate) endpoint: usize,
 }
 
 /// A function that sends one request to the clients of an endpoint. It may be called again.
-pub(super) trait Call<T>: Fn(Clients) -> <Self as Call<T>>::Response {
+pub(crate) trait Call<T>: Fn(Clients) -> <Self as Call<T>>::Response {
     type Response: Future<Output = Result<T, etcd_client::Error>>;
 }
 
@@ -89,7 +89,7 @@ impl<T, F: Fn(Clients) -> R, R: Future<Output = Result<T, etcd_client::Error>>> 
 
 /// All endpoints of one store. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Connection(Arc<Inner>);
+pub(crate) struct Connection(Arc<Inner>);
 
 struct Inner {
     endpoints: Vec<Endpoint>,
@@ -119,7 +119,7 @@ enum Kind {
 
 impl Connection {
     /// Does not connect yet. Must run within the async runtime.
-    pub(super) fn to(endpoints: &[String], options: Options) -> Result<Connection> {
+    pub(crate) fn to(endpoints: &[String], options: Options) -> Result<Connection> {
         if endpoints.is_empty() {
             return Err(Error::misuse("no store endpoint is configured"));
         }
@@ -132,7 +132,7 @@ impl Connection {
     }
 
     /// Uses channels that the caller made, each with the name of its endpoint.
-    pub(super) fn over(channels: &[(String, Channel)], options: Options) -> Connection {
+    pub(crate) fn over(channels: &[(String, Channel)], options: Options) -> Connection {
         let new = |(index, (name, channel)): (usize, &(String, Channel))| {
             Endpoint::new(index, name.clone(), channel)
         };
@@ -150,17 +150,17 @@ impl Connection {
     }
 
     /// When a call that begins now must end.
-    pub(super) fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.0.options.request_timeout
     }
 
     /// Calls what changes nothing; `doing` names it in errors.
-    pub(super) async fn read<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+    pub(crate) async fn read<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         self.read_until(self.deadline(), doing, call).await
     }
 
     /// Reads, as one of several calls with one deadline.
-    pub(super) async fn read_until<T>(
+    pub(crate) async fn read_until<T>(
         &self,
         deadline: Instant,
         doing: &str,
@@ -170,31 +170,31 @@ impl Connection {
     }
 
     /// Calls what changes something.
-    pub(super) async fn write<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+    pub(crate) async fn write<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         self.unless_closed(self.write_after_close(doing, call)).await
     }
 
     /// Writes even after the connection was closed, to tidy up.
-    pub(super) async fn write_after_close<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+    pub(crate) async fn write_after_close<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
         self.attempts(Kind::Write, self.deadline(), doing, call).await
     }
 
     /// Ends all calls and watches.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.closed.cancel();
     }
 
     /// Returns once the connection is closed.
-    pub(super) async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         self.0.closed.cancelled().await;
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.0.closed.is_cancelled()
     }
 
     /// Leaves an endpoint that failed, unless another call did so already.
-    pub(super) fn turn_from(&self, endpoint: usize) {
+    pub(crate) fn turn_from(&self, endpoint: usize) {
         let next = (endpoint + 1) % self.0.endpoints.len();
         let turn =
             self.0.current.compare_exchange(endpoint, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -369,14 +369,14 @@ fn transport_endpoint(url: &str, connect_timeout: Duration) -> Result<transport:
 }
 
 /// Exponential backoff with jitter, so that clients do not retry all at once.
-pub(super) struct Backoff(Duration);
+pub(crate) struct Backoff(Duration);
 
 impl Backoff {
-    pub(super) fn new() -> Backoff {
+    pub(crate) fn new() -> Backoff {
         Backoff(BACKOFF_MIN)
     }
 
-    pub(super) async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         sleep(jittered(self.0)).await;
         self.0 = (self.0 * 2).min(BACKOFF_MAX);
     }
@@ -390,7 +390,7 @@ fn jittered(full: Duration) -> Duration {
 }
 
 /// Repeats a call for as long as the store is not available.
-pub(super) async fn until_available<T, F, Fut>(call: F) -> Result<T>
+pub(crate) async fn until_available<T, F, Fut>(call: F) -> Result<T>
 where
     F: Fn() -> Fut,
     Fut: Future<Output = Result<T>>,

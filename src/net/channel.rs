@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-use super::connector::{Connector, page};
-use super::tls::ClientTls;
+use crate::connector::{Connector, page};
+use crate::tls::ClientTls;
 
 /// The interval of pings on a connection with open calls; etcd refuses more than one in 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ impl ClientTls {
 }
 
 /// The URL of an endpoint, which may be no more than a host and a port.
-pub(crate) fn with_scheme(endpoint: &str) -> String {
+pub fn with_scheme(endpoint: &str) -> String {
     match endpoint.contains("://") {
         true => endpoint.to_owned(),
         false => format!("http://{endpoint}"),

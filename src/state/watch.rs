@@ -22,9 +22,9 @@ use futures::Stream;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::connection::{Backoff, Clients, Connection};
-use super::error::{Error, Result};
-use super::types::{EventKind, KV, WatchEvent};
+use crate::connection::{Backoff, Clients, Connection};
+use crate::error::{Error, Result};
+use crate::types::{EventKind, KV, WatchEvent};
 use kat_proto::ids::Revision;
 
 /// How many events may wait for a slow reader before the store has to.
@@ -57,7 +57,7 @@ impl Stream for WatchStream {
 
 /// What is watched.
 #[derive(Clone, Debug)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Key(String),
     Prefix(String),
 }
@@ -80,7 +80,7 @@ impl Target {
 }
 
 /// Returns once the store has confirmed the watch.
-pub(super) async fn open(
+pub(crate) async fn open(
     connection: &Connection,
     target: Target,
     start: Revision,
@@ -241,13 +241,13 @@ fn translate(event: &Event) -> Result<WatchEvent> {
 }
 
 /// A key with its value as the store holds them.
-pub(super) fn key_value(kv: &KeyValue) -> Result<KV> {
+pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
     let version = Revision(kv.mod_revision());
     Ok(KV { key: key_text(kv)?, value: kv.value().to_vec(), version })
 }
 
 /// A key as the store holds it, if it is text.
-pub(super) fn key_text(kv: &KeyValue) -> Result<String> {
+pub(crate) fn key_text(kv: &KeyValue) -> Result<String> {
     match kv.key_str() {
         Ok(key) => Ok(key.to_owned()),
         Err(_) => Err(Error::not_text(kv.key())),

@@ -58,7 +58,8 @@ impl ClientTls {
 
     /// Shows no certificate, and accepts the servers of a bundle of CAs, or else of the system's.
     /// Certificates of the bundle that cannot be parsed are skipped.
-    pub(crate) fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
+    #[doc(hidden)]
+    pub fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
         ClientTls::with_trust(&TlsOptions::default(), Some(Trust::of_bundle(ca_file)?))
     }
 
@@ -92,7 +93,8 @@ impl ClientTls {
     }
 
     /// The same for gRPC: its servers may refuse a handshake that does not name HTTP/2.
-    pub(crate) fn for_grpc(&self) -> ClientTls {
+    #[doc(hidden)]
+    pub fn for_grpc(&self) -> ClientTls {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![b"h2".to_vec()];
         ClientTls { config: Arc::new(config), ..self.clone() }
@@ -124,7 +126,7 @@ impl std::fmt::Debug for ClientTls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tls::{Authority, Tls, TlsVersion};
+    use crate::tls::{Authority, Tls, TlsVersion};
 
     /// Whether a member with these options can connect to another one on this host, and is
     /// accepted there.

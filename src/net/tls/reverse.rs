@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::net::dns::{NameServers, records};
+use crate::dns::{NameServers, records};
 use kat_proto::small_file;
 
 /// The size limit of `/etc/hosts`, which may be a long block list. A larger file is ignored.

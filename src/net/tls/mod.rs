@@ -34,8 +34,8 @@ mod der;
 mod facts;
 mod file;
 mod flags;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzz;
 mod names;
 mod options;
 mod pem;
@@ -46,21 +46,21 @@ mod revocations;
 mod signature;
 mod structure;
 mod syntax;
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod testing;
 mod verifier;
 mod words;
 mod x509;
 
 pub use self::accept::Tls;
-pub(crate) use self::accept::is_handshake;
+pub use self::accept::is_handshake;
 pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
-pub(crate) use self::facts::certified_key;
+pub use self::facts::certified_key;
 pub use self::names::common_name;
 pub use self::options::{BadTls, TlsOptions, TlsVersion};
-pub(crate) use self::pem::blocks as pem_blocks;
+pub use self::pem::blocks as pem_blocks;
 pub use self::revocations::Verdict;
 pub use self::revocations::{OnRevoked, Revocations, Revoked};
-#[cfg(test)]
-pub(crate) use self::testing::Authority;
+#[cfg(any(test, feature = "testing"))]
+pub use self::testing::Authority;

@@ -12,10 +12,10 @@ use etcd_client::GetOptions;
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 
-use super::connection::{Clients, Connection, until_available};
-use super::error::{Error, Result};
-use super::types::{EventKind, LEADER_ELECTION, WatchEvent};
-use super::watch::{self, Target, WatchStream, key_text};
+use crate::connection::{Clients, Connection, until_available};
+use crate::error::{Error, Result};
+use crate::types::{EventKind, LEADER_ELECTION, WatchEvent};
+use crate::watch::{self, Target, WatchStream, key_text};
 use kat_proto::ids::Revision;
 
 /// How many changes may wait for a slow reader; more, and the watch waits.
@@ -71,12 +71,12 @@ impl Queue {
 }
 
 /// The leader at this moment.
-pub(super) async fn current(connection: &Connection) -> Result<Option<Leader>> {
+pub(crate) async fn current(connection: &Connection) -> Result<Option<Leader>> {
     Ok(read(connection).await?.0.leader())
 }
 
 /// Returns once the current leader is known.
-pub(super) async fn open(connection: &Connection) -> Result<LeaderStream> {
+pub(crate) async fn open(connection: &Connection) -> Result<LeaderStream> {
     let (queue, events) = begin(connection).await?;
     let (changes, stream) = mpsc::channel(CHANGES_MAX);
     let connection = connection.clone();
@@ -145,7 +145,7 @@ async fn follow(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::types::KV;
+    use crate::types::KV;
 
     fn event(kind: EventKind, key: &str, revision: i64, value: &str) -> WatchEvent {
         let kv = KV { key: key.into(), value: value.into(), version: Revision(revision) };

@@ -15,7 +15,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use super::facts::CertificateFacts;
-use crate::net::filter::{Filter, Filtered};
+use crate::filter::{Filter, Filtered};
 
 /// Marks a request of a connection whose certificate is revoked.
 #[derive(Clone, Copy, Debug)]

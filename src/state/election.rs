@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Clients, Connection, until_available};
-use super::error::{Error, Result, is_lease_gone};
-use super::session::{LostReason, Session, Tenure, is_alive};
-use super::types::{Compare, EventKind, LEADER_ELECTION};
-use super::watch::{self, Target};
+use crate::connection::{Clients, Connection, until_available};
+use crate::error::{Error, Result, is_lease_gone};
+use crate::session::{LostReason, Session, Tenure, is_alive};
+use crate::types::{Compare, EventKind, LEADER_ELECTION};
+use crate::watch::{self, Target};
 use kat_proto::ids::{LeaseId, Revision};
 
 /// How long the loss of the key may go untold while its reason is looked up.
@@ -66,10 +66,10 @@ enum Candidacy {
 
 /// The one candidacy that a store may have.
 #[derive(Default)]
-pub(super) struct CurrentCandidacy(Mutex<Option<Candidacy>>);
+pub(crate) struct CurrentCandidacy(Mutex<Option<Candidacy>>);
 
 impl CurrentCandidacy {
-    pub(super) async fn campaign(
+    pub(crate) async fn campaign(
         &self,
         connection: &Connection,
         leader_id: &str,
@@ -97,7 +97,7 @@ impl CurrentCandidacy {
     }
 
     /// Ends whatever there is; of two failures the first is told.
-    pub(super) async fn leave(&self, connection: &Connection, reason: LostReason) -> Result<()> {
+    pub(crate) async fn leave(&self, connection: &Connection, reason: LostReason) -> Result<()> {
         let (session, leadership) = {
             let mut candidacy = self.0.lock();
             match candidacy.take() {

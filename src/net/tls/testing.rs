@@ -1,6 +1,8 @@
 //! [`Authority`]: makes the certificates of members, for tests of the connections between
 //! them.
 
+#![allow(clippy::unwrap_used, clippy::new_without_default, reason = "only tests use it")]
+
 use std::fs;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -9,14 +11,14 @@ use tempfile::TempDir;
 use super::options::TlsOptions;
 
 /// A CA, and a directory for the certificates that it signs.
-pub(crate) struct Authority {
+pub struct Authority {
     folder: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Authority {
     /// Makes a CA.
-    pub(crate) fn new() -> Authority {
+    pub fn new() -> Authority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, "members");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -28,7 +30,7 @@ impl Authority {
 
     /// The options of a member with this common name on this host: it has a certificate,
     /// and asks others for one.
-    pub(crate) fn member(&self, name: &str, host: &str) -> TlsOptions {
+    pub fn member(&self, name: &str, host: &str) -> TlsOptions {
         let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().unwrap();

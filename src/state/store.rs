@@ -6,11 +6,11 @@
 
 use async_trait::async_trait;
 
-use super::election::Leadership;
-use super::error::{Error, Result};
-use super::observer::LeaderStream;
-use super::types::{Compare, KV, Listing, Op, OpType, TxnResult};
-use super::watch::WatchStream;
+use crate::election::Leadership;
+use crate::error::{Error, Result};
+use crate::observer::LeaderStream;
+use crate::types::{Compare, KV, Listing, Op, OpType, TxnResult};
+use crate::watch::WatchStream;
 use kat_proto::ids::Revision;
 
 /// A replicated, watchable store.
@@ -80,7 +80,7 @@ pub trait StateStore: Send + Sync {
 const TXN_ENTRIES_MAX: usize = 128;
 
 /// Refuses an empty key.
-pub(super) fn check_key(key: &str) -> Result<()> {
+pub(crate) fn check_key(key: &str) -> Result<()> {
     match key.is_empty() {
         true => Err(Error::misuse("the key is empty")),
         false => Ok(()),
@@ -88,7 +88,7 @@ pub(super) fn check_key(key: &str) -> Result<()> {
 }
 
 /// Refuses a start that is no revision.
-pub(super) fn check_start(start: Revision) -> Result<()> {
+pub(crate) fn check_start(start: Revision) -> Result<()> {
     match start.0 < 0 {
         true => Err(Error::misuse(format!("a watch cannot start at revision {start}"))),
         false => Ok(()),
@@ -96,7 +96,7 @@ pub(super) fn check_start(start: Revision) -> Result<()> {
 }
 
 /// Refuses a transaction that the store would refuse, or that means nothing.
-pub(super) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Result<()> {
+pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Result<()> {
     let longest = branches.map(<[Op]>::len).into_iter().max().unwrap_or(0).max(checks.len());
     if longest > TXN_ENTRIES_MAX {
         let what = format!("a transaction has {longest} entries, more than {TXN_ENTRIES_MAX}");

@@ -51,18 +51,18 @@ struct Inside {
 pub struct Handshake<I> {
     pub stream: TlsStream<I>,
     /// The user that the client's certificate names, if certificates stand for users.
-    pub(crate) common_name: Option<Arc<str>>,
+    pub common_name: Option<Arc<str>>,
 }
 
 impl<I> Handshake<I> {
     /// The certificate that the client has presented.
-    pub(crate) fn certificate(&self) -> Option<CertificateFacts> {
+    pub fn certificate(&self) -> Option<CertificateFacts> {
         CertificateFacts::of_der(self.stream.get_ref().1.peer_certificates()?.first()?).ok()
     }
 }
 
 /// Whether a connection begins with a TLS handshake, by its first byte.
-pub(crate) fn is_handshake(first: u8) -> bool {
+pub fn is_handshake(first: u8) -> bool {
     first == HANDSHAKE
 }
 
@@ -114,7 +114,8 @@ impl Tls {
     }
 
     /// Tells whether every client needs a certificate.
-    pub(crate) fn needs_certificate(&self) -> bool {
+    #[doc(hidden)]
+    pub fn needs_certificate(&self) -> bool {
         self.0.trust.is_some()
     }
 
@@ -161,7 +162,8 @@ impl Tls {
     }
 
     /// Logs a connection that was rejected before its handshake had a result.
-    pub(crate) fn log_rejected(&self, remote: &str, why: &str) {
+    #[doc(hidden)]
+    pub fn log_rejected(&self, remote: &str, why: &str) {
         self.log(remote, &Rejection { why: why.to_owned(), ..Rejection::default() });
     }
 

@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::connection::{Clients, Connection, Options};
-use super::election::{CurrentCandidacy, Leadership};
-use super::error::{Error, Result};
-use super::observer::{self, LeaderStream};
-use super::session::LostReason;
-use super::store::{StateStore, check_key, check_start, check_transaction};
-use super::types::{Compare, KV, Listing, Op, OpResult, OpType, TxnResult};
-use super::watch::{self, Target, WatchStream, key_value};
+use crate::connection::{Clients, Connection, Options};
+use crate::election::{CurrentCandidacy, Leadership};
+use crate::error::{Error, Result};
+use crate::observer::{self, LeaderStream};
+use crate::session::LostReason;
+use crate::store::{StateStore, check_key, check_start, check_transaction};
+use crate::types::{Compare, KV, Listing, Op, OpResult, OpType, TxnResult};
+use crate::watch::{self, Target, WatchStream, key_value};
 use kat_proto::ids::Revision;
 
 /// How many keys a listing reads at a time.

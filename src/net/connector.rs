@@ -15,9 +15,9 @@ use rustix::net::sockopt;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use super::dial::dial;
-use super::io::AnyIo;
-use super::tls::ClientTls;
+use crate::dial::dial;
+use crate::io::AnyIo;
+use crate::tls::ClientTls;
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// How long the TLS handshake may take.
@@ -34,11 +34,11 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 
 /// Opens connections.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub struct Connector {
     /// For `https` and `unixs`; without it, they do not work.
-    pub(crate) tls: Option<ClientTls>,
+    pub tls: Option<ClientTls>,
     /// The address that connections come from; without it, the system chooses one.
-    pub(crate) local: Option<IpAddr>,
+    pub local: Option<IpAddr>,
 }
 
 /// A connection to another member.
@@ -48,7 +48,7 @@ type Link = TokioIo<Box<dyn AnyIo>>;
 ///
 /// # Errors
 /// The URL is malformed.
-pub(crate) fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
+pub fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
     let uri = match Endpoint::parse(peer_url) {
         // The path of a socket can hold what the name of a host cannot.
         Ok(Endpoint { is_secure, socket: Socket::Unix(socket) }) => {
@@ -61,7 +61,7 @@ pub(crate) fn page(peer_url: &str, path: &str) -> Result<Uri, http::Error> {
 }
 
 /// Returns the host and the port to dial for an `http` or `https` URI.
-pub(crate) fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
+pub fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
     // A URL escapes the `%` before the interface of a link-local address.
     let host = uri.host()?.trim_matches(['[', ']']).replacen("%25", "%", 1);
     Some((host, uri.port_u16()?))
@@ -112,7 +112,7 @@ impl Connector {
 }
 
 /// Lets the kernel end a connection whose other end is gone.
-pub(super) fn watch(stream: &TcpStream) -> io::Result<()> {
+pub fn watch(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, patience)?;

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::resolver;
+use crate::resolver;
 
 /// How long one address may take to accept a connection. The lookup of the name does not count.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

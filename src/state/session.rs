@@ -15,8 +15,8 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Clients, Connection, until_available};
-use super::error::{Result, is_lease_gone};
+use crate::connection::{Clients, Connection, until_available};
+use crate::error::{Result, is_lease_gone};
 use kat_proto::ids::LeaseId;
 
 /// How long a suspend may go unnoticed after the machine wakes up, because the
@@ -67,39 +67,39 @@ impl fmt::Display for LostReason {
 
 /// Whether something still holds, and if not, why. The first reason stays.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tenure {
-    pub(super) lost: CancellationToken,
+pub(crate) struct Tenure {
+    pub(crate) lost: CancellationToken,
     reason: Arc<OnceLock<LostReason>>,
 }
 
 impl Tenure {
     /// Names the reason of the end that is about to come.
-    pub(super) fn prepare(&self, reason: LostReason) {
+    pub(crate) fn prepare(&self, reason: LostReason) {
         // A reason that came earlier is the true one.
         self.reason.set(reason).ok();
     }
 
-    pub(super) fn end(&self, reason: LostReason) {
+    pub(crate) fn end(&self, reason: LostReason) {
         self.prepare(reason);
         self.lost.cancel();
     }
 
-    pub(super) fn reason(&self) -> Option<LostReason> {
+    pub(crate) fn reason(&self) -> Option<LostReason> {
         self.reason.get().copied().filter(|_| self.lost.is_cancelled())
     }
 }
 
 /// A lease of ours. Dropping it revokes the lease in the background.
-pub(super) struct Session {
-    pub(super) lease: LeaseId,
-    pub(super) tenure: Tenure,
+pub(crate) struct Session {
+    pub(crate) lease: LeaseId,
+    pub(crate) tenure: Tenure,
     connection: Connection,
     is_over: bool,
 }
 
 impl Session {
     /// Takes a lease, however long the store cannot be reached.
-    pub(super) async fn begin(connection: &Connection, ttl_seconds: i64) -> Result<Session> {
+    pub(crate) async fn begin(connection: &Connection, ttl_seconds: i64) -> Result<Session> {
         let grant = |mut clients: Clients| async move {
             let sent = boot_time();
             let granted = clients.lease.grant(ttl_seconds, None).await?;
@@ -124,7 +124,7 @@ impl Session {
     }
 
     /// Revokes the lease and waits for it.
-    pub(super) async fn revoke(mut self) -> Result<()> {
+    pub(crate) async fn revoke(mut self) -> Result<()> {
         self.is_over = true;
         revoke(&self.connection, self.lease).await
     }
@@ -160,7 +160,7 @@ async fn revoke(connection: &Connection, lease: LeaseId) -> Result<()> {
 }
 
 /// Whether the store still knows the lease.
-pub(super) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
+pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
     let doing = format!("read lease {lease}");
     let call = |mut clients: Clients| async move {
         Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() > 0)

@@ -3,6 +3,6 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A connection over TCP, a Unix socket or TLS.
-pub(crate) trait AnyIo: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait AnyIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<I: AsyncRead + AsyncWrite + Unpin + Send> AnyIo for I {}

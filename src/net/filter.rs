@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The hooks of a connection. By default they change nothing.
-pub(crate) trait Filter {
+pub trait Filter {
     /// Reads from the connection, as [`AsyncRead::poll_read`] does.
     fn poll_read<I: AsyncRead + Unpin>(
         &mut self,
@@ -38,8 +38,10 @@ pub(crate) trait Filter {
 
 /// A connection with its filter.
 pub struct Filtered<I, F> {
-    pub(crate) io: I,
-    pub(crate) filter: F,
+    /// The connection.
+    pub io: I,
+    /// The hooks.
+    pub filter: F,
 }
 
 impl<I: AsyncRead + Unpin, F: Filter + Unpin> AsyncRead for Filtered<I, F> {

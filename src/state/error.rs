@@ -116,12 +116,12 @@ enum Meaning {
 }
 
 impl Error {
-    pub(super) fn misuse(what: impl Into<String>) -> Error {
+    pub(crate) fn misuse(what: impl Into<String>) -> Error {
         Error::Misuse { what: what.into() }
     }
 
     /// A stored key that is no text.
-    pub(super) fn not_text(key: &[u8]) -> Error {
+    pub(crate) fn not_text(key: &[u8]) -> Error {
         let key = String::from_utf8_lossy(key);
         Error::misuse(format!("the store holds a key that is not UTF-8: {key:?}"))
     }
@@ -132,7 +132,7 @@ impl Error {
     }
 
     /// No answer within the deadline; `doing` names what was waited for.
-    pub(super) fn timed_out(doing: &str, is_write: bool) -> Error {
+    pub(crate) fn timed_out(doing: &str, is_write: bool) -> Error {
         Error::Unavailable {
             why: Obstacle::TimedOut,
             maybe_applied: is_write,
@@ -141,7 +141,7 @@ impl Error {
     }
 
     /// What the client library reports.
-    pub(super) fn from_client(error: &etcd_client::Error, doing: &str, is_write: bool) -> Error {
+    pub(crate) fn from_client(error: &etcd_client::Error, doing: &str, is_write: bool) -> Error {
         match error {
             etcd_client::Error::GRpcStatus(status) => {
                 let said = said(status);
@@ -197,7 +197,7 @@ fn never_sent(status: &Status) -> bool {
 }
 
 /// Whether a session with the store is over, so that signing in again may help.
-pub(super) fn is_stale_identity(error: &Error) -> bool {
+pub(crate) fn is_stale_identity(error: &Error) -> bool {
     const STALE: [&str; 3] =
         ["invalid auth token", "revision of auth store is old", "user name is empty"];
     matches!(error, Error::Denied { why: Denial::Identity, detail }
@@ -205,13 +205,13 @@ pub(super) fn is_stale_identity(error: &Error) -> bool {
 }
 
 /// Whether the store keeps no accounts, so that signing in is not needed.
-pub(super) fn is_auth_off(error: &etcd_client::Error) -> bool {
+pub(crate) fn is_auth_off(error: &etcd_client::Error) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status)
         if status.message() == "etcdserver: authentication is not enabled")
 }
 
 /// Whether the lease that a write named does not exist.
-pub(super) fn is_lease_gone(error: &etcd_client::Error) -> bool {
+pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
     match error {
         etcd_client::Error::GRpcStatus(status) => {
             status.message() == "etcdserver: requested lease not found"

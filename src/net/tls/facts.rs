@@ -79,7 +79,7 @@ impl CertificateFacts {
 }
 
 /// Returns the `SubjectPublicKeyInfo` of a certificate, if this is one.
-pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
+pub fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
     let (rest, certificate) = X509Certificate::from_der(der).ok()?;
     rest.is_empty().then(|| certificate.public_key().raw.to_vec())
 }
@@ -87,7 +87,7 @@ pub(crate) fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tls::Authority;
+    use crate::tls::Authority;
 
     #[test]
     fn a_certificate_is_told_from_that_of_another_authority() {

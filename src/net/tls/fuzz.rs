@@ -29,7 +29,7 @@ static ROOT: LazyLock<Authorities> =
     LazyLock::new(|| Authorities::of(vec![sign(&unsigned("root", "root", &[is_ca()]))]));
 
 /// Verifies any bytes as a chain. An accepted certificate must be one whose revocation works.
-pub(crate) fn run(input: &[u8]) {
+pub fn run(input: &[u8]) {
     structure::revoked_serials(input);
     let mut rest = Der(input);
     let (leaf, middle) = input.split_at(rest.any().map_or(0, |_| input.len() - rest.0.len()));
@@ -47,7 +47,7 @@ fn verify(leaf: &[u8], middle: &[u8]) -> Result<(), String> {
 }
 
 /// Returns a plain chain, and one with every extension that is read.
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let names = [
         der(0x82, &[b"a.test"]),
         der(0x81, &[b"a@a.test"]),

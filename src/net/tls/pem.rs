@@ -26,13 +26,13 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// One block of a PEM file.
-pub(crate) struct Block {
+pub struct Block {
     /// The words after `BEGIN`.
     pub(super) label: String,
     /// Whether the label or a header says that a password is needed.
     pub(super) is_encrypted: bool,
     /// The decoded content.
-    pub(crate) der: Vec<u8>,
+    pub der: Vec<u8>,
 }
 
 /// A block whose last line has not been read yet.
@@ -43,7 +43,7 @@ struct OpenBlock<'a> {
 }
 
 /// Returns the well-formed blocks of a file.
-pub(crate) fn blocks(file: &[u8]) -> Vec<Block> {
+pub fn blocks(file: &[u8]) -> Vec<Block> {
     let mut found = Vec::new();
     let mut open: Option<OpenBlock<'_>> = None;
     for line in file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end) {

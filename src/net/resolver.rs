@@ -27,14 +27,14 @@ const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
 const NAMES_MAX: usize = 256;
 
 /// The resolver of this process.
-pub(crate) static SYSTEM: Resolver = Resolver::new(ask_system);
+pub static SYSTEM: Resolver = Resolver::new(ask_system);
 
 /// The addresses of a name, or why there are none. They have the port 0, and are no `IpAddr`
 /// because a link-local address needs its interface.
 type Found = Result<Vec<SocketAddr>, String>;
 
 /// Shares and remembers lookups.
-pub(crate) struct Resolver {
+pub struct Resolver {
     lookup: fn(&str) -> Found,
     names: Mutex<BTreeMap<String, Name>>,
 }
@@ -63,11 +63,7 @@ impl Resolver {
     }
 
     /// Returns the addresses of a host, in the system's order of preference.
-    pub(crate) async fn resolve(
-        &'static self,
-        host: &str,
-        port: u16,
-    ) -> io::Result<Vec<SocketAddr>> {
+    pub async fn resolve(&'static self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         // As in Go, an empty host is this machine.
         let host = if host.is_empty() { "localhost" } else { host };
         if let Ok(ip) = host.parse::<IpAddr>() {

@@ -1,0 +1,19 @@
+//! TLS and dialling, for members and for the client.
+//!
+//! ```text
+//!   channel ── connector ─┬─ dial ── resolver
+//!                         └─ tls/ ── dns
+//! ```
+//!
+//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `dns.rs` asks name
+//! servers for SRV and PTR records. `io.rs` boxes a connection of any type, and `filter.rs` adds
+//! hooks to one. This crate is a part of `kat`, and promises nothing by itself.
+
+pub mod channel;
+pub mod connector;
+pub mod dial;
+pub mod dns;
+pub mod filter;
+pub mod io;
+pub mod resolver;
+pub mod tls;
