@@ -29,6 +29,10 @@ impl Headroom {
         }
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |(_, bytes)| *bytes)
+    }
+
     pub(super) fn release(&mut self) {
         self.0 = None;
     }

@@ -129,13 +129,11 @@ impl Rocks {
                 return false;
             }
             // A frozen engine keeps its rows in every rewrite.
-            let reclaims = self.free_bytes() / 4 < self.table_bytes().saturating_sub(live_bytes)
-                && self.sum("rocksdb.num-snapshots") == 0;
-            if reclaims {
-                headroom.release();
-                if self.sum("rocksdb.num-deletes-active-mem-table") > 0 {
-                    self.flush();
-                }
+            let reclaims = self.sum("rocksdb.num-snapshots") == 0
+                && self.free_bytes() / 4
+                    < before.min(self.table_bytes()).saturating_sub(live_bytes);
+            if reclaims && self.sum("rocksdb.num-deletes-active-mem-table") > 0 {
+                self.flush();
             }
             let (tables, room) = (self.tables(), self.free_bytes() / 4 * 3);
             let due = tables.iter().filter(|it| !unfit.contains(it));
@@ -144,7 +142,15 @@ impl Rocks {
                 // Those that did not fit may fit now.
                 return !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
             };
-            if let Some((span, read)) = self.find_span(table, &tables, room, reclaims) {
+            // Clients may take released space, so only a step that can win it back gets it.
+            let found = self.find_span(table, &tables, room, reclaims).or_else(|| {
+                (reclaims && 0 < table.deletions.min(headroom.bytes())).then_some(())?;
+                let found = self.find_span(table, &tables, room + headroom.bytes() / 4 * 3, true);
+                found
+                    .filter(|(_, read)| headroom.bytes() / 8 < *read)
+                    .inspect(|_| headroom.release())
+            });
+            if let Some((span, read)) = found {
                 // Half of the deletions of a table would leave half of its dead rows to write.
                 let tune =
                     |bytes| (room < read).then(|| self.tune(&table.family, *compactions, bytes));

@@ -27,7 +27,7 @@ pub(super) const SPARE_BYTES: u64 = 256 << 20;
 
 /// With less free space, the log need not keep the entries of the last flush.
 const SHORT_BYTES: u64 = 16 << 20;
-/// The first pause after such a cut. Its space arrives later, and rewrites may need it.
+/// The first pause after a purge on such a disk: rewrites may need the space that the log frees.
 const CUT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Knows how far the state is durable.
@@ -35,6 +35,8 @@ pub(super) struct Flusher {
     shared: Arc<Shared>,
     log: Arc<dyn Engine>,
     durable: LogIndex,
+    /// The bytes in use at the last report.
+    in_use: i64,
     /// The longest wait before the next turn.
     pub(super) pause: Duration,
 }
@@ -42,7 +44,7 @@ pub(super) struct Flusher {
 impl Flusher {
     /// What the store held when it was opened came from its disk, up to `durable`.
     pub(super) fn new(shared: Arc<Shared>, log: Arc<dyn Engine>, durable: LogIndex) -> Flusher {
-        Flusher { shared, log, durable, pause: FLUSH_EVERY }
+        Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_EVERY }
     }
 
     /// Tells whether all members know the newest format of the log, and this one does not have it.
@@ -62,6 +64,9 @@ impl Flusher {
         if free < SHORT_BYTES {
             // The log is cut at the report before the newest one.
             self.shared.inbox.push(Input::Durable(self.durable, free));
+        }
+        let in_use = self.shared.reader.sizes().in_use;
+        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < SHORT_BYTES {
             self.pause = CUT_PAUSE;
         }
     }
