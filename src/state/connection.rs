@@ -18,29 +18,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use etcd_client::{Client, ConnectOptions, KvClient, LeaseClient, WatchClient};
+use etcd_client::{AuthClient, Client, ConnectOptions, KvClient, LeaseClient, WatchClient};
 use futures::FutureExt;
-use tokio::sync::OnceCell;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{self, Channel};
+use tonic::transport::Channel;
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceExt as _};
 
-use crate::error::{Error, Obstacle, Result, is_auth_off, is_stale_identity};
+use crate::error::{Error, Obstacle, Result, is_stale_identity};
+use crate::login::{Credentials, Login};
+use crate::scope::Scope;
+use kat_proto::ids::LeaseId;
 
-/// How long a connection may take to come about.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a connection in use is probed; etcd refuses more than one in 5 s.
-const PROBE_EVERY: Duration = Duration::from_secs(10);
-/// How long a probe may take before the connection counts as dead.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most logins for one call. Each change of a user or a role can outdate a token.
+const LOGINS_MAX: usize = 16;
+
+/// A longer timeout would overflow a deadline.
+const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// What a caller chooses about its connection.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long any call but `campaign` may take.
+    /// How long a call, or one page of a list, may take. `campaign` and `lock` have no limit.
     pub request_timeout: Duration,
     /// The user, if the store has authentication enabled.
     pub credentials: Option<Credentials>,
@@ -49,21 +53,6 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         Options { request_timeout: Duration::from_secs(5), credentials: None }
-    }
-}
-
-/// A user of the store.
-#[derive(Clone)]
-pub struct Credentials {
-    /// The name.
-    pub user: String,
-    /// The password; never printed.
-    pub password: String,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Credentials({}, <redacted>)", self.user)
     }
 }
 
@@ -94,21 +83,23 @@ pub(crate) struct Connection(Arc<Inner>);
 struct Inner {
     endpoints: Vec<Endpoint>,
     current: AtomicUsize,
-    options: Options,
+    request_timeout: Duration,
+    login: Option<Arc<Login>>,
+    scope: Scope,
     closed: CancellationToken,
+    /// The id of the next lease, unless the store chooses it.
+    next_lease: Mutex<Option<LeaseId>>,
     /// Whether the last call came through; a change is logged, once.
     reachable: AtomicBool,
 }
 
 /// One endpoint.
 struct Endpoint {
-    index: usize,
     name: String,
-    /// Two clients over one channel, because the guarantee that only watches
-    /// want is a property of the client.
-    plain: Client,
-    with_leader: Client,
-    signed_in: OnceCell<()>,
+    /// They send the token.
+    clients: Clients,
+    /// It sends none: etcd refuses a login with an invalid one.
+    auth: AuthClient,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -117,41 +108,42 @@ enum Kind {
     Write,
 }
 
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.endpoints.iter().map(|it| &it.name)).finish()
+    }
+}
+
 impl Connection {
-    /// Does not connect yet. Must run within the async runtime.
-    pub(crate) fn to(endpoints: &[String], options: Options) -> Result<Connection> {
-        if endpoints.is_empty() {
-            return Err(Error::misuse("no store endpoint is configured"));
-        }
-        let limit = CONNECT_TIMEOUT.min(options.request_timeout);
-        let new = |(index, url): (usize, &String)| {
-            Ok(Endpoint::new(index, url.clone(), &transport_endpoint(url, limit)?.connect_lazy()))
+    /// Uses these channels, each with the name of its endpoint.
+    pub(crate) fn over(
+        channels: &[(String, Channel)],
+        options: Options,
+        scope: Scope,
+    ) -> Connection {
+        let Options { request_timeout, credentials } = options;
+        let request_timeout = request_timeout.min(TIMEOUT_MAX);
+        let login = credentials.map(|it| Login::new(it, request_timeout));
+        let new = |(index, (name, channel)): (usize, &(String, Channel))| Endpoint {
+            name: name.clone(),
+            clients: Clients::new(index, channel, login.clone()),
+            auth: client(channel).auth_client(),
         };
-        let all = endpoints.iter().enumerate().map(new).collect::<Result<_>>()?;
-        Ok(Connection::new(all, options))
-    }
-
-    /// Uses channels that the caller made, each with the name of its endpoint.
-    pub(crate) fn over(channels: &[(String, Channel)], options: Options) -> Connection {
-        let new = |(index, (name, channel)): (usize, &(String, Channel))| {
-            Endpoint::new(index, name.clone(), channel)
-        };
-        Connection::new(channels.iter().enumerate().map(new).collect(), options)
-    }
-
-    fn new(endpoints: Vec<Endpoint>, options: Options) -> Connection {
         Connection(Arc::new(Inner {
-            endpoints,
+            endpoints: channels.iter().enumerate().map(new).collect(),
             current: AtomicUsize::new(0),
-            options,
+            request_timeout,
+            login,
+            scope,
             closed: CancellationToken::new(),
+            next_lease: Mutex::default(),
             reachable: AtomicBool::new(true),
         }))
     }
 
     /// When a call that begins now must end.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.0.options.request_timeout
+        Instant::now() + self.0.request_timeout
     }
 
     /// Calls what changes nothing; `doing` names it in errors.
@@ -159,7 +151,7 @@ impl Connection {
         self.read_until(self.deadline(), doing, call).await
     }
 
-    /// Reads, as one of several calls with one deadline.
+    /// Reads with a deadline of its own.
     pub(crate) async fn read_until<T>(
         &self,
         deadline: Instant,
@@ -171,26 +163,37 @@ impl Connection {
 
     /// Calls what changes something.
     pub(crate) async fn write<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.unless_closed(self.write_after_close(doing, call)).await
+        self.unless_closed(self.attempts(Kind::Write, self.deadline(), doing, call)).await
     }
 
-    /// Writes even after the connection was closed, to tidy up.
-    pub(crate) async fn write_after_close<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.attempts(Kind::Write, self.deadline(), doing, call).await
+    /// Calls what may be sent twice, even after the connection was closed.
+    pub(crate) async fn repeat_after_close<T>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+        self.attempts(Kind::Read, self.deadline(), doing, call).await
     }
 
-    /// Ends all calls and watches.
+    /// Ends all calls, and the scope.
     pub(crate) fn close(&self) {
+        self.ended().cancel();
         self.0.closed.cancel();
     }
 
-    /// Returns once the connection is closed.
-    pub(crate) async fn closed(&self) {
-        self.0.closed.cancelled().await;
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.0.scope
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
-        self.0.closed.is_cancelled()
+    /// Returns the token that ends watches and sessions.
+    pub(crate) fn ended(&self) -> &CancellationToken {
+        &self.0.scope.ended
+    }
+
+    pub(crate) fn number_leases(&self, first: LeaseId) {
+        *self.0.next_lease.lock() = Some(first);
+    }
+
+    /// Returns the id for a grant; with 0 the store chooses one.
+    pub(crate) fn next_lease(&self) -> LeaseId {
+        let Some(LeaseId(id)) = &mut *self.0.next_lease.lock() else { return LeaseId(0) };
+        LeaseId(std::mem::replace(id, (*id & !0xffff) | (id.wrapping_add(1) & 0xffff)))
     }
 
     /// Leaves an endpoint that failed, unless another call did so already.
@@ -204,7 +207,7 @@ impl Connection {
     async fn unless_closed<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
-            () = self.closed() => Err(Error::Closed),
+            () = self.0.closed.cancelled() => Err(Error::Closed),
             done = work => done,
         }
     }
@@ -219,54 +222,56 @@ impl Connection {
         call: impl Call<T>,
     ) -> Result<T> {
         let total = self.0.endpoints.len();
-        let mut signs_in = self.0.options.credentials.is_some();
-        let mut tried = 0;
+        let (mut tried, mut logins) = (0, 0);
         loop {
             let current = self.0.current.load(Ordering::Relaxed);
             let endpoint = &self.0.endpoints[current];
-            let until = match kind {
-                Kind::Write => deadline,
-                Kind::Read => share(deadline, total.saturating_sub(tried)),
-            };
-            let error = match self.attempt(endpoint, kind, until, doing, &call).await {
+            let times = [share(deadline, total.saturating_sub(tried)), deadline];
+            let mut token = None;
+            let attempt = self.attempt(endpoint, (kind, times), doing, &call, &mut token);
+            let error = match Box::pin(attempt).await {
                 Ok(answer) => return Ok(self.reached(answer)),
                 Err(error) => error,
             };
-            tried += 1;
-            if signs_in && is_stale_identity(&error) {
-                signs_in = false;
-                endpoint.sign_in_again(until).await;
+            let sent = self.0.login.as_ref().zip(token);
+            if self.0.login.is_some() && is_stale_identity(&error) && logins < LOGINS_MAX {
+                logins += 1;
+                sent.inspect(|(login, token)| login.reject(*token));
                 continue;
             }
             let Error::Unavailable { why, maybe_applied, .. } = error else {
                 return self.reached(Err(error));
             };
+            tried += 1;
             self.turn_from(current);
             if maybe_applied || tried > total || Instant::now() >= deadline {
+                if let Some((login, token)) = sent.filter(|_| why == Obstacle::TimedOut) {
+                    // A restored etcd waits for the log index in a token of the old cluster.
+                    login.refresh(token, &endpoint.name, &endpoint.auth);
+                }
                 return Err(self.missed(why, error));
             }
         }
     }
 
+    /// Calls one endpoint, and notes the number of the token that it sends. Only a write that was
+    /// sent may take more than the endpoint's share of the time.
     async fn attempt<T>(
         &self,
-        endpoint: &Endpoint,
-        kind: Kind,
-        until: Instant,
+        Endpoint { name, clients, auth }: &Endpoint,
+        (kind, [share, deadline]): (Kind, [Instant; 2]),
         doing: &str,
         call: &impl Call<T>,
+        token: &mut Option<u64>,
     ) -> Result<T> {
-        let work = async {
-            if let Some(credentials) = &self.0.options.credentials {
-                endpoint.sign_in(credentials).await?;
-            }
-            call(endpoint.clients()).await
-        };
-        let is_write = kind == Kind::Write;
-        let doing = format!("{doing} at {}", endpoint.name);
-        match timeout_at(until, work).await {
-            Ok(done) => done.map_err(|error| Error::from_client(&error, &doing, is_write)),
-            Err(_) => Err(Error::timed_out(&doing, is_write)),
+        let (is_write, doing) = (kind == Kind::Write, || format!("{doing} at {name}"));
+        if let Some(login) = &self.0.login {
+            let number = timeout_at(share, login.ensure(name, auth)).await;
+            *token = Some(number.unwrap_or_else(|_| Err(Error::timed_out(&doing(), false)))?);
+        }
+        match timeout_at(if is_write { deadline } else { share }, call(clients.clone())).await {
+            Ok(done) => done.map_err(|error| Error::from_client(&error, &doing(), is_write)),
+            Err(_) => Err(Error::timed_out(&doing(), is_write)),
         }
     }
 
@@ -288,60 +293,34 @@ impl Connection {
 
 /// An ordinary etcd client over a channel to a store.
 pub fn client(channel: &Channel) -> Client {
-    client_with(channel, ConnectOptions::new())
+    client_with(etcd_client::Channel::Tonic(channel.clone()), ConnectOptions::new())
 }
 
-fn client_with(channel: &Channel, options: ConnectOptions) -> Client {
-    let channel = etcd_client::Channel::Tonic(channel.clone());
+fn client_with(channel: etcd_client::Channel, options: ConnectOptions) -> Client {
     Client::from_channel(channel, Some(options))
         .now_or_never()
         .and_then(Result::ok)
         .expect("a client without a user needs no token")
 }
 
-impl Endpoint {
-    fn new(index: usize, name: String, channel: &Channel) -> Endpoint {
-        Endpoint {
-            index,
-            name,
-            plain: client(channel),
-            with_leader: client_with(channel, ConnectOptions::new().with_require_leader(true)),
-            signed_in: OnceCell::new(),
-        }
-    }
-
-    /// As in etcd's own client, an answer may be of any size.
-    fn clients(&self) -> Clients {
-        Clients {
-            kv: self.plain.kv_client().max_decoding_message_size(usize::MAX),
-            lease: self.plain.lease_client(),
-            watch: self.with_leader.watch_client().max_decoding_message_size(usize::MAX),
-            endpoint: self.index,
-        }
-    }
-
-    async fn sign_in(&self, credentials: &Credentials) -> Result<(), etcd_client::Error> {
-        let sign_in = || async {
-            for client in [&self.plain, &self.with_leader] {
-                let user = (credentials.user.clone(), credentials.password.clone());
-                match client.clone().update_user(Some(user)).await {
-                    Err(error) if is_auth_off(&error) => {}
-                    done => done?,
-                }
+impl Clients {
+    fn new(endpoint: usize, channel: &Channel, login: Option<Arc<Login>>) -> Clients {
+        let add_token = move |mut request: http::Request<tonic::body::Body>| {
+            if let Some(token) = login.as_deref().and_then(Login::token) {
+                request.headers_mut().insert("token", token);
             }
-            Ok(())
+            request
         };
-        self.signed_in.get_or_try_init(sign_in).await.copied()
-    }
-
-    /// A failure shows in the call that follows.
-    async fn sign_in_again(&self, until: Instant) {
-        for client in [&self.plain, &self.with_leader] {
-            match timeout_at(until, client.refresh_token()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%error, "cannot reauthenticate"),
-                Err(_) => tracing::debug!("reauthentication timed out"),
-            }
+        let service = channel.clone().map_request(add_token).map_err(BoxError::from);
+        let channel = etcd_client::Channel::Custom(BoxCloneSyncService::new(service));
+        let plain = client_with(channel.clone(), ConnectOptions::new());
+        let with_leader = client_with(channel, ConnectOptions::new().with_require_leader(true));
+        // As in etcd's own client, a response may be of any size.
+        Clients {
+            kv: plain.kv_client().max_decoding_message_size(usize::MAX),
+            lease: plain.lease_client(),
+            watch: with_leader.watch_client().max_decoding_message_size(usize::MAX),
+            endpoint,
         }
     }
 }
@@ -351,21 +330,6 @@ fn share(deadline: Instant, untried: usize) -> Instant {
     let now = Instant::now();
     let parts = u32::try_from(untried.max(1)).unwrap_or(u32::MAX);
     now + deadline.saturating_duration_since(now) / parts
-}
-
-fn transport_endpoint(url: &str, connect_timeout: Duration) -> Result<transport::Endpoint> {
-    if url.starts_with("https://") || url.starts_with("unixs:") {
-        return Err(Error::misuse(format!("{url}: for TLS, pass a channel to `over_each`")));
-    }
-    let has_scheme = url.contains("://") || url.starts_with("unix:");
-    let full = if has_scheme { url.to_owned() } else { format!("http://{url}") };
-    let endpoint = transport::Endpoint::from_shared(full)
-        .map_err(|error| Error::misuse(format!("{url:?} is not a valid endpoint: {error}")))?;
-    Ok(endpoint
-        .connect_timeout(connect_timeout)
-        .http2_keep_alive_interval(PROBE_EVERY)
-        .keep_alive_timeout(PROBE_TIMEOUT)
-        .keep_alive_while_idle(false))
 }
 
 /// Exponential backoff with jitter, so that clients do not retry all at once.
@@ -415,17 +379,6 @@ mod tests {
             let wait = jittered(full);
             assert!(full / 2 <= wait && wait <= full, "{wait:?}");
         }
-    }
-
-    #[test]
-    fn an_endpoint_is_a_url_or_a_host_with_a_port() {
-        let check = |url: &str| transport_endpoint(url, CONNECT_TIMEOUT).is_ok();
-        assert!(check("http://127.0.0.1:2379"));
-        assert!(check("127.0.0.1:2379"));
-        assert!(check("unix:///run/kat.sock"));
-        assert!(!check("https://127.0.0.1:2379"));
-        assert!(!check("http://"));
-        assert!(!check("not an endpoint"));
     }
 
     #[test]

@@ -10,6 +10,8 @@ use tonic::{Code, ConnectError, Status};
 use kat_proto::ids::Revision;
 use kat_proto::report::causes;
 
+pub(crate) const LEASE_GONE: &str = "etcdserver: requested lease not found";
+
 /// What a call of the store returns.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -54,7 +56,7 @@ pub enum Error {
         /// What was being done, where, and what came back.
         detail: String,
     },
-    /// The store was closed by its user.
+    /// The client was closed. Watches and campaigns also end so when their embedded member stops.
     #[error("the store is closed")]
     Closed,
 }
@@ -213,9 +215,7 @@ pub(crate) fn is_auth_off(error: &etcd_client::Error) -> bool {
 /// Whether the lease that a write named does not exist.
 pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
     match error {
-        etcd_client::Error::GRpcStatus(status) => {
-            status.message() == "etcdserver: requested lease not found"
-        }
+        etcd_client::Error::GRpcStatus(status) => status.message() == LEASE_GONE,
         // The client's own words for a keep-alive that was answered with 0.
         etcd_client::Error::LeaseKeepAliveError(said) => said == "lease not found",
         _ => false,

@@ -1,4 +1,4 @@
-//! A client of the store: keys, watches and leader election.
+//! A client for kat and etcd: keys, watches, views, sessions, locks and elections.
 //!
 //! The agent accesses its data through the trait [`StateStore`]. Its one implementation,
 //! [`EtcdStore`], is an ordinary etcd client. The connection decides whether it reaches a store
@@ -10,38 +10,59 @@
 //!                                     └─ tcp ── stock etcd
 //! ```
 //!
-//! The module does not depend on the server's code. It adds four guarantees to a plain client:
+//! The crate `kat-state` has no server code; `kat::state` re-exports it. Its guarantees:
 //!
 //! - Every call returns within the request timeout, and an error says who must act.
 //! - A failed read is retried on another endpoint. A write that may have arrived is not sent
 //!   twice, and its error says so.
 //! - A watch survives reconnects without missing or repeating an event.
-//! - The holder of a [`Leadership`] learns of its loss before the store can elect another
-//!   candidate, unless its process was paused. [`Leadership::fence`] covers that case.
+//! - A [`WatchStream`], [`View`], [`Session`], [`Lock`] or [`Leadership`] lives until it is
+//!   dropped, or until the client is closed. Dropping the client does not end it.
+//! - The holder of a leadership or a lock learns of its loss before another candidate can win,
+//!   unless its process was paused or another client removed its key. [`Leadership::fence`] covers
+//!   those cases.
 //!
 //! The agent, not this module, defines what is stored under `/kat/`.
 
+mod checks;
 mod connection;
 mod election;
+mod endpoints;
 mod error;
 mod etcd;
+mod keys;
+mod leadership;
+mod lease;
+mod login;
 mod observer;
+mod queue;
+mod scope;
 mod session;
+mod source;
 mod store;
 mod types;
+mod view;
 mod watch;
 
-pub use connection::{Credentials, Options, client};
-pub use election::Leadership;
+pub use connection::{Options, client};
+pub use election::Election;
+pub use endpoints::TlsFiles;
 pub use error::{Denial, Error, Fault, Obstacle, Result};
 pub use etcd::EtcdStore;
 pub use etcd_client::Client as EtcdClient;
-pub use observer::{Leader, LeaderStream};
-pub use session::LostReason;
+pub use leadership::{Leadership, Lock};
+pub use lease::LostReason;
+pub use login::Credentials;
+pub use observer::LeaderStream;
+pub use queue::Leader;
+#[doc(hidden)]
+pub use scope::Scope;
+pub use session::Session;
 pub use store::StateStore;
 pub use types::{
     Compare, EventKind, KV, LEADER_ELECTION, Listing, Op, OpResult, OpType, TxnResult, WatchEvent,
 };
+pub use view::View;
 pub use watch::WatchStream;
 
 #[doc(inline)]

@@ -6,10 +6,10 @@
 
 use async_trait::async_trait;
 
-use crate::election::Leadership;
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::leadership::Leadership;
 use crate::observer::LeaderStream;
-use crate::types::{Compare, KV, Listing, Op, OpType, TxnResult};
+use crate::types::{Compare, KV, Listing, Op, TxnResult};
 use crate::watch::WatchStream;
 use kat_proto::ids::Revision;
 
@@ -18,7 +18,7 @@ use kat_proto::ids::Revision;
 /// - Keys are non-empty UTF-8; a prefix may be empty, which means everything.
 /// - All reads are linearizable.
 /// - Every call but [`campaign`](StateStore::campaign) and an open watch ends
-///   within the request timeout.
+///   within the request timeout; a list has that time for each page.
 #[async_trait]
 pub trait StateStore: Send + Sync {
     /// Stores a value without a lease and returns the revision of the write.
@@ -60,7 +60,8 @@ pub trait StateStore: Send + Sync {
 
     /// Waits without limit until this candidate is the KAT Leader.
     ///
-    /// One candidacy for each store; dropping the future withdraws it.
+    /// A client and its clones have one such candidacy; dropping the future withdraws it. This is
+    /// the nodes' election: a program has its own with [`election`](crate::EtcdStore::election).
     async fn campaign(&self, leader_id: &str, lease_ttl_seconds: i64) -> Result<Leadership>;
 
     /// Gives up the candidacy or the leadership, if there is one.
@@ -72,94 +73,6 @@ pub trait StateStore: Send + Sync {
     /// Follows the leader: first the current one, then every change.
     async fn observe(&self) -> Result<LeaderStream>;
 
-    /// Resigns, ends all watches and closes the connections; idempotent.
+    /// Ends all that the client and its clones have returned, and revokes their leases; idempotent.
     async fn close(&self) -> Result<()>;
-}
-
-/// The most entries that each list of a transaction may have, as in etcd.
-const TXN_ENTRIES_MAX: usize = 128;
-
-/// Refuses an empty key.
-pub(crate) fn check_key(key: &str) -> Result<()> {
-    match key.is_empty() {
-        true => Err(Error::misuse("the key is empty")),
-        false => Ok(()),
-    }
-}
-
-/// Refuses a start that is no revision.
-pub(crate) fn check_start(start: Revision) -> Result<()> {
-    match start.0 < 0 {
-        true => Err(Error::misuse(format!("a watch cannot start at revision {start}"))),
-        false => Ok(()),
-    }
-}
-
-/// Refuses a transaction that the store would refuse, or that means nothing.
-pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Result<()> {
-    let longest = branches.map(<[Op]>::len).into_iter().max().unwrap_or(0).max(checks.len());
-    if longest > TXN_ENTRIES_MAX {
-        let what = format!("a transaction has {longest} entries, more than {TXN_ENTRIES_MAX}");
-        return Err(Error::misuse(what));
-    }
-    for check in checks {
-        check_key(&check.key)?;
-        if check.expected_version.0 < 0 {
-            let what = format!("{:?} cannot have version {}", check.key, check.expected_version);
-            return Err(Error::misuse(what));
-        }
-    }
-    branches.into_iter().try_for_each(check_branch)
-}
-
-fn check_branch(branch: &[Op]) -> Result<()> {
-    branch.iter().try_for_each(|op| check_key(&op.key))?;
-    let mut written: Vec<&str> =
-        branch.iter().filter(|op| op.op_type != OpType::Get).map(|op| op.key.as_str()).collect();
-    written.sort_unstable();
-    match written.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(Error::misuse(format!("{:?} is written twice in one branch", pair[0]))),
-        None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn refused(checks: &[Compare], branch: &[Op]) -> bool {
-        let by_either = [[branch, &[]], [&[], branch]];
-        let refusals = by_either.map(|branches| check_transaction(checks, branches).is_err());
-        assert_eq!(refusals[0], refusals[1], "both branches obey the same rules");
-        refusals[0]
-    }
-
-    #[test]
-    fn a_branch_writes_a_key_at_most_once() {
-        assert!(!refused(&[], &[Op::put("a", "1"), Op::get("a"), Op::get("a"), Op::delete("b")]));
-        assert!(refused(&[], &[Op::put("a", "1"), Op::get("b"), Op::put("a", "2")]));
-        assert!(refused(&[], &[Op::put("a", "1"), Op::delete("a")]));
-        assert!(refused(&[], &[Op::delete("a"), Op::delete("a")]));
-        assert!(refused(&[], &[Op::get("")]));
-    }
-
-    #[test]
-    fn a_transaction_has_a_limited_length() {
-        let gets = |count| vec![Op::get("a"); count];
-        assert!(!refused(&[], &gets(128)));
-        assert!(refused(&[], &gets(129)));
-        let checks =
-            |count| vec![Compare { key: "a".into(), expected_version: Revision(1) }; count];
-        assert!(!refused(&checks(128), &[]));
-        assert!(refused(&checks(129), &[]));
-    }
-
-    #[test]
-    fn a_check_names_a_key_and_a_version() {
-        let check =
-            |key: &str, version| [Compare { key: key.into(), expected_version: Revision(version) }];
-        assert!(!refused(&check("a", 0), &[]));
-        assert!(refused(&check("a", -1), &[]));
-        assert!(refused(&check("", 0), &[]));
-    }
 }

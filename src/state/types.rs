@@ -48,7 +48,7 @@ pub struct Compare {
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpType {
-    /// Writes the value, without a lease.
+    /// Writes the value; only the transaction of a session attaches a lease.
     Put,
     /// Deletes the key.
     Delete,

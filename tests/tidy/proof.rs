@@ -11,7 +11,7 @@ const WRONG: &[(&str, &str, &str, usize)] = &[
     ("floors", "src/core/store/a.rs", "//! A.\nuse crate::Thing;", 2),
     ("floors", "src/server/a.rs", "//! A.\nuse kat_core::{consensus::Core};", 2),
     ("floors", "src/core/engine/a.rs", "//! A.\nuse crate::store::Store;", 2),
-    ("floors", "src/state/a.rs", "//! A.\nuse kat_core::store::Store;", 2),
+    ("floors", "src/wire/net/a.rs", "//! A.\nuse kat_core::store::Store;", 2),
     ("floors", "src/core/cellar/a.rs", "//! A.", 1),
     ("doors", "src/core/replica/a.rs", "//! A.\nuse raft::RawNode;", 2),
     ("doors", "src/core/engine/memory.rs", "//! A.\nfn f(db: &rocksdb::DB) {}", 2),

@@ -1,7 +1,8 @@
 //! The contract of `StateStore`, over stock etcd and over kat.
 //!
 //! A case is a function that gets a server of its own; `contract!(its_name);` above it makes
-//! a test for each of the two servers. Tests that need one certain server are ordinary tests.
+//! a test for each of the two servers. `everywhere!` does the same for the three kinds of `Rig`.
+//! Tests that need one certain server are ordinary tests.
 
 /// Makes two tests of the function with this name.
 macro_rules! contract {
@@ -23,18 +24,42 @@ macro_rules! contract {
     };
 }
 
+/// Makes three tests of the function with this name.
+macro_rules! everywhere {
+    ($case:ident) => {
+        everywhere!($case: embedded, three_over_tls, stock_etcd);
+    };
+    ($case:ident: $($rig:ident),*) => {
+        mod $case {$(
+            #[test]
+            fn $rig() {
+                let case = async { super::$case(&mut super::Rig::$rig().await).await };
+                crate::wait::block_on(Box::pin(case));
+            }
+        )*}
+    };
+}
+
 mod accounts;
+mod connections;
 mod keys;
 mod leadership;
+mod ownership;
 mod proxy;
+mod recipes;
+mod rig;
 mod unreachable;
 mod watches;
 
 use futures::StreamExt;
 use kat::state::{EtcdStore, Options, WatchEvent, WatchStream};
 
+use self::rig::Rig;
 use super::server::{Server, connect};
 use super::wait::{block_on, in_time, until_async};
+
+/// A TTL that outlasts a test, so that no expiry hides a key that was left behind.
+const FOREVER: i64 = 900;
 
 /// A store with the options of the agent.
 fn store(server: &Server) -> EtcdStore {

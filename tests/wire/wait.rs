@@ -58,3 +58,8 @@ pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
     let done = async { timeout(BLOCK_TIMEOUT, work).await };
     runtime.expect("threads can be started").block_on(done).expect("a call of the test hangs")
 }
+
+/// Delays the bytes of a simulated slow link. It is no way to wait for a condition.
+pub(crate) async fn latency(delay: Duration) {
+    timeout(delay, std::future::pending::<()>()).await.ok();
+}

@@ -170,8 +170,14 @@ pub struct HostLink(Arc<Mutex<(Weak<Shared>, CancellationToken)>>);
 impl HostLink {
     /// Returns a channel like [`Api::agent_channel`].
     pub fn channel(&self) -> Channel {
+        self.channel_with(Arc::new(()))
+    }
+
+    /// Returns a channel that holds a value until its last clone is dropped.
+    pub fn channel_with(&self, held: Arc<dyn Send + Sync>) -> Channel {
         let link = self.clone();
         let find = move || {
+            let _held = &held;
             let (shared, stop) = &*link.0.lock();
             Some((shared.upgrade()?, stop.clone()))
         };

@@ -302,13 +302,18 @@ impl Transport {
     pub async fn stop(&self) {
         // The import of a store that is arriving closes its engine before the process ends.
         tokio::time::timeout(STOP_TIMEOUT, self.refuse_snapshots()).await.ok();
-        let Tasks { running, stop, .. } = &self.shared.tasks;
-        stop.cancel();
-        running.close();
-        drop(self.shared.members.write().take());
-        if tokio::time::timeout(STOP_TIMEOUT, running.wait()).await.is_err() {
+        self.detach();
+        if tokio::time::timeout(STOP_TIMEOUT, self.shared.tasks.running.wait()).await.is_err() {
             tracing::debug!("timed out closing the peer connections");
         }
+    }
+
+    /// Begins to stop all connections, and does not wait.
+    #[doc(hidden)]
+    pub fn detach(&self) {
+        self.shared.tasks.stop.cancel();
+        self.shared.tasks.running.close();
+        drop(self.shared.members.write().take());
     }
 
     /// Returns when another member says that this one was removed from the cluster, of which its

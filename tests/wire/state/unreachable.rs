@@ -77,8 +77,7 @@ fn another_endpoint_answers_instead() {
 #[test]
 fn endpoints_must_be_urls() {
     block_on(async {
-        for endpoints in [vec![], vec!["not a url".to_owned()], vec!["https://[::1]:1".to_owned()]]
-        {
+        for endpoints in [vec![], vec!["not a url".to_owned()], vec!["https://".to_owned()]] {
             let refused = EtcdStore::connect(&endpoints, Options::default());
             assert!(matches!(refused, Err(Error::Misuse { .. })), "{endpoints:?}");
         }

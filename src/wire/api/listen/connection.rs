@@ -38,6 +38,7 @@ use crate::api::memory::chunks::CHUNK_BYTES;
 use crate::api::memory::intake::{CONNECTION_WINDOW_BYTES, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
+use crate::net::channel::WINDOW_BYTES;
 use crate::net::filter::{Filter, Filtered};
 use kat_core::budget;
 use kat_core::replica::{Flow, Meter};
@@ -364,7 +365,10 @@ pub(crate) fn channel_to(
         let window = budget::limit().and(CHUNK_BYTES.try_into().ok());
         endpoint = endpoint.executor(Inheriting).initial_stream_window_size(window);
         // Streams that are not read must not use up the window of the others.
-        endpoint = endpoint.initial_connection_window_size(window.and(Some(1 << 30)));
+        endpoint = endpoint.initial_connection_window_size(window.and(Some(WINDOW_BYTES)));
+    } else {
+        endpoint = endpoint.initial_connection_window_size(WINDOW_BYTES);
+        endpoint = endpoint.http2_max_local_error_reset_streams(None);
     }
     endpoint.connect_with_connector_lazy(connector)
 }

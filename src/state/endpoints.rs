@@ -1,0 +1,102 @@
+//! The endpoints of a cluster: their URLs, and the [`TlsFiles`] that secure their channels.
+
+use std::path::PathBuf;
+
+use http::Uri;
+use tonic::transport::Channel;
+
+use crate::error::{Error, Result};
+use kat_net::channel::with_pings;
+use kat_net::tls::{ClientTls, TlsOptions};
+
+/// The PEM files of a client. They are read for each new connection, so they can be renewed.
+///
+/// The default trusts the system's CAs, and presents no certificate.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct TlsFiles(TlsOptions);
+
+impl TlsFiles {
+    /// Trusts only the CAs in this file, like `--cacert` of `etcdctl`.
+    pub fn trusted_ca(ca_file: impl Into<PathBuf>) -> TlsFiles {
+        TlsFiles(TlsOptions { ca_file: Some(ca_file.into()), ..TlsOptions::default() })
+    }
+
+    /// Presents a client certificate, like `--cert` and `--key`.
+    pub fn identity(self, cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> TlsFiles {
+        TlsFiles(TlsOptions { cert_file: cert_file.into(), key_file: key_file.into(), ..self.0 })
+    }
+
+    fn load(&self) -> Result<ClientTls> {
+        let unusable = |why| Error::misuse(format!("cannot use the TLS files: {why}"));
+        self.0.check_client_files("").map_err(|why| unusable(why.to_string()))?;
+        ClientTls::new(&self.0).map_err(|why| unusable(why.to_string()))
+    }
+}
+
+/// Makes a channel for each endpoint, which connects with its first call.
+pub(crate) fn channels(
+    endpoints: &[String],
+    files: Option<&TlsFiles>,
+) -> Result<Vec<(String, Channel)>> {
+    if endpoints.is_empty() {
+        return Err(Error::misuse("no store endpoint is configured"));
+    }
+    let urls = endpoints.iter().map(|it| url(it, files.is_some())).collect::<Result<Vec<_>>>()?;
+    let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
+    let tls = match urls.iter().any(is_secure) {
+        true => Some(files.cloned().unwrap_or_default().load()?),
+        false if files.is_some() => return Err(Error::misuse("no endpoint begins with https://")),
+        false => None,
+    };
+    let channel = |(endpoint, url): (&String, String)| {
+        let channel = with_pings(&url, tls.as_ref()).map_err(|why| invalid(endpoint, why))?;
+        Ok((endpoint.clone(), channel))
+    };
+    endpoints.iter().zip(urls).map(channel).collect()
+}
+
+/// Completes an endpoint with its scheme and its port.
+fn url(endpoint: &str, has_files: bool) -> Result<String> {
+    if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
+        return Ok(format!("{scheme}://{}", path.strip_prefix("//").unwrap_or(path)));
+    }
+    let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
+    let uri: Uri = format!("http://{rest}").parse().map_err(|why| invalid(endpoint, why))?;
+    let (scheme, port) = match (&*scheme.to_ascii_lowercase(), has_files) {
+        ("https", _) | ("", true) => ("https", 443),
+        ("http", _) | (_, false) => ("http", 80),
+        _ => return Err(invalid(endpoint, "unknown scheme")),
+    };
+    let host = uri.host().unwrap_or_default();
+    let is_bare = uri.authority().is_some_and(|it| it.as_str().rsplit('@').next() == Some(host));
+    let port = if is_bare { Some(port) } else { uri.port_u16() };
+    Ok(format!("{scheme}://{host}:{}", port.ok_or_else(|| invalid(endpoint, "invalid port"))?))
+}
+
+fn invalid(endpoint: &str, why: impl std::fmt::Display) -> Error {
+    Error::misuse(format!("{endpoint:?} is not a valid endpoint: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_is_a_url_or_a_host_with_a_port() {
+        for (endpoint, has_files, expected) in [
+            ("http://127.0.0.1:2379/", true, "http://127.0.0.1:2379"),
+            ("[::1]:2379", false, "http://[::1]:2379"),
+            ("0:2380", false, "http://0:2380"),
+            ("a:2379", true, "https://a:2379"),
+            ("HTTPS://a", false, "https://a:443"),
+            ("unix:///run/kat.sock", false, "unix:///run/kat.sock"),
+            ("unix:kat.sock", false, "unix://kat.sock"),
+        ] {
+            assert_eq!(url(endpoint, has_files).unwrap(), expected);
+        }
+        for endpoint in ["http://", "not an endpoint", "htps://a:1", "a:99999", "a:1,b:1"] {
+            assert!(url(endpoint, true).is_err(), "{endpoint}");
+        }
+    }
+}

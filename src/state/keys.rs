@@ -1,0 +1,153 @@
+//! Lists and transactions: their requests, and the translation of their responses.
+
+use etcd_client::{Compare as Check, CompareOp, GetOptions, KeyValue, PutOptions};
+use etcd_client::{Txn, TxnOp, TxnOpResponse};
+
+use crate::checks::check_transaction;
+use crate::connection::{Clients, Connection};
+use crate::error::{Error, Obstacle, Result};
+use crate::types::{Compare, KV, Listing, Op, OpResult, OpType, TxnResult};
+use kat_proto::ids::{LeaseId, Revision};
+
+/// The keys of the first page, and the most of a later one.
+const PAGE_KEYS_FIRST: usize = 8;
+const PAGE_KEYS_MAX: usize = 1_000;
+/// The aim for the size of a page, which must arrive within one deadline.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Translates a key of a list, or leaves it out.
+type Translate = fn(&KeyValue) -> Option<Result<KV>>;
+
+pub(crate) fn revision(header: Option<&etcd_client::ResponseHeader>) -> Revision {
+    Revision(header.map_or(0, etcd_client::ResponseHeader::revision))
+}
+
+/// Translates a key with its value; an error if the key is not text.
+pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
+    let key = kv.key_str().ok().ok_or_else(|| Error::not_text(kv.key()))?.to_owned();
+    Ok(KV { key, value: kv.value().to_vec(), version: Revision(kv.mod_revision()) })
+}
+
+/// Reads a prefix at one revision, and once more if a compaction or a restore removes that.
+pub(crate) async fn list(
+    connection: &Connection,
+    prefix: &str,
+    each: Translate,
+) -> Result<Listing> {
+    match read_pages(connection, prefix, each).await {
+        Err(Error::Compacted { .. }) => read_pages(connection, prefix, each).await,
+        listed => listed,
+    }
+}
+
+async fn read_pages(connection: &Connection, prefix: &str, each: Translate) -> Result<Listing> {
+    let (doing, end, mut count) = (format!("list {prefix:?}"), end_of(prefix), PAGE_KEYS_FIRST);
+    let (mut from, mut page_bytes) = (first_key(prefix).to_vec(), PAGE_BYTES);
+    let mut listing = Listing { items: Vec::new(), revision: Revision(0) };
+    loop {
+        let (from_here, end, at) = (&from[..], &end[..], listing.revision.0);
+        let call = |mut clients: Clients| async move {
+            let options = GetOptions::new().with_range(end).with_limit(count as i64);
+            clients.kv.get(from_here, Some(options.with_revision(at))).await
+        };
+        let gone = Error::Compacted { compact_revision: Revision(at + 1) };
+        let page = match connection.read(&doing, call).await {
+            Err(Error::Compacted { .. }) => return Err(gone),
+            Err(Error::Misuse { what }) if what.ends_with("future revision") => return Err(gone),
+            // The link may be slow, or the values much larger than those of the page before.
+            Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if at != 0 && 1 < count => {
+                (count, page_bytes) = (count.div_ceil(16), page_bytes / 2);
+                continue;
+            }
+            page => page?,
+        };
+        if at == 0 {
+            listing.revision = revision(page.header());
+        }
+        for kv in page.kvs().iter().filter_map(each) {
+            listing.items.push(kv?);
+        }
+        let Some(last) = page.kvs().last().filter(|_| page.more()) else { return Ok(listing) };
+        from = [last.key(), &[0]].concat();
+        let bytes: usize = page.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum();
+        count = (page_bytes / bytes.div_ceil(count)).clamp(1, PAGE_KEYS_MAX.min(8 * count));
+    }
+}
+
+/// Returns the smallest key that starts with `prefix`.
+pub(crate) fn first_key(prefix: &str) -> &[u8] {
+    if prefix.is_empty() { &[0] } else { prefix.as_bytes() }
+}
+
+/// The first key that does not start with `prefix`, in etcd's terms.
+fn end_of(prefix: &str) -> Vec<u8> {
+    let mut end = prefix.as_bytes().to_vec();
+    match end.last_mut() {
+        // No byte of UTF-8 is the largest there is.
+        Some(last) => *last += 1,
+        None => end.push(0),
+    }
+    end
+}
+
+/// Runs a transaction whose puts have this lease; 0 is none.
+pub(crate) async fn transact(
+    connection: &Connection,
+    checks: &[Compare],
+    branches: [&[Op]; 2],
+    lease: LeaseId,
+) -> Result<TxnResult> {
+    check_transaction(checks, branches)?;
+    let call = |mut clients: Clients| async move {
+        clients.kv.txn(transaction(checks, branches, lease)).await
+    };
+    // One that only reads may be sent twice.
+    let is_read = branches.into_iter().flatten().all(|op| op.op_type == OpType::Get);
+    let answer = match is_read {
+        true => connection.read("transaction", call).await?,
+        false => connection.write("transaction", call).await?,
+    };
+    let results = answer.op_responses().iter().map(result).collect::<Result<_>>()?;
+    let revision = revision(answer.header());
+    Ok(TxnResult { committed: answer.succeeded(), revision, results })
+}
+
+fn transaction(checks: &[Compare], [on_success, on_failure]: [&[Op]; 2], lease: LeaseId) -> Txn {
+    let leased = || Some(PutOptions::new().with_lease(lease.0));
+    let check = |check: &Compare| match check.expected_version.0 {
+        0 => Check::create_revision(check.key.as_str(), CompareOp::Equal, 0),
+        version => Check::mod_revision(check.key.as_str(), CompareOp::Equal, version),
+    };
+    let op = |op: &Op| match op.op_type {
+        OpType::Put => TxnOp::put(op.key.as_str(), op.value.as_slice(), leased()),
+        OpType::Delete => TxnOp::delete(op.key.as_str(), None),
+        OpType::Get => TxnOp::get(op.key.as_str(), None),
+    };
+    Txn::new()
+        .when(checks.iter().map(check).collect::<Vec<_>>())
+        .and_then(on_success.iter().map(op).collect::<Vec<_>>())
+        .or_else(on_failure.iter().map(op).collect::<Vec<_>>())
+}
+
+fn result(response: &TxnOpResponse) -> Result<OpResult> {
+    Ok(match response {
+        TxnOpResponse::Put(_) => OpResult::Put,
+        TxnOpResponse::Delete(deleted) => OpResult::Delete { existed: deleted.deleted() > 0 },
+        TxnOpResponse::Get(found) => OpResult::Get(found.kvs().first().map(key_value).transpose()?),
+        TxnOpResponse::Txn(_) => {
+            return Err(Error::misuse("the response does not match the request"));
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_where_its_last_byte_grows() {
+        assert_eq!(end_of("/kat/"), b"/kat0");
+        assert_eq!(end_of("ä"), [0xc3, 0xa5]);
+        assert_eq!(end_of(""), [0], "which stands for all the rest");
+    }
+}

@@ -1,0 +1,75 @@
+//! [`Leadership`] and [`Lock`]: what the first candidate of a queue holds.
+
+use tokio_util::sync::CancellationToken;
+
+use crate::error::Result;
+use crate::lease::{Lease, LostReason};
+use crate::types::Compare;
+use kat_proto::ids::{LeaseId, Revision};
+
+/// The leadership that a candidate has won. Dropping the last clone resigns.
+///
+/// After [`StateStore::campaign`](crate::StateStore::campaign), the client holds a clone too.
+/// A `move` block that names only a field, such as `lost`, does not keep the leadership.
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    /// Cancelled when leadership ends, for whatever reason.
+    pub lost: CancellationToken,
+    /// The election key.
+    pub key: String,
+    /// The revision at which the key was written, once and for all.
+    pub create_revision: Revision,
+    /// The lease that the key depends on.
+    pub lease_id: LeaseId,
+    /// What the key says: the leader's name.
+    pub leader_id: String,
+    pub(crate) lease: Lease,
+}
+
+impl Leadership {
+    /// Why leadership ended; `None` while it lasts.
+    pub fn lost_reason(&self) -> Option<LostReason> {
+        self.lease.tenure.reason()
+    }
+
+    /// The check that a write needs so that only the true leader makes it.
+    pub fn fence(&self) -> Compare {
+        Compare { key: self.key.clone(), expected_version: self.create_revision }
+    }
+
+    /// Cancels `lost`, and then waits until the next candidate can win.
+    pub async fn resign(&self) -> Result<()> {
+        self.lease.release().await
+    }
+}
+
+/// A lock that is held. Dropping the last clone unlocks it.
+#[derive(Clone, Debug)]
+#[must_use = "dropping a lock unlocks it"]
+pub struct Lock {
+    /// Cancelled when the lock is no longer held, for whatever reason.
+    pub lost: CancellationToken,
+    pub(crate) held: Leadership,
+}
+
+impl Lock {
+    /// Returns why the lock was lost; `None` while it is held.
+    pub fn lost_reason(&self) -> Option<LostReason> {
+        self.held.lost_reason()
+    }
+
+    /// Returns the check that a write needs so that only the holder makes it.
+    pub fn fence(&self) -> Compare {
+        self.held.fence()
+    }
+
+    /// Cancels `lost`, and then waits until the next caller can take the lock.
+    pub async fn unlock(&self) -> Result<()> {
+        self.held.resign().await
+    }
+}
+
+/// Makes a `move` block take the whole value, even if it names only `lost`.
+impl Drop for Lock {
+    fn drop(&mut self) {}
+}

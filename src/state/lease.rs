@@ -1,0 +1,293 @@
+//! [`Lease`]: the task that grants a lease, renews it and revokes it, and the signal of its loss.
+//!
+//! - The task revokes only after `lost` is cancelled, so the holder stops before its keys go.
+//! - No caller's future takes part in that, so dropping one leaves nothing behind.
+//! - The store counts the TTL from the moment at which it handles a renewal. The task counts it
+//!   from the sending, on a clock that runs during a suspend, and so its time runs out first.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use etcd_client::LeaseGrantOptions;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::connection::{Clients, Connection, until_available};
+use crate::error::{Error, Result, is_lease_gone};
+use kat_proto::ids::LeaseId;
+
+/// How long a suspend may go unnoticed after the machine wakes up, because the
+/// runtime's timers stand still in the meantime.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// When a keep-alive that failed is tried again.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// The holder gives up a tenth of the TTL early, and at most this: its timer may be late.
+const MARGIN_MAX: Duration = Duration::from_millis(500);
+/// How long a revocation is repeated: a cluster that returns gives each lease a new TTL.
+const REVOKE_WITHIN: Duration = Duration::from_secs(600);
+
+/// Why a leadership, a lock or a session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LostReason {
+    /// The store ended the lease.
+    LeaseExpired,
+    /// The election key was deleted, by an operator or another program.
+    KeyDeleted,
+    /// No keep-alive was acknowledged for as long as the lease lives.
+    ConnectionLost,
+    /// The holder gave it up, or dropped it.
+    Resigned,
+    /// The client was closed, or its embedded member has stopped.
+    Shutdown,
+}
+
+impl LostReason {
+    /// The reason as logs and status show it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LostReason::LeaseExpired => "lease_expired",
+            LostReason::KeyDeleted => "key_deleted",
+            LostReason::ConnectionLost => "connection_lost",
+            LostReason::Resigned => "resigned",
+            LostReason::Shutdown => "shutdown",
+        }
+    }
+}
+
+impl fmt::Display for LostReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LostReason::LeaseExpired => "lease expired",
+            LostReason::KeyDeleted => "key deleted",
+            LostReason::ConnectionLost => "connection lost",
+            LostReason::Resigned => "resigned",
+            LostReason::Shutdown => "shutdown",
+        })
+    }
+}
+
+/// Whether a lease is still held, and if not, why. The first reason stays.
+#[derive(Clone, Debug)]
+pub(crate) struct Tenure {
+    pub(crate) lost: CancellationToken,
+    closed: CancellationToken,
+    reason: Arc<OnceLock<LostReason>>,
+}
+
+impl Tenure {
+    fn new(parent: &CancellationToken, closed: &CancellationToken) -> Tenure {
+        Tenure { lost: parent.child_token(), closed: closed.clone(), reason: Arc::default() }
+    }
+
+    pub(crate) fn end(&self, reason: LostReason) {
+        if self.reason().is_none() {
+            self.reason.set(reason).ok();
+            self.lost.cancel();
+        }
+    }
+
+    pub(crate) fn reason(&self) -> Option<LostReason> {
+        let by_caller = || match self.closed.is_cancelled() {
+            true => LostReason::Shutdown,
+            false => LostReason::Resigned,
+        };
+        self.lost.is_cancelled().then(|| *self.reason.get_or_init(by_caller))
+    }
+}
+
+/// A lease of this client. Dropping the last clone ends it.
+#[derive(Clone, Debug)]
+pub(crate) struct Lease {
+    pub(crate) id: LeaseId,
+    pub(crate) tenure: Tenure,
+    /// The result of the first attempt to revoke it.
+    revoked: watch::Receiver<Option<Result<()>>>,
+    _held: Arc<DropGuard>,
+}
+
+// A `Leadership` has both traits, whichever locks tokio is built with.
+impl std::panic::UnwindSafe for Lease {}
+impl std::panic::RefUnwindSafe for Lease {}
+
+impl Lease {
+    /// Grants a lease that also ends with `parent`, a descendant of the connection's scope.
+    pub(crate) async fn grant(
+        connection: &Connection,
+        ttl_seconds: i64,
+        parent: &CancellationToken,
+    ) -> Result<Lease> {
+        if ttl_seconds < 1 {
+            return Err(Error::misuse("a lease needs a TTL of at least a second"));
+        }
+        if parent.is_cancelled() {
+            return Err(Error::Closed);
+        }
+        let tenure = Tenure::new(parent, connection.ended());
+        let held = Arc::new(tenure.lost.clone().drop_guard());
+        let ((on_granted, granted), (on_revoked, revoked)) =
+            (oneshot::channel(), watch::channel(None));
+        let keeper = Keeper { connection: connection.clone(), tenure: tenure.clone(), on_revoked };
+        tokio::spawn(keeper.run(ttl_seconds, on_granted));
+        let granted = parent.run_until_cancelled(granted).await.and_then(Result::ok);
+        Ok(Lease { id: granted.ok_or(Error::Closed)??, tenure, revoked, _held: held })
+    }
+
+    /// Ends the lease, and waits for its revocation. A lease that was lost before is no error.
+    pub(crate) async fn release(&self) -> Result<()> {
+        self.tenure.end(LostReason::Resigned);
+        if !matches!(self.tenure.reason(), Some(LostReason::Resigned | LostReason::Shutdown)) {
+            return Ok(());
+        }
+        let mut revoked = self.revoked.clone();
+        let first = revoked.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        first.unwrap_or(Err(Error::Closed))
+    }
+}
+
+/// Whether the store still knows the lease.
+pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
+    let doing = format!("read lease {lease}");
+    let call = |mut clients: Clients| async move {
+        Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() >= 0)
+    };
+    connection.read(&doing, call).await
+}
+
+struct Keeper {
+    connection: Connection,
+    tenure: Tenure,
+    on_revoked: watch::Sender<Option<Result<()>>>,
+}
+
+/// The handles may outlive the runtime of the task.
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.tenure.end(LostReason::Shutdown);
+    }
+}
+
+impl Keeper {
+    async fn run(self, ttl_seconds: i64, on_granted: oneshot::Sender<Result<LeaseId>>) {
+        let Keeper { connection, tenure, on_revoked } = &self;
+        let grant = |mut clients: Clients| async move {
+            let options = LeaseGrantOptions::new().with_id(connection.next_lease().0);
+            Ok((boot_time(), clients.lease.grant(ttl_seconds, Some(options)).await?))
+        };
+        let (sent, granted) = match connection.repeat_after_close("grant a lease", grant).await {
+            Ok(granted) => granted,
+            Err(error) => return drop(on_granted.send(Err(error))),
+        };
+        let (lease, entered) = (LeaseId(granted.id()), connection.scope().enter());
+        on_granted.send(Ok(lease)).ok();
+        let ttl = Duration::from_secs(granted.ttl().unsigned_abs());
+        let lost = tenure.lost.run_until_cancelled(self.keep(lease, ttl, sent)).await;
+        tenure.end(lost.unwrap_or(LostReason::Resigned));
+
+        let revoked = self.revoke(lease).await;
+        on_revoked.send_replace(Some(revoked.clone()));
+        if tenure.reason() == Some(LostReason::Shutdown) {
+            connection.scope().record(&revoked);
+        }
+        drop(entered);
+        if let Err(error) = revoked {
+            tracing::debug!(%lease, %error, "the lease may be left to expire");
+            let repeated = timeout(REVOKE_WITHIN, until_available(|| self.revoke(lease)));
+            connection.ended().run_until_cancelled(repeated).await;
+        }
+    }
+
+    /// Renews the lease after each third of its TTL, until it is lost.
+    async fn keep(&self, lease: LeaseId, ttl: Duration, mut sent: Duration) -> LostReason {
+        let mut due = sent + ttl / 3;
+        loop {
+            let expiry = sent + ttl - MARGIN_MAX.min(ttl / 10);
+            let renewed = tokio::select! {
+                biased;
+                () = until(expiry) => return LostReason::ConnectionLost,
+                renewed = self.renew(lease, due, expiry) => renewed,
+            };
+            match renewed {
+                Ok(Some(at)) => (sent, due) = (at, at + ttl / 3),
+                Ok(None) => return LostReason::LeaseExpired,
+                Err(error) => {
+                    tracing::debug!(%lease, %error, "keep-alive failed");
+                    due = boot_time() + RETRY_AFTER;
+                }
+            }
+        }
+    }
+
+    /// Returns when the keep-alive was sent; `None` if the lease is gone.
+    ///
+    /// One short stream for each: what is kept open can hang, and needs its
+    /// own way back after a failure.
+    async fn renew(
+        &self,
+        lease: LeaseId,
+        due: Duration,
+        expiry: Duration,
+    ) -> Result<Option<Duration>> {
+        until(due).await;
+        let call = |mut clients: Clients| async move {
+            let sent = boot_time();
+            match clients.lease.keep_alive(lease.0).await {
+                Ok(_) => Ok(Some(sent)),
+                Err(error) if is_lease_gone(&error) => Ok(None),
+                Err(error) => Err(error),
+            }
+        };
+        // Each endpoint has its turn before the expiry, however long the request timeout is.
+        let expiry = Instant::now() + expiry.saturating_sub(boot_time());
+        let deadline = self.connection.deadline().min(expiry);
+        self.connection.read_until(deadline, "keep a lease alive", call).await
+    }
+
+    async fn revoke(&self, lease: LeaseId) -> Result<()> {
+        let call = |mut clients: Clients| async move {
+            match clients.lease.revoke(lease.0).await {
+                Err(error) if is_lease_gone(&error) => Ok(()),
+                done => done.map(drop),
+            }
+        };
+        self.connection.repeat_after_close(&format!("revoke lease {lease}"), call).await
+    }
+}
+
+/// Time since the machine started, suspends included.
+fn boot_time() -> Duration {
+    let time = clock_gettime(ClockId::Boottime);
+    let seconds = u64::try_from(time.tv_sec).expect("the clock begins at zero");
+    let nanoseconds = u32::try_from(time.tv_nsec).expect("less than a second");
+    Duration::new(seconds, nanoseconds)
+}
+
+async fn until(moment: Duration) {
+    loop {
+        let left = moment.saturating_sub(boot_time());
+        if left.is_zero() {
+            return;
+        }
+        sleep(left.min(LOOK_EVERY)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_reason_stays() {
+        let closed = CancellationToken::new();
+        let [first, second] = [(); 2].map(|()| Tenure::new(&closed, &closed));
+        assert_eq!(first.reason(), None, "it has not ended yet");
+        first.end(LostReason::Resigned);
+        closed.cancel();
+        for (tenure, reason) in [(first, LostReason::Resigned), (second, LostReason::Shutdown)] {
+            tenure.end(LostReason::KeyDeleted);
+            assert_eq!(tenure.reason(), Some(reason));
+        }
+    }
+}

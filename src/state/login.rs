@@ -1,0 +1,114 @@
+//! [`Login`]: the one token of a client, for all its calls and endpoints.
+//!
+//! A login runs as a task, and all calls that need it share its result, also a refusal: the server
+//! hashes the password each time. A login that hangs at one endpoint delays no call at another.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_client::AuthClient;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use http::HeaderValue;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::error::{Error, Result, is_auth_off};
+
+/// A user of the store.
+#[derive(Clone)]
+pub struct Credentials {
+    /// The name.
+    pub user: String,
+    /// The password; never printed.
+    pub password: String,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Credentials({}, <redacted>)", self.user)
+    }
+}
+
+type Running = Shared<BoxFuture<'static, Result<u64>>>;
+
+pub(crate) struct Login {
+    credentials: Credentials,
+    timeout: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` while authentication is off.
+    token: Option<HeaderValue>,
+    /// The count of successful logins, which identifies the token.
+    number: u64,
+    is_valid: bool,
+    /// The running logins, by the name of their endpoint.
+    running: BTreeMap<String, Running>,
+}
+
+impl Login {
+    pub(crate) fn new(credentials: Credentials, timeout: Duration) -> Arc<Login> {
+        Arc::new(Login { credentials, timeout, state: Mutex::default() })
+    }
+
+    pub(crate) fn token(&self) -> Option<HeaderValue> {
+        self.state.lock().token.clone()
+    }
+
+    /// Logs in at an endpoint unless the token is valid. Returns the number of the token.
+    pub(crate) async fn ensure(self: &Arc<Self>, name: &str, auth: &AuthClient) -> Result<u64> {
+        let running = {
+            let mut state = self.state.lock();
+            if state.is_valid {
+                return Ok(state.number);
+            }
+            self.start(&mut state, name, auth)
+        };
+        running.await
+    }
+
+    /// Logs in without delaying any call, unless a newer token has replaced this one.
+    pub(crate) fn refresh(self: &Arc<Self>, number: u64, name: &str, auth: &AuthClient) {
+        let mut state = self.state.lock();
+        if state.number == number {
+            drop(self.start(&mut state, name, auth));
+        }
+    }
+
+    /// Makes the next call log in, unless a newer token has replaced this one.
+    pub(crate) fn reject(&self, number: u64) {
+        let mut state = self.state.lock();
+        state.is_valid &= state.number != number;
+    }
+
+    fn start(self: &Arc<Self>, state: &mut State, name: &str, auth: &AuthClient) -> Running {
+        let spawn = || {
+            let task = tokio::spawn(Arc::clone(self).log_in(name.to_owned(), auth.clone()));
+            task.map(|ended| ended.unwrap_or(Err(Error::Closed))).boxed().shared()
+        };
+        // A task that was dropped with its runtime has not removed itself.
+        state.running.retain(|_, running| running.peek().is_none());
+        state.running.entry(name.to_owned()).or_insert_with(spawn).clone()
+    }
+
+    async fn log_in(self: Arc<Self>, name: String, mut auth: AuthClient) -> Result<u64> {
+        let Credentials { user, password } = self.credentials.clone();
+        let doing = format!("log in as {user:?} at {name}");
+        let token = match timeout(self.timeout, auth.authenticate(user, password)).await {
+            Ok(Ok(response)) => Ok(response.token().parse().ok()),
+            Ok(Err(error)) if is_auth_off(&error) => Ok(None),
+            Ok(Err(error)) => Err(Error::from_client(&error, &doing, false)),
+            Err(_) => Err(Error::timed_out(&doing, false)),
+        };
+        let mut state = self.state.lock();
+        state.running.remove(&name);
+        state.token = token?;
+        (state.number, state.is_valid) = (state.number + 1, true);
+        Ok(state.number)
+    }
+}

@@ -1,0 +1,117 @@
+//! [`Queue`]: the candidates of an election or a lock, with the keys of Go's `concurrency` package.
+//!
+//! A candidate writes `NAME/LEASE` with its lease, and the oldest key wins. Keys without a lease,
+//! and those of a longer name, are no candidates: Go would wait for them too, possibly for ever.
+
+use std::collections::BTreeMap;
+
+use etcd_client::{Compare as Check, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
+
+use crate::connection::{Clients, Connection};
+use crate::error::Result;
+use crate::keys::revision;
+use kat_proto::ids::Revision;
+
+/// A leader, as its election key shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leader {
+    /// The leader's name.
+    pub id: String,
+    /// The election key.
+    pub key: String,
+    /// When the key was created; tells one term of the same leader from another.
+    pub create_revision: Revision,
+}
+
+/// The candidates at one revision.
+#[derive(Default)]
+pub(crate) struct Queue {
+    pub(crate) prefix: String,
+    pub(crate) revision: Revision,
+    candidates: BTreeMap<String, Leader>,
+    /// The keys without a lease or without a text, when the queue was read.
+    strays: Vec<KeyValue>,
+}
+
+impl Queue {
+    /// Reads the queue at a revision; 0 is the current one.
+    pub(crate) async fn read(connection: &Connection, prefix: &str, at: Revision) -> Result<Queue> {
+        let call = |mut clients: Clients| async move {
+            clients.kv.get(prefix, Some(GetOptions::new().with_prefix().with_revision(at.0))).await
+        };
+        let mut response = connection.read(&format!("read the queue {prefix:?}"), call).await?;
+        let revision = if at.0 == 0 { revision(response.header()) } else { at };
+        let mut queue = Queue { prefix: prefix.to_owned(), revision, ..Queue::default() };
+        for kv in response.take_kvs() {
+            match kv.lease() == 0 || kv.key_str().is_err() {
+                true => queue.strays.push(kv),
+                false => queue.apply(&kv),
+            }
+        }
+        Ok(queue)
+    }
+
+    /// Takes the new state of a key. A deleted one has no lease.
+    pub(crate) fn apply(&mut self, kv: &KeyValue) {
+        let Ok(key) = kv.key_str().map(str::to_owned) else { return };
+        self.revision = self.revision.max(Revision(kv.mod_revision()));
+        if kv.lease() == 0 || key.strip_prefix(&self.prefix).is_none_or(|it| it.contains('/')) {
+            self.candidates.remove(&key);
+        } else {
+            let id = String::from_utf8_lossy(kv.value()).into_owned();
+            let create_revision = Revision(kv.create_revision());
+            self.candidates.insert(key.clone(), Leader { id, key, create_revision });
+        }
+    }
+
+    pub(crate) fn leader(&self) -> Option<Leader> {
+        self.candidates.values().min_by_key(|it| it.create_revision).cloned()
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<&Leader> {
+        self.candidates.get(key)
+    }
+
+    /// Returns the candidate directly before another one.
+    pub(crate) fn before(&self, own: &Leader) -> Option<&Leader> {
+        let earlier =
+            self.candidates.values().filter(|it| it.create_revision < own.create_revision);
+        earlier.max_by_key(|it| it.create_revision)
+    }
+
+    /// Removes the keys that no candidate wrote, unless they were changed meanwhile.
+    pub(crate) async fn remove_strays(&self, connection: &Connection) -> Result<()> {
+        for kv in &self.strays {
+            let call = |mut clients: Clients| async move {
+                let txn = Txn::new()
+                    .when([Check::mod_revision(kv.key(), CompareOp::Equal, kv.mod_revision())])
+                    .and_then([TxnOp::delete(kv.key(), None)]);
+                clients.kv.txn(txn).await
+            };
+            if connection.read("remove a stray election key", call).await?.succeeded() {
+                let key = String::from_utf8_lossy(kv.key());
+                let event = "stray_election_key";
+                tracing::warn!(event, %key, "removed an election key that no agent wrote");
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_candidate_leads_whatever_its_key() {
+        let [first, second, third] = [("b", 4), ("c", 5), ("a", 6)].map(|(key, created)| Leader {
+            id: String::new(),
+            key: key.into(),
+            create_revision: Revision(created),
+        });
+        let candidates = [&first, &second, &third].map(|it| (it.key.clone(), it.clone())).into();
+        let queue = Queue { candidates, ..Queue::default() };
+        assert_eq!((queue.before(&first), queue.before(&third)), (None, Some(&second)));
+        assert_eq!(queue.leader(), Some(first));
+    }
+}

@@ -1,0 +1,48 @@
+//! [`Scope`]: ends the watches and sessions of a client, or of all clients of an embedded member.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use crate::error::{Error, Result};
+
+/// The lifetime of watches and sessions.
+#[derive(Clone, Debug, Default)]
+pub struct Scope {
+    pub(crate) ended: CancellationToken,
+    sessions: TaskTracker,
+    outer: Option<TaskTracker>,
+    failure: Arc<Mutex<Option<Error>>>,
+}
+
+impl Scope {
+    /// Ends them, and waits until each session has tried to revoke its lease. A failure is
+    /// returned once.
+    pub async fn end(&self) -> Result<()> {
+        self.ended.cancel();
+        self.sessions.close();
+        self.sessions.wait().await;
+        self.failure.lock().take().map_or(Ok(()), Err)
+    }
+
+    /// Takes the result of a revocation that the end has caused.
+    pub(crate) fn record(&self, revoked: &Result<()>) {
+        if let Err(error) = revoked {
+            *self.failure.lock() = Some(error.clone());
+        }
+    }
+
+    /// Returns a scope that also ends with this one.
+    pub(crate) fn inner(&self) -> Scope {
+        let (ended, outer) = (self.ended.child_token(), Some(self.sessions.clone()));
+        Scope { ended, outer, ..Scope::default() }
+    }
+
+    /// Delays [`Scope::end`] until the result is dropped.
+    pub(crate) fn enter(&self) -> Vec<TaskTrackerToken> {
+        self.outer.iter().chain([&self.sessions]).map(TaskTracker::token).collect()
+    }
+}
