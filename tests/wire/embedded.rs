@@ -1,5 +1,6 @@
 //! The store inside another program (`kat::embed`).
 
+mod reopening;
 mod replicated;
 
 use std::path::Path;

@@ -31,6 +31,10 @@ pub fn engine_failure(why: &Damage) -> Report {
             let what = format!("{path} is in use by another process");
             Kind::LOCKED.report(what, "stop the process that uses it")
         }
+        // The text of a lock, after `Unusable` has carried it.
+        Damage::Io(text) if text.ends_with(&Damage::Locked(String::new()).to_string()) => {
+            Kind::LOCKED.report(text, "stop the process that uses it")
+        }
         Damage::Io(text) if is_full(text) => {
             let fix = "free space on that file system; nothing was overwritten";
             Kind::NO_SPACE.report("the store's disk is full", fix).because(text)
@@ -72,5 +76,13 @@ mod tests {
         let read_only = engine_failure(&Damage::Io("log/LOG: Read-only file system".into()));
         assert!(!read_only.is_damage() && !read_only.fix.contains("remove"), "{read_only}");
         assert!(engine_failure(&Damage::Io("log/000004.sst: No such file".into())).is_damage());
+    }
+
+    #[test]
+    fn a_lock_is_no_damage_in_any_form() {
+        let locked = Damage::Locked("member/state".into());
+        for why in [Damage::Io(format!("member: {locked}")), locked] {
+            assert!(engine_failure(&why).is(Kind::LOCKED), "{why}");
+        }
     }
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::closing::Claim;
 use super::server::Server;
 use super::settings::{Archive, Given};
 use crate::config::{Repair, STATEFULSET};
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
-use crate::member::Lock;
 
 /// Prefixes of the flags that configure a process, which belongs to the host program.
 const PROCESS_FLAGS: [&str; 6] =
@@ -185,9 +185,7 @@ impl Builder {
     pub async fn start(self) -> Result<Server, Failure> {
         let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
         let settings = self.settings()?;
-        // `kat-agent etcd` would wait for the directory, as etcd does.
-        Lock::check_free(&data_dir)?;
-        Server::start(settings).await
+        Server::start(settings, Claim::take(&data_dir).await?).await
     }
 
     fn tls(self, prefix: &str, Tls { cert_file, key_file, ca_file }: Tls) -> Builder {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`Server::builder`] | a replicated member, with client and peer URLs and TLS |
 //! | [`start`] | a single member that needs no port |
+//! | [`temporary`] | the same for a test, in a directory that is deleted afterwards |
 //!
 #![doc = include_str!("cluster.md")]
 //!
@@ -17,6 +18,7 @@
 //! of the member, so a program that is built with `panic = "abort"` aborts.
 
 mod builder;
+mod closing;
 mod server;
 mod settings;
 mod store;
@@ -24,7 +26,7 @@ mod store;
 pub use self::builder::{Builder, Tls};
 pub use self::server::Server;
 pub use self::settings::Archive;
-pub use self::store::{Options, Store, StoreBuilder, start};
+pub use self::store::{Options, Store, StoreBuilder, start, temporary};
 #[doc(inline)]
 pub use crate::config::Repair;
 #[doc(inline)]

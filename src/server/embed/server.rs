@@ -1,30 +1,29 @@
 //! [`Server`]: a replicated member that runs as a task of the host program.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
-use tokio::time::{interval, timeout};
+use futures::FutureExt as _;
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use super::builder::Builder;
+use super::closing::{Claim, close, task_ended};
 use crate::dropin::{Settings, Stage, repairs, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
-use kat_state::{EtcdClient, EtcdStore, client};
+use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::Place;
 use kat_wire::api::HostLink;
-
-/// How long open calls may keep the store open after the member has stopped.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running member. Dropping it stops the member in the background; [`Server::stop`] waits for
 /// that.
 pub struct Server {
     channel: Channel,
+    scope: Scope,
     /// Set from the start on. A repair may change the id of the member.
     identity: watch::Receiver<Option<Identity>>,
     phase: watch::Receiver<Phase>,
@@ -52,21 +51,26 @@ impl Server {
         Builder::new(name.into(), data_dir.as_ref())
     }
 
-    pub(super) async fn start(settings: Settings) -> Result<Server, Failure> {
+    pub(super) async fn start(settings: Settings, claim: Arc<Claim>) -> Result<Server, Failure> {
         let (phases, phase) = watch::channel(Phase::Starting);
         let (ids, mut identity) = watch::channel(None);
         let outlets = Outlets { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
-        let token = CancellationToken::new();
         // It also stops a member whose start is cancelled.
-        let stop = token.clone().drop_guard();
+        let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
         tokio::spawn(async move {
-            let outcome = supervise(&settings, &token, &outlets).await;
+            let token = CancellationToken::new();
+            let running = async {
+                let outcome = supervise(&settings, &token, &outlets).await;
+                claim.stop.cancel();
+                outcome
+            };
+            let (outcome, ()) = tokio::join!(running, claim.await_stop().map(|()| token.cancel()));
             outlets.phases.send_replace(Phase::Stopped(outcome));
         });
         let is_known = identity.wait_for(Option::is_some).await.is_ok();
         match is_known {
-            true => Ok(Server { channel, identity, phase, stop }),
+            true => Ok(Server { channel, scope, identity, phase, stop }),
             false => Err(outcome(phase).await.err().unwrap_or_else(task_ended).into()),
         }
     }
@@ -86,9 +90,9 @@ impl Server {
     }
 
     /// Returns keys, watches, transactions and leader election, with deadlines and retries. Each
-    /// call returns a store with a candidacy of its own.
+    /// call returns a new client. Its watches and sessions end when the member stops.
     pub fn state(&self) -> EtcdStore {
-        EtcdStore::over(&self.channel)
+        EtcdStore::within(&self.scope, &self.channel)
     }
 
     /// Returns an etcd client whose calls go through memory.
@@ -130,12 +134,6 @@ async fn outcome(mut phase: watch::Receiver<Phase>) -> Result<(), Report> {
         Ok(Phase::Stopped(outcome)) => outcome.clone(),
         _ => Err(task_ended()),
     }
-}
-
-fn task_ended() -> Report {
-    Kind::STORE
-        .report("the member has stopped", "keep the tokio runtime that has started it running")
-        .because("its task has exited")
 }
 
 /// Runs the member until it stops, and again after each stop for a repair.
@@ -189,22 +187,4 @@ async fn run(
         return Err(Kind::REMOVED.report("the member was removed from its cluster", fix));
     }
     crash.map_or(Ok(()), |reason| Err(crash_report(&reason)))
-}
-
-/// Closes the storage engines, so that the directory can be opened again at once.
-async fn close(replica: Replica) {
-    let mut polls = interval(CLOSE_POLL_INTERVAL);
-    let released = async {
-        while !replica.is_last_handle() {
-            polls.tick().await;
-        }
-    };
-    if timeout(CLOSE_WITHIN, released).await.is_err() {
-        tracing::warn!("an open call keeps the store of the stopped member open");
-    }
-    // Not on a thread of the host's runtime, whose shutdown would wait for a disk that hangs.
-    let (closing, closed) = oneshot::channel::<()>();
-    let closer = std::thread::Builder::new().name("kat-closer".to_owned());
-    closer.spawn(move || drop((replica, closing))).ok();
-    timeout(CLOSE_WITHIN, closed).await.ok();
 }

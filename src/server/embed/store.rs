@@ -2,12 +2,19 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tempfile::TempDir;
 use tokio::net::TcpListener;
+use tokio::sync::{oneshot, watch};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::transport::Channel;
 
+use super::closing::{Claim, close, task_ended};
 use super::settings::{Archive, Given};
-use crate::errors::{Failure, Kind, Report};
+use crate::errors::{Failure, Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::Repairs;
 use crate::member::{
@@ -15,9 +22,9 @@ use crate::member::{
     make_private, member_exists, refuse_node, replica_options, transport,
 };
 use crate::process::crash_report;
-use kat_state::{EtcdClient, EtcdStore, client};
+use kat_state::{EtcdClient, EtcdStore, Scope, client};
 use kat_upkeep::repair::{Repair, Setup};
-use kat_wire::api::{self, Listener};
+use kat_wire::api::{self, HostLink, Listener};
 
 /// The election timeout of a member that is always alone: it elects itself at once.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,15 +49,29 @@ impl Default for Options {
     }
 }
 
-/// A running store. [`Store::stop`] closes it in order; if it is dropped instead, the next
-/// start reads what is missing from the log.
+/// A running store. [`Store::stop`] closes it. If it is dropped instead, it serves its in-memory
+/// clients until they are dropped too, or until this process opens the directory again.
 pub struct Store {
-    lifecycle: Lifecycle,
+    crash: watch::Receiver<Option<Report>>,
     address: Option<SocketAddr>,
+    link: HostLink,
+    scope: Scope,
+    stop: CancellationToken,
+    /// Shared with the channels of clients; the last one cancels `stop`.
+    users: Arc<DropGuard>,
+    _owner: DropGuard,
+    task: JoinHandle<()>,
+}
+
+/// The parts that the task of a store owns, in the order in which they must be dropped.
+struct Open {
+    lifecycle: Lifecycle,
+    _temporary: Option<TempDir>,
+    claim: Arc<Claim>,
 }
 
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
-/// inside a tokio runtime with more than one thread.
+/// inside a tokio runtime.
 ///
 #[doc = include_str!("single.md")]
 ///
@@ -58,6 +79,16 @@ pub struct Store {
 /// The directory cannot be used, holds damaged data, or is in use; or the address is taken.
 pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Store, Failure> {
     Store::builder(data_dir, options).start().await
+}
+
+/// Starts an empty store for a test, without a port. Its directory is deleted when it stops.
+///
+/// # Errors
+/// The system's temporary directory cannot be used.
+pub async fn temporary() -> Result<Store, Failure> {
+    let directory = TempDir::with_prefix("kat-");
+    let directory = directory.map_err(|why| disk("write to", &std::env::temp_dir(), &why))?;
+    launch(Store::builder(directory.path().join("data"), Options::default()), Some(directory)).await
 }
 
 /// The further options of a [`Store`]; [`Store::builder`] returns it.
@@ -95,11 +126,51 @@ impl StoreBuilder {
     /// # Errors
     /// Those of [`start`], or an option is invalid.
     pub async fn start(self) -> Result<Store, Failure> {
-        launch(self).await
+        launch(self, None).await
     }
 }
 
-async fn launch(builder: StoreBuilder) -> Result<Store, Failure> {
+/// Runs the store as a task, which also stops it in order if this future is dropped.
+async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Store, Failure> {
+    let claim = Claim::take(&builder.data_dir).await?;
+    let (stop, scope, link) = (claim.stop.clone(), claim.scope.clone(), HostLink::default());
+    let (users, owner) = (Arc::new(stop.clone().drop_guard()), claim.dropped.clone().drop_guard());
+    let ((on_started, started), own_link) = (oneshot::channel(), link.clone());
+    let (on_crash, crash) = watch::channel(None);
+    let task = tokio::spawn(async move {
+        let (lifecycle, address) = match Box::pin(start_member(builder)).await {
+            Ok(started) => started,
+            Err(failure) => return drop(on_started.send(Err(failure))),
+        };
+        own_link.connect(lifecycle.member.api());
+        let replica = lifecycle.member.replica().clone();
+        lifecycle.spawn(async move {
+            on_crash.send_replace(Some(crash_report(&replica.crashed().await)));
+        });
+        on_started.send(Ok(address)).ok();
+        Open { lifecycle, _temporary: temporary, claim }.serve(&own_link).await;
+    });
+    let started = started.await;
+    let address =
+        started.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
+    Ok(Store { crash, address, link, scope, stop, users, _owner: owner, task })
+}
+
+impl Open {
+    async fn serve(self, link: &HostLink) {
+        self.claim.dropped.cancelled().await;
+        self.lifecycle.stop_listening();
+        self.claim.await_stop().await;
+        link.disconnect();
+        self.lifecycle.stop_serving().await;
+        let replica = self.lifecycle.member.replica().clone();
+        // In one piece, so that the shutdown of the runtime keeps their order.
+        spawn_blocking(move || drop(self)).await.ok();
+        close(replica).await;
+    }
+}
+
+async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<SocketAddr>), Failure> {
     let StoreBuilder { data_dir, options, given } = builder;
     let settings = given.check()?;
     limit_memory(settings.memory_limit);
@@ -119,7 +190,7 @@ async fn launch(builder: StoreBuilder) -> Result<Store, Failure> {
         }
     };
     let (place, name, quota_bytes) = (data_dir.clone(), options.name.clone(), options.quota_bytes);
-    let opened = tokio::task::spawn_blocking(move || open(&place, &name, quota_bytes)).await;
+    let opened = spawn_blocking(move || open(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
     let history = options.keep_history.map_or(History::All, History::Period);
@@ -131,7 +202,7 @@ async fn launch(builder: StoreBuilder) -> Result<Store, Failure> {
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
     lifecycle.member.publish(&options.name, &urls).await?;
     lifecycle.serve_clients(listener.into_iter().collect());
-    Ok(Store { lifecycle, address })
+    Ok((lifecycle, address))
 }
 
 async fn listen(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
@@ -167,12 +238,12 @@ impl Store {
 
     /// Keys, watches, transactions and leader election, with deadlines and retries.
     pub fn state(&self) -> EtcdStore {
-        EtcdStore::over(&self.lifecycle.member.api().agent_channel())
+        EtcdStore::within(&self.scope, &self.channel())
     }
 
     /// An ordinary etcd client, whose calls go through memory.
     pub fn client(&self) -> EtcdClient {
-        client(&self.lifecycle.member.api().agent_channel())
+        client(&self.channel())
     }
 
     /// Where clients of other processes are served.
@@ -182,11 +253,19 @@ impl Store {
 
     /// Waits until a disk failure has stopped the store, and returns it. All writes fail then.
     pub async fn stopped(&self) -> Failure {
-        crash_report(&self.lifecycle.member.replica().crashed().await).into()
+        let mut crash = self.crash.clone();
+        let report = crash.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        report.unwrap_or_else(task_ended).into()
     }
 
-    /// Gives open calls a second to finish, and flushes the store.
+    /// Ends the watches and sessions of [`Store::state`], gives open calls a second to finish,
+    /// flushes the store, and releases its directory.
     pub async fn stop(self) {
-        self.lifecycle.stop().await;
+        self.stop.cancel();
+        self.task.await.ok();
+    }
+
+    fn channel(&self) -> Channel {
+        self.link.channel_with(self.users.clone())
     }
 }

@@ -103,7 +103,8 @@ pub async fn open_blocking<T: Send + 'static>(
     })?
 }
 
-/// An open member, with its tasks and the lock of its directory. Dropping it aborts the tasks.
+/// An open member, with its tasks and the lock of its directory. Dropping it aborts the tasks,
+/// and blocks until the store is flushed.
 pub struct Lifecycle {
     /// Serve clients.
     clients: Mutex<JoinSet<()>>,
@@ -129,7 +130,7 @@ impl Lifecycle {
         upkeep: &Upkeep,
     ) -> Lifecycle {
         let (api, replica, transport) = (member.api(), member.replica(), member.peers());
-        member.guard.watch(lock.pins());
+        member.threads.guard().watch(lock.pins());
         lock.on_opened();
         let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
@@ -255,6 +256,11 @@ impl Lifecycle {
     /// Lets another voter lead, if this member does. Returns false if the time has run out.
     pub async fn hand_over(&self, limit: Duration) -> bool {
         timeout(limit, self.member.replica().hand_over()).await.is_ok()
+    }
+
+    /// Closes the listeners of clients.
+    pub(crate) fn stop_listening(&self) {
+        self.stop_clients.cancel();
     }
 
     /// Waits for open requests of clients, as long as the API allows, and ends all tasks.

@@ -157,9 +157,13 @@ fn may_have_open(process: u32, path: &Path) -> bool {
 
 fn held(data_dir: &Path) -> Report {
     let holder = holder(&data_dir.join(LOCK)).or_else(|| holder(data_dir));
+    let fix = match holder == Some(std::process::id()) {
+        true => "that is this process: stop or drop its other member first",
+        false => "stop that process, or name another --data-dir",
+    };
     let holder = holder.map_or("another process".to_owned(), |it| format!("process {it}"));
     let what = format!("data directory {} is in use by {holder}", data_dir.display());
-    Kind::LOCKED.report(what, "stop that process, or name another --data-dir")
+    Kind::LOCKED.report(what, fix)
 }
 
 #[cfg(test)]

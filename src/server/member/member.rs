@@ -13,12 +13,13 @@ use super::data_dir::{LOG, MEMBER, STATE, pin_existing};
 use super::guard::Guard;
 use super::origin::Origin;
 use super::status::Observer;
+use super::threads::Threads;
 use super::{kept, marker, staging, stock, versions};
 use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::engine_failure;
 use kat_core::engine::{self, Engine as _, RaftLog, RocksGenerations};
 use kat_core::replica::{
-    Engines, Failure, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica, Retention, Running,
+    Engines, Failure, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica, Retention,
     SystemClock, Timings, Unavailable, check_engines, found, found_from, rename_cluster,
     set_first_boot, skip_gap, start_with_limits,
 };
@@ -42,8 +43,7 @@ const LEAVE_AFTER: Duration = Duration::from_secs(1);
 
 /// A running member.
 pub struct Member {
-    running: Running,
-    pub(super) guard: Guard,
+    pub(super) threads: Threads,
     replica: Replica,
     peers: Transport,
     api: Api,
@@ -191,7 +191,8 @@ impl Member {
         let heartbeat = options.timings.heartbeat;
         let observer =
             Observer::new(replica.clone(), peers.clone(), api.clone(), data_dir, heartbeat);
-        Ok(Member { running, guard, replica, peers, api, observer, place })
+        let threads = Threads::new(running, guard, peers.clone());
+        Ok(Member { threads, replica, peers, api, observer, place })
     }
 
     /// Gives the cluster of a member that does not run another id: its other members cannot
@@ -330,20 +331,17 @@ impl Member {
     /// end of [`Member::stop`] needs this first.
     pub(crate) async fn save_lost_files(&self) {
         if self.replica.stall().is_none() {
-            self.guard.check().await;
+            self.threads.guard().check().await;
         }
     }
 
     /// Stops the threads and flushes all data to disk.
     pub async fn stop(self) {
-        let Member { running, guard, replica, peers, api, observer, .. } = self;
+        let Member { threads, replica, peers, api, observer, .. } = self;
         let begin = Instant::now();
         peers.stop().await;
         drop((peers, api, observer));
-        let stop = move || {
-            running.stop();
-            guard.stop(replica.crash_reason().is_some());
-        };
+        let stop = move || drop((threads, replica));
         if tokio::task::spawn_blocking(stop).await.is_err() {
             tracing::warn!("the store did not shut down cleanly");
         }

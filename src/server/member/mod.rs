@@ -59,6 +59,7 @@ pub mod status;
 mod stock;
 mod stock_release;
 mod stopped;
+mod threads;
 pub mod top;
 mod versions;
 

@@ -16,13 +16,13 @@ use crate::server::{PEER, Program, Server};
 use crate::wait::{block_on, in_time, until_async};
 
 /// A member on free ports, and its peer URL.
-fn member(name: &str, data_dir: &Path, scheme: &str) -> (Builder, String) {
+pub(super) fn member(name: &str, data_dir: &Path, scheme: &str) -> (Builder, String) {
     let [client_url, peer_url] = free_ports().map(|port| format!("{scheme}://127.0.0.1:{port}"));
     let builder = Embedded::builder(name, data_dir).client_urls([client_url]);
     (builder.peer_urls([&peer_url]), peer_url)
 }
 
-async fn serving(builder: Builder) -> Embedded {
+pub(super) async fn serving(builder: Builder) -> Embedded {
     let server = builder.start().await.unwrap();
     in_time("the member serves", server.ready()).await.unwrap();
     server

@@ -1,0 +1,109 @@
+//! Closes an embedded member, so that the same process can open its directory again.
+//!
+//! A dropped member stops in the background, and its last calls may hold its engines a little
+//! longer. The next start waits for both, and refuses only a member that its program still owns.
+
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{interval, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::errors::{Kind, Report};
+use crate::member::{Lock, MEMBER};
+use kat_core::engine::{Damage, engine_failure};
+use kat_core::replica::Replica;
+use kat_state::Scope;
+
+/// How long the host's sessions may take to revoke their leases.
+const REVOKE_WITHIN: Duration = Duration::from_secs(1);
+/// How long a start waits for the stop of a dropped member.
+const STOP_WITHIN: Duration = Duration::from_secs(20);
+/// How long open calls may keep the store open after the member has stopped.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+static CLAIMS: Mutex<Vec<Weak<Claim>>> = Mutex::new(Vec::new());
+
+/// A directory that a member of this process uses. The task of the member holds it.
+pub(super) struct Claim {
+    data_dir: PathBuf,
+    /// Cancelled when the program has given up the member's handle.
+    pub(super) dropped: CancellationToken,
+    /// Cancelled when the member is to stop.
+    pub(super) stop: CancellationToken,
+    /// The watches and sessions of the program.
+    pub(super) scope: Scope,
+}
+
+impl Claim {
+    /// Stops a dropped member of the directory, and waits until its engines are closed.
+    pub(super) async fn take(data_dir: &Path) -> Result<Arc<Claim>, Report> {
+        let real = data_dir.canonicalize().ok();
+        let has_left = || {
+            let claims = Vec::from_iter(CLAIMS.lock().iter().filter_map(Weak::upgrade));
+            let dropped = claims.iter().filter(|it| real.is_some() && it.dropped.is_cancelled());
+            let same = dropped.filter(|it| it.data_dir.canonicalize().ok() == real);
+            same.inspect(|it| it.stop.cancel()).count() == 0
+        };
+        poll(STOP_WITHIN, has_left).await;
+        // `kat-agent etcd` would wait for the directory, as etcd does.
+        Lock::check_free(data_dir)?;
+        if !poll(CLOSE_WITHIN, || !has_open_engine(data_dir)).await {
+            return Err(engine_failure(&Damage::Locked(data_dir.display().to_string())));
+        }
+        let (stop, scope) = (CancellationToken::new(), Scope::default());
+        let dropped = stop.child_token();
+        let claim = Arc::new(Claim { data_dir: data_dir.to_owned(), dropped, stop, scope });
+        let mut claims = CLAIMS.lock();
+        claims.retain(|it| it.strong_count() > 0);
+        claims.push(Arc::downgrade(&claim));
+        Ok(claim)
+    }
+
+    /// Returns when the member is to stop, and the program's leaders have resigned.
+    pub(super) async fn await_stop(&self) {
+        self.stop.cancelled().await;
+        timeout(REVOKE_WITHIN, self.scope.end()).await.ok();
+    }
+}
+
+/// Each engine locks its own directory.
+fn has_open_engine(data_dir: &Path) -> bool {
+    let entries = fs::read_dir(data_dir.join(MEMBER)).into_iter().flatten().flatten();
+    let directories = entries.map(|it| it.path()).filter(|it| it.is_dir());
+    let mut opened = directories.filter_map(|it| File::open(it).ok());
+    opened.any(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Closes the storage engines, so that the directory can be opened again at once.
+pub(super) async fn close(replica: Replica) {
+    if !poll(CLOSE_WITHIN, || replica.is_last_handle()).await {
+        tracing::warn!("an open call keeps the store of the stopped member open");
+    }
+    // Not on a thread of the host's runtime, whose shutdown would wait for a disk that hangs.
+    let (closing, closed) = oneshot::channel::<()>();
+    let closer = std::thread::Builder::new().name("kat-closer".to_owned());
+    closer.spawn(move || drop((replica, closing))).ok();
+    timeout(CLOSE_WITHIN, closed).await.ok();
+}
+
+pub(super) fn task_ended() -> Report {
+    Kind::STORE
+        .report("the member has stopped", "keep the tokio runtime that has started it running")
+        .because("its task has exited")
+}
+
+async fn poll(limit: Duration, is_done: impl Fn() -> bool) -> bool {
+    let mut polls = interval(POLL_INTERVAL);
+    let done = async {
+        while !is_done() {
+            polls.tick().await;
+        }
+    };
+    timeout(limit, done).await.is_ok()
+}

@@ -1,0 +1,28 @@
+//! [`Threads`]: stops the threads of a member, also when its task is dropped with its runtime.
+
+use super::guard::Guard;
+use kat_core::replica::Running;
+use kat_wire::api::Transport;
+
+/// The threads of an open member. Dropping them blocks until the store is flushed.
+pub(super) struct Threads(Option<(Running, Guard, Transport)>);
+
+impl Threads {
+    pub(super) fn new(running: Running, guard: Guard, peers: Transport) -> Threads {
+        Threads(Some((running, guard, peers)))
+    }
+
+    pub(super) fn guard(&self) -> &Guard {
+        &self.0.as_ref().expect("only the drop takes them").1
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        let Some((running, guard, peers)) = self.0.take() else { return };
+        let replica = running.replica();
+        peers.detach();
+        running.stop();
+        guard.stop(replica.crash_reason().is_some());
+    }
+}
