@@ -16,9 +16,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::candidates::Owner;
 use crate::data_dir::state_file::HeldKey;
 use kat_core::replica::Replica;
-use kat_state::{Error, LEADER_ELECTION, Leader, Leadership, LostReason, Op, StateStore};
+use kat_state::{Error, EtcdStore, Leader, Leadership, LostReason, Revision, StateStore};
 
 /// The pause before a node campaigns again after it lost leadership. A random part of up to
 /// the same length is added.
@@ -50,16 +51,19 @@ impl Election {
     /// Starts to campaign and to observe, under the node's name. `member` is that of the node, if
     /// it has one.
     pub(super) fn enter(
-        store: Arc<dyn StateStore>,
+        store: Arc<EtcdStore>,
         member: Option<Replica>,
         node: &str,
         ttl_seconds: i64,
     ) -> Election {
+        let owner = Owner::of_agent(member.as_ref());
+        store.number_leases(owner.first_lease());
         let leaving = CancellationToken::new();
         let (role_sender, role) = watch::channel(Role::Unknown);
         let candidate = Candidate {
             store: store.clone(),
             member,
+            owner,
             node: node.to_owned(),
             ttl_seconds,
             leaving: leaving.clone(),
@@ -82,7 +86,8 @@ impl Election {
     /// when a node stops, so that the site gets another leader.
     pub(super) async fn shut_down(mut self) {
         let step = "1/4";
-        if matches!(*self.role.borrow(), Role::Leader(_)) {
+        let leads = matches!(*self.role.borrow(), Role::Leader(_));
+        if leads {
             tracing::info!(event = "shutdown", step, "Shutting down: resigning as KAT Leader");
         } else {
             tracing::info!(event = "shutdown", step, "Shutting down: leaving the election");
@@ -92,53 +97,23 @@ impl Election {
             let resigned = self.store.resign().await;
             resigned.and(self.store.close().await)
         };
-        match timeout(RESIGN_WITHIN, resigned).await {
+        match timeout(if leads { RESIGN_WITHIN } else { PAUSE }, resigned).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the lease is left to expire"),
             Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
         }
-        let ended = timeout(PAUSE, async { while self.tasks.join_next().await.is_some() {} });
+        let rest = if leads { PAUSE } else { Duration::ZERO };
+        let ended = timeout(rest, async { while self.tasks.join_next().await.is_some() {} });
         if ended.await.is_err() {
             self.tasks.shutdown().await;
         }
     }
 }
 
-/// Removes the election key of this node that a crash has left, so that the site does not
-/// wait until its lease expires.
-pub(super) async fn remove_stale_key(store: &dyn StateStore, held: &HeldKey) {
-    let fence = kat_state::Compare {
-        key: held.key.clone(),
-        expected_version: kat_proto::ids::Revision(held.create_revision),
-    };
-    match store.do_transaction(&[fence], &[Op::delete(held.key.as_str())], &[]).await {
-        Ok(done) if done.committed => {
-            let key = held.key.as_str();
-            tracing::info!(event = "stale_key", key, "removed the key of an earlier run");
-        }
-        Ok(_) => {}
-        Err(error) => tracing::debug!(%error, "an earlier key is left to expire"),
-    }
-}
-
-/// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
-/// the node cannot resign, and the site would wait until its lease expires.
-pub(super) async fn withdraw(store: &dyn StateStore, node: &str) {
-    let withdrawn = async {
-        let candidates = store.list(&format!("{LEADER_ELECTION}/")).await?.items.into_iter();
-        for candidate in candidates.filter(|kv| kv.value == node.as_bytes()) {
-            store.delete(&candidate.key).await?;
-        }
-        Ok::<_, Error>(())
-    };
-    if let Err(error) = withdrawn.await {
-        tracing::warn!(event = "not_withdrawn", node, %error, "its lease is left to expire");
-    }
-}
-
 struct Candidate {
     store: Arc<dyn StateStore>,
     member: Option<Replica>,
+    owner: Owner,
     node: String,
     ttl_seconds: i64,
     leaving: CancellationToken,
@@ -169,16 +144,31 @@ impl Candidate {
         }
     }
 
-    /// Leads until the role is lost, or the member is stuck.
+    /// Leads until the role is lost, the member is stuck, or the node is being removed.
     async fn lead(&self, leadership: &Leadership) {
         self.on_elected(leadership);
         tokio::select! {
             biased;
-            () = leadership.lost.cancelled() => self.on_lost(leadership.lost_reason()),
-            () = self.stuck() => {
-                self.on_lost(Some(LostReason::Resigned));
-                // The other members carry it out, although this one cannot confirm that.
-                self.store.resign().await.ok();
+            () = leadership.lost.cancelled() => return self.on_lost(leadership.lost_reason()),
+            () = self.stuck() => {}
+            () = self.asked_to_resign(leadership) => {}
+        }
+        self.on_lost(Some(LostReason::Resigned));
+        // The other members carry it out, although a stuck one cannot confirm that.
+        self.store.resign().await.ok();
+    }
+
+    /// Returns once the own key was written again (`candidates.rs`).
+    async fn asked_to_resign(&self, Leadership { key, create_revision, .. }: &Leadership) {
+        loop {
+            let events = self.store.watch_key(key, Revision(0)).await;
+            let has_event = match (self.store.get(key).await, events) {
+                (Ok(Some(kv)), _) if kv.version != *create_revision => return,
+                (Ok(_), Ok(mut events)) => matches!(events.next().await, Some(Ok(_))),
+                _ => false,
+            };
+            if !has_event {
+                sleep(PAUSE).await;
             }
         }
     }
@@ -256,11 +246,11 @@ impl Candidate {
 
     /// Handles a change of the leader. `on_elected` handles it if this node leads.
     fn on_leader(&self, leader: Option<&Leader>) {
-        let Some(Leader { id, .. }) = leader else {
+        let Some(Leader { id, key, .. }) = leader else {
             return tracing::debug!("there is no leader");
         };
-        if *id == self.node {
-            return tracing::debug!("the leader has this node's name");
+        if *id == self.node && Owner::of_key(key) == Some(self.owner) {
+            return tracing::debug!("the leader has this node's key");
         }
         let event = "observing_leader";
         tracing::info!(event, scope = "kat", leader = id.as_str(), "observing leader {id}");

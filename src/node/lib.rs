@@ -4,7 +4,7 @@
 //!   commands/     the functions behind the commands: init, join, run, recover, snapshot, status …
 //!   runtime/      the running node: lifecycle, periodic tasks, HTTP routes
 //!   features      apply · dashboard/ · moves/ · survivors · backup/ · access/ · options ·
-//!                 status/ · space/ · join/ · certificates · election · keys · ports
+//!                 status/ · space/ · join/ · certificates · election · keys · ports · candidates
 //!   context/      the state that the features share
 //!   data_dir/     paths, `kat-state.json`, and the errors for an unusable directory
 //!   admin/ · pki/ the Unix socket of local commands · node and client certificates
@@ -26,6 +26,7 @@ mod access;
 pub mod admin;
 mod apply;
 mod backup;
+mod candidates;
 mod certificates;
 mod commands;
 mod context;

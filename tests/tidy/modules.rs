@@ -23,6 +23,7 @@ const ORDER: &[(&str, &[&str])] = &[
             "space",
             "certificates",
             "election keys ports",
+            "candidates",
             "context",
             "data_dir",
             "admin",

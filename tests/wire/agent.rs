@@ -11,6 +11,7 @@ mod commands;
 mod crashes;
 mod damage;
 mod dry_runs;
+mod elections;
 mod examples;
 mod failover;
 mod init;

@@ -22,7 +22,6 @@ use kat_server::log;
 use kat_server::migration::TlsFiles;
 use kat_server::process::{SecondSignal, Stop, notify};
 use kat_state::{Credentials, Error, EtcdStore, Options};
-use kat_wire::api::ClientTls;
 
 /// The pause before a request to an unavailable store is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -135,25 +134,20 @@ fn connect(
         let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
-    let tls = uses_tls.then(|| load_tls(files)).transpose()?;
+    let tls = uses_tls.then(|| check_tls(files)).transpose()?;
     if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| oddity(password)) {
         tracing::warn!("the password in --password-file {oddity}; it is used as it is");
     }
     let credentials = remote.user.map(|(user, password)| Credentials { user, password });
     let options = Options { credentials, ..Options::default() };
+    let urls = Vec::from_iter(urls.iter().map(Endpoint::to_string));
     let state = match tls {
-        None => EtcdStore::connect(&remote.endpoints, options).map_err(|why| why.to_string()),
-        Some(tls) => {
-            let channel = |url: String| match tls.channel_with_pings(&url) {
-                Ok(channel) => Ok((url, channel)),
-                Err(why) => Err(format!("{url}: {why}")),
-            };
-            let channels: Result<Vec<_>, _> =
-                urls.iter().map(Endpoint::to_string).map(channel).collect();
-            channels.map(|channels| EtcdStore::over_each(&channels, options))
+        None => {
+            EtcdStore::connect(&urls, options).map_err(|why| Report::usage(why.to_string(), FIX))?
         }
+        Some(tls) => EtcdStore::connect_tls(&urls, options, &tls)
+            .map_err(|why| unusable("--cacert, --cert or --key").because(why))?,
     };
-    let state = state.map_err(|why| Report::usage(why, FIX))?;
     Ok((Arc::new(state), Stop::listen(SecondSignal::Exits)?))
 }
 
@@ -185,14 +179,16 @@ fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
         .map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))
 }
 
-/// Reads the files for TLS. They are read again for each connection, so they can be renewed.
-fn load_tls(files: &TlsFiles) -> Result<ClientTls, Report> {
+/// Checks the files for TLS, so that an error names the flag.
+fn check_tls(files: &TlsFiles) -> Result<kat_state::TlsFiles, Report> {
     let options = files.options();
-    let report = |files: &str| {
-        Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")
-    };
-    options.check_client_files("").map_err(|bad| report(&bad.files).because(bad.why))?;
-    ClientTls::new(&options).map_err(|why| report("--cacert, --cert or --key").because(why))
+    options.check_client_files("").map_err(|bad| unusable(&bad.files).because(bad.why))?;
+    let trusted = options.ca_file.map(kat_state::TlsFiles::trusted_ca).unwrap_or_default();
+    Ok(trusted.identity(options.cert_file, options.key_file))
+}
+
+fn unusable(files: &str) -> Report {
+    Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")
 }
 
 /// Refuses a plaintext connection over a network, unless the operator allows it.

@@ -6,7 +6,7 @@ use super::changes::{
     Voters, is_up, name, refuse_for_stuck, remove_member, voters_down, voters_stuck,
 };
 use crate::context::node::NodeContext;
-use crate::{access, election};
+use crate::{access, candidates};
 use kat_proto::etcdserverpb::Member;
 use kat_server::errors::{Kind, Report};
 
@@ -73,7 +73,7 @@ pub(crate) async fn remove(
         }
         // One that is out of reach keeps its lease: it may run, and believe that it leads.
         if is_up(member) {
-            election::withdraw(&*local.state, &member.name).await;
+            candidates::withdraw(local, member).await;
         }
         remove_member(&local.replica, member.id).await?;
         let (name, voters) = (name(member), then.total);

@@ -25,14 +25,14 @@ use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{refused, removed, repair, with_repair};
 use crate::data_dir::remember::unusual_data_dir;
 use crate::data_dir::state_file::{Record, State, Step};
-use crate::election::{self, Election, Role};
+use crate::election::{Election, Role};
 use crate::join::{self, Joining};
 use crate::keys::{self, Cluster};
 use crate::moves::{self};
 use crate::options::{api_options, history, quota, replica_options};
 use crate::pki::{Access, NodeTls};
 use crate::ports::{Ports, Served};
-use crate::{access, certificates};
+use crate::{access, candidates, certificates, status};
 use kat_core::replica::repair::Fault;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
@@ -350,8 +350,10 @@ impl Serving<'_> {
         moves::publish_peer_urls(member.replica(), &peer_urls).await;
         self.record.members = member.replica().reader().members().len();
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
-        if let Some(held) = self.record.election_key.take() {
-            election::remove_stale_key(state, &held).await;
+        let (own, held) =
+            ((member.replica(), &*self.config.node_name), &mut self.record.election_key);
+        if let Err(error) = candidates::remove_stale(state, own, held.take()).await {
+            tracing::debug!(%error, "an earlier key is left to expire");
         }
         if self.record.step < Step::Keys || is_new_member {
             let found = keys::create(state, &self.cluster()).await;
@@ -523,6 +525,15 @@ async fn hand_over(lifecycle: &Lifecycle) {
         false => "handing over the raft leader role",
     };
     tracing::info!(event = "shutdown", step = "2/4", "Shutting down: {text}");
+    let replica = lifecycle.member.replica();
+    if is_alone
+        && replica.stall().is_none()
+        && replica.crash_reason().is_none()
+        && status::leader_name(replica).is_some()
+    {
+        // The next candidate confirms its election with a read, which no other member serves.
+        tokio::time::sleep(HAND_OVER_WITHIN).await;
+    }
     if !is_alone && !lifecycle.hand_over(HAND_OVER_WITHIN).await {
         tracing::warn!("no other member has taken over the raft leadership in time");
     }

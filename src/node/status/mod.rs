@@ -51,7 +51,7 @@ pub(super) use self::routes::{public_routes, register, routes};
 pub use fix::direct as direct_fixes;
 pub(super) use kat_server::member::status::reason;
 pub(super) use monitor::{is_private, run};
-pub(super) use own::add_facts;
+pub(super) use own::{add_facts, leader_name};
 pub use problems::judge;
 pub use remote::at_endpoints;
 pub use setup::Setup;

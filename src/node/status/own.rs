@@ -90,7 +90,7 @@ fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
 }
 
 /// The value of the oldest key in the election.
-fn leader_name(replica: &Replica) -> Option<String> {
+pub(crate) fn leader_name(replica: &Replica) -> Option<String> {
     let request = RangeRequest {
         key: format!("{LEADER_ELECTION}/").into(),
         range_end: format!("{LEADER_ELECTION}0").into(),

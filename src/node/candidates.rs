@@ -1,0 +1,148 @@
+//! The keys of agents in the election: whose they are, and the removal of those that block it.
+//!
+//! Names need not differ, so an agent marks the ids of its leases, which its keys end with. A node
+//! then finds the keys of its earlier runs without a record that a crash could miss.
+//!
+//! ```text
+//!   0x6b6174 ("kat") │ 24 bits of the member id, or random without one │ a counter of 16 bits
+//! ```
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::time::timeout;
+
+use crate::context::node::NodeContext;
+use crate::data_dir::state_file::HeldKey;
+use kat_core::replica::Replica;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::{Member, PutRequest};
+use kat_proto::ids::{LeaseId, Revision};
+use kat_state::{Compare, Error, KV, LEADER_ELECTION, Op, StateStore};
+
+const MARK: u64 = 0x6b_6174;
+
+/// The most waiting candidates that one transaction removes.
+const REMOVED_MAX: usize = 100;
+
+/// How long a leader may take to resign before its node is removed.
+const RESIGN_WITHIN: Duration = Duration::from_secs(1);
+
+/// The agent that a key belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Owner(u64);
+
+impl Owner {
+    pub(super) fn of_agent(member: Option<&Replica>) -> Owner {
+        Owner::of_id(member.map_or_else(random, |it| it.identity().member.0))
+    }
+
+    /// Returns `None` for another program, and for an agent before 0.5.0.
+    pub(super) fn of_key(key: &str) -> Option<Owner> {
+        let lease = u64::from_str_radix(key.rsplit('/').next()?, 16).ok()?;
+        (lease >> 40 == MARK).then(|| Owner::of_id(lease >> 16))
+    }
+
+    pub(super) fn first_lease(self) -> LeaseId {
+        LeaseId(((MARK << 40) | (self.0 << 16) | (random() & 0xffff)).cast_signed())
+    }
+
+    fn of_id(id: u64) -> Owner {
+        Owner(id & 0xff_ffff)
+    }
+}
+
+fn random() -> u64 {
+    getrandom::u64().expect("the system has random numbers")
+}
+
+async fn list(store: &dyn StateStore) -> Result<Vec<KV>, Error> {
+    Ok(store.list(&format!("{LEADER_ELECTION}/")).await?.items)
+}
+
+/// Removes the keys of this node's earlier runs, so that the site does not wait for their leases.
+///
+/// The agents that wait behind such a key may have crashed too, and lose their keys in the same
+/// transaction. None of them can lead while that key exists, and a live one campaigns again.
+pub(super) async fn remove_stale(
+    store: &dyn StateStore,
+    (member, node): (&Replica, &str),
+    held: Option<HeldKey>,
+) -> Result<(), Error> {
+    let (all, own) = (list(store).await?, Some(Owner::of_agent(Some(member))));
+    let is_own = |kv: &&KV| {
+        let is_held = |it: &HeldKey| it.key == kv.key && it.create_revision == kv.version.0;
+        held.as_ref().is_some_and(is_held)
+            || Owner::of_key(&kv.key) == own && kv.value == node.as_bytes()
+    };
+    let leader = store.observe().await?.next().await.transpose()?.flatten();
+    for stale in all.iter().filter(is_own) {
+        // Only a leader's key is ever written twice. During an alarm, no agent gets a new lease.
+        let waits = |kv: &&KV| {
+            stale.version < kv.version
+                && Owner::of_key(&kv.key).is_some()
+                && leader.as_ref().is_some_and(|it| it.key != kv.key)
+                && member.reader().alarms().is_empty()
+        };
+        let keys = all.iter().filter(waits).take(REMOVED_MAX).chain([stale]);
+        let deletions = Vec::from_iter(keys.map(|kv| Op::delete(&kv.key)));
+        let exists = Compare { key: stale.key.clone(), expected_version: stale.version };
+        if store.do_transaction(&[exists], &deletions, &[]).await?.committed {
+            let key = stale.key.as_str();
+            tracing::info!(event = "stale_key", key, "removed the key of an earlier run");
+        }
+    }
+    Ok(())
+}
+
+/// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
+/// the node cannot resign, and the site would wait until its lease expires.
+pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
+    let (store, node) = (&*local.state, member.name.as_str());
+    let is_its = |kv: &KV| {
+        kv.value == node.as_bytes()
+            && Owner::of_key(&kv.key).is_none_or(|it| it == Owner::of_id(member.id))
+    };
+    let withdrawn = async {
+        for KV { key, .. } in list(store).await?.into_iter().filter(is_its) {
+            let leader = store.election(LEADER_ELECTION).leader().await?;
+            if let Some(other) = leader.filter(|leader| leader.key != key) {
+                let leads = Compare { key: other.key, expected_version: other.create_revision };
+                if store.do_transaction(&[leads], &[Op::delete(&key)], &[]).await?.committed {
+                    continue;
+                }
+            }
+            timeout(RESIGN_WITHIN, ask_to_resign(local, &key)).await.ok();
+            store.delete(&key).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = Box::pin(withdrawn).await {
+        tracing::warn!(event = "not_withdrawn", node, %error, "its lease is left to expire");
+    }
+}
+
+/// Writes the key of a leader again, and waits for its deletion. The leader then stops before the
+/// next one wins, which a plain deletion does not ensure.
+async fn ask_to_resign(local: &NodeContext, key: &str) -> Option<()> {
+    let (ignore_value, ignore_lease) = (true, true);
+    let put =
+        PutRequest { key: key.to_owned().into(), ignore_value, ignore_lease, ..<_>::default() };
+    let written = KvClient::new(local.api.agent_channel()).put(put).await.ok()?;
+    let after = Revision(written.into_inner().header?.revision + 1);
+    local.state.watch_key(key, after).await.ok()?.next().await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_names_its_agent() {
+        for owner in [0, 1, u64::MAX].map(Owner::of_id) {
+            let key = format!("{LEADER_ELECTION}/{}", owner.first_lease());
+            assert_eq!(Owner::of_key(&key), Some(owner));
+        }
+        assert_eq!(Owner::of_key("/kat/leader_election/694d9b3e8a7c1f05"), None);
+    }
+}
