@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Backoff, Clients, Connection, until_available};
 use crate::error::{Error, Result, is_lease_gone};
-use crate::leadership::Leadership;
+use crate::leadership::{Elected, Leadership};
 use crate::lease::{Lease, LostReason, is_alive};
 use crate::observer::{self, LeaderStream};
 use crate::queue::{Leader, Queue};
@@ -41,8 +41,8 @@ impl Election {
 
     /// Waits without limit until this candidate leads. Each call is a candidate of its own.
     /// Dropping the future withdraws it, and dropping the result resigns.
-    pub async fn campaign(&self, leader_id: &str, ttl_seconds: i64) -> Result<Leadership> {
-        self.win(leader_id, ttl_seconds, self.connection.clone()?.ended()).await
+    pub async fn campaign(&self, leader_id: &str, ttl_seconds: i64) -> Result<Elected> {
+        self.win(leader_id, ttl_seconds, self.connection.clone()?.ended()).await.map(Elected)
     }
 
     /// Returns the current leader, if there is one.

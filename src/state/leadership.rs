@@ -1,5 +1,7 @@
 //! [`Leadership`] and [`Lock`]: what the first candidate of a queue holds.
 
+use std::ops::Deref;
+
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Result;
@@ -43,13 +45,27 @@ impl Leadership {
     }
 }
 
+/// The [`Leadership`] of a named election, which no client holds. A `move` block takes all of it,
+/// even if it names only a field.
+#[derive(Clone, Debug)]
+#[must_use = "dropping it resigns"]
+pub struct Elected(pub(crate) Leadership);
+
+impl Deref for Elected {
+    type Target = Leadership;
+
+    fn deref(&self) -> &Leadership {
+        &self.0
+    }
+}
+
 /// A lock that is held. Dropping the last clone unlocks it.
 #[derive(Clone, Debug)]
 #[must_use = "dropping a lock unlocks it"]
 pub struct Lock {
     /// Cancelled when the lock is no longer held, for whatever reason.
     pub lost: CancellationToken,
-    pub(crate) held: Leadership,
+    pub(crate) held: Elected,
 }
 
 impl Lock {

@@ -50,7 +50,7 @@ pub use endpoints::TlsFiles;
 pub use error::{Denial, Error, Fault, Obstacle, Result};
 pub use etcd::EtcdStore;
 pub use etcd_client::Client as EtcdClient;
-pub use leadership::{Leadership, Lock};
+pub use leadership::{Elected, Leadership, Lock};
 pub use lease::LostReason;
 pub use login::Credentials;
 pub use observer::LeaderStream;

@@ -130,7 +130,10 @@ async fn a_task_that_names_only_lost_keeps_the_holder(rig: &mut Rig) {
     let task = {
         let lock = rig.state().lock("/lock", FOREVER).await.unwrap();
         let session = rig.state().session(FOREVER).await.unwrap();
-        async move { lock.lost.is_cancelled() || session.lost.is_cancelled() }
+        let leader = rig.state().election("/e").campaign("a", FOREVER).await.unwrap();
+        async move {
+            leader.lost.is_cancelled() || lock.lost.is_cancelled() || session.lost.is_cancelled()
+        }
     };
     assert!(!task.await);
 }

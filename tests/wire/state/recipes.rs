@@ -10,7 +10,7 @@ everywhere!(elections_ignore_one_another_and_data);
 async fn elections_ignore_one_another_and_data(rig: &mut Rig) {
     let state = rig.state();
     state.put("/app/config", b"kept").await.unwrap();
-    let mut held = vec![state.campaign("node", FOREVER).await.unwrap()];
+    let (node, mut held) = (state.campaign("node", FOREVER).await.unwrap(), Vec::new());
     for name in ["/app/inner", "/app", "/application"] {
         let election = state.election(name);
         assert_eq!(election.leader().await.unwrap(), None);
@@ -19,7 +19,7 @@ async fn elections_ignore_one_another_and_data(rig: &mut Rig) {
         assert_eq!(leader.unwrap().id, name);
     }
     state.resign().await.unwrap();
-    assert_eq!(held.iter().filter(|it| it.lost.is_cancelled()).count(), 1);
+    assert!(node.lost.is_cancelled() && !held.iter().any(|it| it.lost.is_cancelled()));
     assert_eq!(state.get("/app/config").await.unwrap().unwrap().value, b"kept");
     assert!(matches!(state.lock("", 5).await, Err(Error::Misuse { .. })));
     assert!(matches!(state.lock("/app", 0).await, Err(Error::Misuse { .. })));
