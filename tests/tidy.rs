@@ -16,10 +16,13 @@ mod proof;
 mod routes;
 #[path = "tidy/scanner.rs"]
 mod scanner;
+#[path = "tidy/wrappers.rs"]
+mod wrappers;
 
 use std::path::Path;
 
 use scanner::{File, Finding, read_house, words};
+use wrappers::{WRAPPERS, doors};
 
 /// Which layers of `core` and `wire` a layer may import besides itself, from the top down. The
 /// compiler keeps the order of the crates. Every layer may import `budget`.
@@ -53,90 +56,6 @@ const UNLAYERED: &[&str] = &[
     "src/core/lib.rs",
     "src/wire/lib.rs",
     "src/wire/transport/tests/nodes.rs",
-];
-
-/// Each large dependency, and the only places in `src/` that may name it.
-const WRAPPERS: &[(&str, &[&str])] = &[
-    ("raft", &["src/core/consensus/"]),
-    ("protobuf", &["src/core/consensus/"]),
-    ("slog", &["src/core/consensus/"]),
-    (
-        "rocksdb",
-        &[
-            "src/core/engine/rocks.rs",
-            "src/core/engine/rocks_options.rs",
-            "src/core/engine/rewrites.rs",
-        ],
-    ),
-    (
-        "prometheus",
-        &[
-            "src/wire/api/",
-            "src/wire/transport/",
-            "src/core/replica/counters.rs",
-            "src/core/replica/families.rs",
-        ],
-    ),
-    (
-        "hyper",
-        &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/node/admin/client.rs"],
-    ),
-    ("bcrypt", &["src/wire/api/services/", "src/core/store/stock/"]),
-    ("rsa", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p256", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p384", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
-    ("p521", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
-    ("ed25519_dalek", &["src/wire/api/tokens/keys.rs"]),
-    ("rustls", &["src/net/tls/"]),
-    ("tokio_rustls", &["src/net/tls/"]),
-    ("x509_parser", &["src/net/tls/"]),
-    ("rcgen", &["src/server/dropin/self_signed.rs", "src/node/pki/", "src/net/tls/"]),
-    (
-        "axum",
-        &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/server/", "src/node/"],
-    ),
-    ("saphyr_parser", &["src/server/config/"]),
-    ("age", &["src/archive/codec.rs"]),
-    ("zstd", &["src/archive/codec.rs"]),
-    ("object_store", &["src/archive/bucket/", "src/archive/credentials.rs"]),
-    ("clap", &["src/cli/"]),
-    ("termina", &["src/cli/top/"]),
-    ("etcd_client", &["src/state/"]),
-    (
-        "tonic",
-        &[
-            "src/wire/api/",
-            "src/wire/transport/",
-            "src/wire/net/",
-            "src/core/replica/peers.rs",
-            "src/core/refusals.rs",
-            "src/server/",
-            "src/node/",
-            "src/cli/",
-            "src/state/",
-            "src/net/",
-            "src/wire/fuzz/",
-            "src/proto/generated.rs",
-        ],
-    ),
-    (
-        "tokio",
-        &[
-            "src/main.rs",
-            "src/archive/bucket/",
-            "src/archive/tests/",
-            "src/upkeep/",
-            "src/server/",
-            "src/node/",
-            "src/cli/",
-            "src/state/",
-            "src/net/",
-            "src/wire/api/",
-            "src/wire/transport/",
-            "src/wire/net/",
-            "src/core/replica/",
-        ],
-    ),
 ];
 
 /// Words of code that are not wanted in some places, and what to do instead.
@@ -352,21 +271,6 @@ fn floors(files: &[File]) -> Vec<Finding> {
         }
         for at in file.climbs_to_root() {
             found.push(file.at(at, "`super` leaves the layer: write `crate::`".into()));
-        }
-    }
-    found
-}
-
-fn doors(files: &[File]) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for file in files.iter().filter(|file| file.is_source()) {
-        for (dependency, open) in WRAPPERS {
-            let shut = !open.iter().any(|place| file.path.starts_with(place));
-            for at in file.uses_of(dependency).into_iter().filter(|_| shut) {
-                let open = open.join(", ");
-                let advice = format!("`{dependency}` may be named only in {open}: ask there");
-                found.push(file.at(at, advice));
-            }
         }
     }
     found
