@@ -12,15 +12,15 @@
 //!
 //! The crate `kat-state` has no server code; `kat::state` re-exports it. Its guarantees:
 //!
-//! - Every call returns within the request timeout, and an error says who must act.
+//! - Every request ends within the request timeout, and an error says who must act.
 //! - A failed read is retried on another endpoint. A write that may have arrived is not sent
 //!   twice, and its error says so.
 //! - A watch survives reconnects without missing or repeating an event.
 //! - A [`WatchStream`], [`View`], [`Session`], [`Lock`] or [`Leadership`] lives until it is
 //!   dropped, or until the client is closed. Dropping the client does not end it.
 //! - The holder of a leadership or a lock learns of its loss before another candidate can win,
-//!   unless its process was paused or another client removed its key. [`Leadership::fence`] covers
-//!   those cases.
+//!   unless its process was paused, or another client or a restore removed its key.
+//!   [`Leadership::fence`] covers those cases.
 //!
 //! The agent, not this module, defines what is stored under `/kat/`.
 
