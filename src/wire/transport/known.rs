@@ -186,10 +186,8 @@ impl Known {
         has_served: bool,
     ) -> Result<(), Exclusion> {
         if let Some(process) = process.filter(|process| !self.is(*process)) {
-            // A restored log has one entry for each member, but no election has raised its term.
-            let is_empty = process.last <= GENESIS.0 || process.term <= GENESIS.1;
             let is_behind = (process.term, process.last) < self.promised();
-            if is_behind || is_empty && has_served {
+            if is_behind || has_empty_log(process) && has_served {
                 return Err(Exclusion::Outdated);
             }
             self.0.lock().process = Some(process.number);
@@ -220,14 +218,22 @@ pub(super) async fn admit(
 ) -> Result<(), Exclusion> {
     let new = process.filter(|process| !known.is(*process));
     // A founder may begin to serve while this member waits for the answer below.
-    let has_served = new.is_some() && local.has_served(id);
+    let mut has_served = new.is_some() && local.has_served(id);
     if let Some(process) = new
         && let Some(answering) = at_peer_url(local, id, urls).await
-        && answering.number != process.number
     {
-        return Err(Exclusion::Copied);
+        if answering.number != process.number {
+            return Err(Exclusion::Copied);
+        }
+        // The request of a founder may be older than its first entry.
+        has_served &= has_empty_log(answering);
     }
     known.accept(process, has_served)
+}
+
+/// A restored log has one entry for each member, but no election has raised its term.
+fn has_empty_log(process: Process) -> bool {
+    process.last <= GENESIS.0 || process.term <= GENESIS.1
 }
 
 /// The process that answers as a member at its peer URL, if there is one.

@@ -124,6 +124,22 @@ async fn a_founder_may_begin_to_serve_while_it_is_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    leader(&nodes).await;
+    let (local, id) = (nodes[0].transport.attached().unwrap(), nodes[0].id());
+    let client_urls = vec!["http://a:2379".to_owned()];
+    let attributes = MemberAttributes { member: id.0, name: "a".to_owned(), client_urls };
+    propose(&nodes[0].replica, &Request::MemberAttributes(attributes)).await;
+    until("the status has the log", || local.process().last > GENESIS.0).await;
+    let urls = Urls::from(vec![format!("http://{}", nodes[0].address)]);
+    let at_start = Process { term: Term(0), last: GENESIS.0, ..local.process() };
+    assert_eq!(admit(&local, id, (&Known::default(), &urls), Some(at_start)).await, Ok(()));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_removed_before_it_has_the_store_is_told() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
