@@ -18,7 +18,7 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::kv_client::KvClient;
 use kat_proto::etcdserverpb::{Member, PutRequest};
 use kat_proto::ids::{LeaseId, Revision};
-use kat_state::{Compare, Error, KV, LEADER_ELECTION, Op, StateStore};
+use kat_state::{Compare, Error, EtcdStore, KV, LEADER_ELECTION, Op, StateStore as _};
 
 const MARK: u64 = 0x6b_6174;
 
@@ -56,8 +56,9 @@ fn random() -> u64 {
     getrandom::u64().expect("the system has random numbers")
 }
 
-async fn list(store: &dyn StateStore) -> Result<Vec<KV>, Error> {
-    Ok(store.list(&format!("{LEADER_ELECTION}/")).await?.items)
+/// Unlike a list, a view leaves out keys that are not text.
+async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
+    Ok(store.view(&format!("{LEADER_ELECTION}/")).await?.list()?.items)
 }
 
 /// Removes the keys of this node's earlier runs, so that the site does not wait for their leases.
@@ -65,7 +66,7 @@ async fn list(store: &dyn StateStore) -> Result<Vec<KV>, Error> {
 /// The agents that wait behind such a key may have crashed too, and lose their keys in the same
 /// transaction. None of them can lead while that key exists, and a live one campaigns again.
 pub(super) async fn remove_stale(
-    store: &dyn StateStore,
+    store: &EtcdStore,
     (member, node): (&Replica, &str),
     held: Option<HeldKey>,
 ) -> Result<(), Error> {
@@ -75,7 +76,7 @@ pub(super) async fn remove_stale(
         held.as_ref().is_some_and(is_held)
             || Owner::of_key(&kv.key) == own && kv.value == node.as_bytes()
     };
-    let leader = store.observe().await?.next().await.transpose()?.flatten();
+    let leader = store.election(LEADER_ELECTION).leader().await?;
     for stale in all.iter().filter(is_own) {
         // Only a leader's key is ever written twice. During an alarm, no agent gets a new lease.
         let waits = |kv: &&KV| {

@@ -287,7 +287,7 @@ impl Serving<'_> {
         tokio::select! {
             biased;
             end = lifecycle.ended() => return self.on_end(end),
-            joined = self.join_cluster(&*state) => joined?,
+            joined = self.join_cluster(&state) => joined?,
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
@@ -337,7 +337,7 @@ impl Serving<'_> {
     }
 
     /// Publishes the member, and brings the keys of the cluster and the record in line.
-    async fn join_cluster(&mut self, state: &dyn StateStore) -> Result<(), Report> {
+    async fn join_cluster(&mut self, state: &EtcdStore) -> Result<(), Report> {
         let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
         let client_urls = urls(self.config.advertised_client_urls());
         let member = &self.lifecycle.member;

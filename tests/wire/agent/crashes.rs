@@ -93,6 +93,8 @@ fn a_node_that_crashed_while_it_led_leads_again_at_once() {
     let host = Host::new("home");
     let mut agent = host.init();
     super::until("the key is recorded", || host.record().get("electionKey").map(drop));
+    let not_text = &b"/kat/leader_election/\xff"[..];
+    block_on(async { host.client().await.put(not_text, "", None).await.unwrap() });
     agent.kill();
     let begin = Instant::now();
     let mut agent = host.start("run.log", &["run"]);
