@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 
 use etcd_client::GetOptions;
 use proptest::prelude::*;
@@ -313,8 +313,8 @@ fn a_running_member_saves_what_it_holds_when_its_logs_are_deleted_or_emptied() {
 fn a_running_member_saves_its_store_when_its_files_are_deleted() {
     let mut server = member(true);
     for lost in ["data/member/state", "data/member"] {
-        // The member may write a file while the directory is deleted.
-        fs::remove_dir_all(server.path(lost)).ok();
+        // The member restores its log meanwhile. Unlike `remove_dir_all`, `rm` continues then.
+        Command::new("rm").arg("-rf").arg(server.path(lost)).status().unwrap();
         assert_eq!(server.end().code(), Some(1), "{}", server.log());
         assert!(server.log().contains("store_file_lost"), "{}", server.log());
         assert!(serves(&mut server, lost), "{}", server.log());
