@@ -55,11 +55,9 @@ mod body;
 mod index;
 mod key_range;
 mod pins;
-mod rows;
 mod view;
 
 // Reading keys and their history.
-mod disk;
 mod events;
 mod read;
 mod reader;

@@ -58,10 +58,6 @@ pub type WriteSnapshot<'a> = dyn FnMut(&mut dyn Write) -> io::Result<()> + 'a;
 struct Paced<'a>(&'a dyn Frozen, &'a Pace);
 
 impl Frozen for Paced<'_> {
-    fn fail(&self, why: &str) -> ! {
-        self.0.fail(why)
-    }
-
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.0.get(family, key)
     }
