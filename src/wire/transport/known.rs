@@ -225,8 +225,9 @@ pub(super) async fn admit(
         if answering.number != process.number {
             return Err(Exclusion::Copied);
         }
-        // The request of a founder may be older than its first entry.
-        has_served &= has_empty_log(answering);
+        // The request of a founder may be older than its first entry. A higher term alone proves
+        // nothing: a heartbeat raises that of a restored member too.
+        has_served &= has_empty_log(answering) || answering.last <= process.last;
     }
     known.accept(process, has_served)
 }

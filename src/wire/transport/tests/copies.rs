@@ -136,6 +136,10 @@ async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
     let urls = Urls::from(vec![format!("http://{}", nodes[0].address)]);
     let at_start = Process { term: Term(0), last: GENESIS.0, ..local.process() };
     assert_eq!(admit(&local, id, (&Known::default(), &urls), Some(at_start)).await, Ok(()));
+    // No entry has arrived since this request, although the term has risen.
+    let restored = Process { term: GENESIS.1, ..local.process() };
+    let admitted = admit(&local, id, (&Known::default(), &urls), Some(restored)).await;
+    assert_eq!(admitted, Err(Exclusion::Outdated));
     stop(nodes).await;
 }
 
