@@ -1,19 +1,20 @@
 //! [`Base`]: the upload of a base, on a thread of its own, so that changes continue meanwhile.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use futures::executor::block_on;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Fault, Result};
 use crate::host::Job;
 use crate::lineage;
 use crate::names::{Entry, Kind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_core::replica::Replica;
-use kat_core::store::{Cut, WriteSnapshot};
+use kat_core::store::{Cut, Postponed, WriteSnapshot};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::archive::{Lease, Object, State};
 
@@ -36,6 +37,7 @@ impl Base {
         archive: &Archive,
         replica: &Replica,
         timeline: &Timeline,
+        may_postpone: bool,
     ) -> Result<(Base, Cut)> {
         let (host, began, (sender, cut)) = (&*archive.host, archive.host.now(), sync_channel(1));
         let (archive, replica, timeline) = (archive.clone(), replica.clone(), timeline.clone());
@@ -44,7 +46,7 @@ impl Base {
             let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
             let mut outcome = Err(Error::interrupted());
             let write = |_: &_| {
-                reader.cut_and_snapshot(&mut |cut, snapshot| {
+                reader.scheduled_snapshot(may_postpone, &mut |cut, snapshot| {
                     block_on(replica.applied(LogIndex(cut.index)));
                     sender.send(cut.clone()).ok();
                     outcome = upload(&archive, &replica, &timeline, &cut, snapshot);
@@ -75,7 +77,15 @@ fn upload(
 ) -> Result<[Entry; 2]> {
     let name = timeline.after(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
     let (state, lineage) = (Some(whole(cut)), Some(lineage::of(replica, cut.revision)));
-    let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
+    let explain = |why: io::Error| match Postponed::causes(&why) {
+        true => {
+            let fix = "wait a minute for the next attempt";
+            Fault::Interrupted.error(format!("a base is postponed: {why}"), fix).into()
+        }
+        false => why,
+    };
+    let (base, base_sha256) =
+        archive.write_base(name.clone(), &mut |sink| snapshot(sink).map_err(explain))?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
     Ok([base, archive.write(name.with(Kind::State), object)?])
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::error::Error;
+use crate::error::{Error, Fault};
 use crate::host::Host;
 use crate::names::{Kind, Name};
 use crate::timeline::Timeline;
@@ -18,6 +18,8 @@ const AFTER_BYTES_MIN: u64 = 64 << 20;
 const SKEW_MILLIS: i64 = 60_000;
 /// The longest pause after a base that has failed.
 const FAILED_PAUSE_MAX: Duration = Duration::from_secs(1800);
+/// The pause after one that gave way to a nearly full store.
+const POSTPONED_PAUSE: Duration = Duration::from_secs(60);
 /// The first pause between bases that cannot be read. It doubles with each one.
 const WASTED_PAUSE: Duration = Duration::from_secs(30);
 
@@ -97,9 +99,18 @@ impl Schedule {
         self.failure = failure.cloned();
         if failure.is_some() {
             // Short attempts take at most a fifth of the time.
-            (self.not_before, self.is_demanded) = (now + FAILED_PAUSE_MAX.min(4 * took), true);
+            let pause = match self.was_interrupted() {
+                true => POSTPONED_PAUSE,
+                false => FAILED_PAUSE_MAX.min(4 * took),
+            };
+            (self.not_before, self.is_demanded) = (now + pause, true);
             self.wasted = self.wasted.saturating_sub(1);
         }
+    }
+
+    /// Tells whether the last base was postponed. Only the stop of the member also interrupts one.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        self.failure.as_ref().is_some_and(|why| why.fault == Fault::Interrupted)
     }
 
     /// The failure of the last base, while another one is due.

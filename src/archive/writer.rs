@@ -411,7 +411,8 @@ impl Writer {
         if self.base.is_some() || !self.schedule.begins(own, host, store_bytes) {
             return Ok(());
         }
-        let (base, cut) = Base::begin(&self.archive, &self.replica, own)?;
+        let may_postpone = !self.schedule.was_interrupted();
+        let (base, cut) = Base::begin(&self.archive, &self.replica, own, may_postpone)?;
         self.base = Some(base);
         if self.revision.is_none() {
             // The writes just before the base keep their history.

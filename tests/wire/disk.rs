@@ -1,5 +1,6 @@
 //! Disks that fail: a [`SmallDisk`] can be full, a [`SlowDisk`] needs long for each sync, a
-//! [`LimitedDisk`] lacks features, and a [`CrashingDisk`] kills the program that changes it.
+//! [`HangingDisk`] does not answer, a [`LimitedDisk`] lacks features, and a [`CrashingDisk`] kills
+//! the program that changes it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -109,6 +110,22 @@ impl SlowDisk {
     pub(crate) fn variables(&self, file: &str) -> [(&'static str, String); 2] {
         let library = self.folder.path(LIBRARY).display().to_string();
         [("LD_PRELOAD", library), ("SLOW_SYNC_WHILE", file.to_owned())]
+    }
+}
+
+/// A library that makes the reads or the writes of some files hang.
+pub(crate) struct HangingDisk(Folder);
+
+impl HangingDisk {
+    /// Compiles the library.
+    pub(crate) fn new() -> HangingDisk {
+        HangingDisk(compile("tests/wire/hanging_disk.c"))
+    }
+
+    /// Returns the environment of a program whose calls hang as a file in its folder says.
+    pub(crate) fn variables(&self, file: &str) -> [(&'static str, String); 2] {
+        let library = self.0.path(LIBRARY).display().to_string();
+        [("LD_PRELOAD", library), ("HANG_WHILE", file.to_owned())]
     }
 }
 

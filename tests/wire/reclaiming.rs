@@ -4,12 +4,12 @@
 
 use std::fs;
 
-use etcd_client::{CompactionOptions, DeleteOptions};
+use etcd_client::{Client, CompactionOptions, DeleteOptions};
 
 use crate::disk::SmallDisk;
 use crate::process::Folder;
 use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until};
+use crate::wait::{block_on, until, until_async};
 
 const VALUE_BYTES: usize = 128 << 10;
 
@@ -22,13 +22,14 @@ fn text(number: usize) -> String {
     format!("{number:08}").repeat(VALUE_BYTES / 8)
 }
 
+async fn delete_all(client: &mut Client) {
+    let deleted = client.delete("gone/", Some(DeleteOptions::new().with_prefix())).await;
+    let revision = deleted.unwrap().header().unwrap().revision();
+    client.compact(revision, Some(CompactionOptions::new().with_physical())).await.unwrap();
+}
+
 fn delete_and_compact(server: &Server) {
-    block_on(async {
-        let mut client = connect(&server.endpoint()).await;
-        let deleted = client.delete("gone/", Some(DeleteOptions::new().with_prefix())).await;
-        let revision = deleted.unwrap().header().unwrap().revision();
-        client.compact(revision, Some(CompactionOptions::new().with_physical())).await.unwrap();
-    });
+    block_on(async { delete_all(&mut connect(&server.endpoint()).await).await });
 }
 
 /// Writes 160 MiB, and leaves 10 MiB free. Then it deletes three quarters of the keys: the others
@@ -79,6 +80,40 @@ fn the_next_start_frees_the_space_of_a_killed_member() {
 #[test]
 fn a_large_disk_that_another_program_has_filled_gets_the_space_back() {
     frees_space(700, |number| (300..620).contains(number), false);
+}
+
+#[test]
+fn a_defragmentation_waits_for_the_snapshot_that_keeps_deleted_rows() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 300) else { return };
+    let mut server = start(&disk);
+    let endpoint = server.endpoint();
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        for number in 0..800 {
+            client.put(format!("gone/{number}"), text(number), None).await.unwrap();
+        }
+    });
+    server.terminate();
+    server.start_again();
+    disk.fill_up_to(20 << 20);
+    block_on(async {
+        let mut snapshot = connect(&endpoint).await.snapshot().await.unwrap();
+        let mut bytes = snapshot.message().await.unwrap().unwrap().blob().len();
+        let mut client = connect(&endpoint).await;
+        delete_all(&mut client).await;
+        let mut other = client.clone();
+        let defragmented = tokio::spawn(async move { other.defragment().await });
+        let runs = || server.http_get("/metrics")?.find("\netcd_disk_defrag_inflight 1");
+        until_async("the defragmentation has begun", async || runs()).await;
+        while let Some(chunk) = snapshot.message().await.unwrap() {
+            bytes += chunk.blob().len();
+        }
+        assert!(bytes > 800 * VALUE_BYTES, "{bytes}");
+        defragmented.await.unwrap().unwrap();
+        client.put("after", "1", None).await.unwrap();
+    });
+    until("the space is free", || (disk.free() > 100 << 20).then_some(()));
 }
 
 #[test]

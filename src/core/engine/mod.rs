@@ -143,6 +143,19 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// Tells whether a nearly full disk has deleted rows that [`Engine::reclaim`] has not tried yet.
+    /// It cannot while the engine is frozen.
+    #[doc(hidden)]
+    fn awaits_reclaim(&self, _live_bytes: u64) -> bool {
+        false
+    }
+
+    /// Counts the frozen copies of the engine.
+    #[doc(hidden)]
+    fn frozen_count(&self) -> u64 {
+        0
+    }
+
     /// Gives back the space of the rows up to and including `last`, as far as that is cheap. Any
     /// of them may stay until a later call, also with an older value, so the caller must have
     /// recorded durably that they do not count. Only for an engine with a write-ahead log.

@@ -8,6 +8,7 @@
 //! - It begins only if what it writes takes at most three quarters of the free space.
 //! - RocksDB's sizes shrink with the free space. The first level is then above the last one, and
 //!   the deletions of a purge are cut at the tables of their rows: each piece is a step.
+//! - A frozen engine keeps its rows in every rewrite, so no step frees space meanwhile.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -24,6 +25,10 @@ use super::{Engine as _, Family, Rocks};
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 /// The space for the writes of clients during such a compaction.
 const MARGIN_BYTES: u64 = 256 << 20;
+/// With less free space, the next steps are urgent. A node needs about as much to take writes again.
+const NEARLY_FULL_BYTES: u64 = 128 << 20;
+/// Tables grow by less without a purge, through rows that are written again.
+const URGENT_BYTES_MIN: u64 = 1 << 20;
 /// RocksDB's defaults: the size of a table, the tables of level 0, and the last level.
 const TABLE_BYTES: u64 = 64 << 20;
 const FLUSHED_TABLES_MAX: usize = 4;
@@ -108,6 +113,7 @@ impl Rocks {
     pub(super) fn reclaim_space(&self, live_bytes: u64) -> bool {
         let steps = &mut *self.steps.lock();
         let has_more = self.take_steps(steps, live_bytes);
+        self.unreclaimed.fetch_min(self.deleted_bytes(live_bytes), Ordering::Relaxed);
         if steps.compactions != Compactions::Automatic {
             let unflushed = self.sum("rocksdb.cur-size-all-mem-tables");
             steps
@@ -115,6 +121,14 @@ impl Rocks {
                 .grow(&self.directory.stable, self.free_bytes().saturating_sub(unflushed));
         }
         has_more
+    }
+
+    /// Tells whether steps are urgent. Deleted rows that no step could remove do not count.
+    pub(super) fn awaits_steps(&self, live_bytes: u64) -> bool {
+        let (free, left) = (self.free_bytes(), self.unreclaimed.load(Ordering::Relaxed));
+        free < NEARLY_FULL_BYTES
+            && left + URGENT_BYTES_MIN.max(free / 4) < self.deleted_bytes(live_bytes)
+            && self.may_delete_tables()
     }
 
     fn take_steps(
@@ -128,8 +142,7 @@ impl Rocks {
             if *compactions == Compactions::Automatic || !self.may_rewrite() {
                 return false;
             }
-            // A frozen engine keeps its rows in every rewrite.
-            let reclaims = self.sum("rocksdb.num-snapshots") == 0
+            let reclaims = self.frozen_count() == 0
                 && self.free_bytes() / 4
                     < before.min(self.table_bytes()).saturating_sub(live_bytes);
             if reclaims && self.sum("rocksdb.num-deletes-active-mem-table") > 0 {
@@ -140,7 +153,11 @@ impl Rocks {
             let due = due.filter(|it| self.is_due(it, &tables, reclaims));
             let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
                 // Those that did not fit may fit now.
-                return !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
+                let has_more = !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
+                if reclaims && !has_more {
+                    self.unreclaimed.store(self.deleted_bytes(live_bytes), Ordering::Relaxed);
+                }
+                return has_more;
             };
             // Clients may take released space, so only a step that can win it back gets it.
             let found = self.find_span(table, &tables, room, reclaims).or_else(|| {
@@ -239,10 +256,13 @@ impl Rocks {
     }
 
     fn may_rewrite(&self) -> bool {
-        // A rewrite might have to wait for a compaction, which can take hours. During a scrub,
-        // its inputs would stay.
-        self.sum("rocksdb.num-running-compactions") == 0
-            && self.sum("rocksdb.is-file-deletions-enabled") > 0
+        // A rewrite might have to wait for a compaction, which can take hours.
+        self.sum("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
+    }
+
+    /// During a scrub, the inputs of a rewrite would stay.
+    fn may_delete_tables(&self) -> bool {
+        self.sum("rocksdb.is-file-deletions-enabled") > 0
             && !self.is_damaged.load(Ordering::Relaxed)
     }
 
@@ -277,6 +297,10 @@ impl Rocks {
 
     fn table_bytes(&self) -> u64 {
         self.sum("rocksdb.live-sst-files-size")
+    }
+
+    fn deleted_bytes(&self, live_bytes: u64) -> u64 {
+        self.table_bytes().saturating_sub(live_bytes)
     }
 
     /// Returns the level that takes the tables of level 0, in the family of a table.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -53,6 +53,8 @@ pub struct Rocks {
     pub(super) is_damaged: AtomicBool,
     /// Held during the steps of `rewrites.rs`.
     pub(super) steps: Mutex<Steps>,
+    /// The bytes of deleted rows that the last of those steps have left.
+    pub(super) unreclaimed: AtomicU64,
     /// Held while lost files are looked for, and the rows are saved.
     guarding: Mutex<()>,
     /// The directory, locked for as long as the engine is open.
@@ -277,6 +279,7 @@ impl Rocks {
             failure: Failure::default(),
             is_damaged: AtomicBool::new(false),
             steps: Mutex::default(),
+            unreclaimed: AtomicU64::new(0),
             guarding: Mutex::default(),
             _lock: lock,
             preview: None,
@@ -404,6 +407,14 @@ impl Engine for Rocks {
 
     fn reclaim(&self, live_bytes: u64) -> bool {
         self.reclaim_space(live_bytes)
+    }
+
+    fn awaits_reclaim(&self, live_bytes: u64) -> bool {
+        self.awaits_steps(live_bytes)
+    }
+
+    fn frozen_count(&self) -> u64 {
+        self.db.property_int_value("rocksdb.num-snapshots").ok().flatten().unwrap_or(0)
     }
 
     fn discard(&self, family: Family, last: &[u8]) {

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::inbox::Input;
+use super::queue::Queue;
 use super::shared::Shared;
 use super::stall::Part;
 use crate::engine::Engine;
@@ -27,7 +28,8 @@ pub(super) const SPARE_BYTES: u64 = 256 << 20;
 
 /// With less free space, the log need not keep the entries of the last flush.
 const SHORT_BYTES: u64 = 16 << 20;
-/// The first pause after a purge on such a disk: rewrites may need the space that the log frees.
+/// The first pause after a purge on such a disk: rewrites may need the space that the log frees. It
+/// is also the pause while urgent rewrites are held up.
 const CUT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Knows how far the state is durable.
@@ -75,6 +77,17 @@ impl Flusher {
         let free = self.log.free_bytes();
         self.shared.progress.has_spare_disk.store(free >= SPARE_BYTES, Ordering::Relaxed);
         free
+    }
+
+    /// Waits for the next turn; false when the member stops. If a frozen engine holds up urgent
+    /// rewrites, that turn follows its end.
+    pub(super) fn await_turn(&self, flushes: &Queue<()>) -> bool {
+        let (reader, mut left) = (&self.shared.reader, self.pause);
+        while !left.is_zero() && reader.awaits_space() {
+            let is_due = flushes.is_ready_within(CUT_PAUSE) || !reader.is_frozen();
+            left = if is_due { Duration::ZERO } else { left.saturating_sub(CUT_PAUSE) };
+        }
+        flushes.wait(Some(left))
     }
 
     /// Makes everything durable that is applied, if it is not.

@@ -17,6 +17,12 @@ struct Waiting<T> {
     has_ended: bool,
 }
 
+impl<T> Waiting<T> {
+    fn is_quiet(&self) -> bool {
+        self.things.is_empty() && !self.is_woken && !self.has_ended
+    }
+}
+
 impl<T> Queue<T> {
     pub(super) fn new() -> Queue<T> {
         let waiting = Waiting { things: Vec::new(), is_woken: false, has_ended: false };
@@ -58,18 +64,22 @@ impl<T> Queue<T> {
     /// everything was taken and nothing comes any more.
     pub(super) fn wait(&self, patience: Option<Duration>) -> bool {
         let mut waiting = self.waiting.lock();
-        let is_quiet = |waiting: &mut Waiting<T>| {
-            waiting.things.is_empty() && !waiting.is_woken && !waiting.has_ended
-        };
         match patience {
-            Some(patience) if is_quiet(&mut waiting) => {
+            Some(patience) if waiting.is_quiet() => {
                 let _ = self.arrived.wait_for(&mut waiting, patience);
             }
             Some(_) => {}
-            None => self.arrived.wait_while(&mut waiting, is_quiet),
+            None => self.arrived.wait_while(&mut waiting, |it| it.is_quiet()),
         }
         waiting.is_woken = false;
         !(waiting.things.is_empty() && waiting.has_ended)
+    }
+
+    /// Waits at most so long, and tells whether [`Queue::wait`] would return at once.
+    pub(super) fn is_ready_within(&self, limit: Duration) -> bool {
+        let mut waiting = self.waiting.lock();
+        self.arrived.wait_while_for(&mut waiting, |it| it.is_quiet(), limit);
+        !waiting.is_quiet()
     }
 
     /// Takes what there is.

@@ -374,7 +374,7 @@ fn flush(mut flusher: Flusher, shared: &Shared, flushes: &Queue<()>) -> Flusher 
         }
     };
     rewrite_tables();
-    while flushes.wait(Some(flusher.pause)) {
+    while flusher.await_turn(flushes) {
         shared.contain(|| flusher.turn());
         rewrite_tables();
     }

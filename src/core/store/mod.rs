@@ -58,6 +58,7 @@ mod pins;
 mod view;
 
 // Reading keys and their history.
+mod disk;
 mod events;
 mod read;
 mod reader;
@@ -98,7 +99,7 @@ pub use self::read::event_rows::EventRows;
 pub(crate) use self::read::history::Hold;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
-pub use self::snapshot::cut::{Cut, WriteSnapshot};
+pub use self::snapshot::cut::{Cut, Postponed, WriteSnapshot};
 pub use self::snapshot::examine::{Examined, KeyVersion, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, Imported};
 pub use self::snapshot::verify::verify_snapshot;

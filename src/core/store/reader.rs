@@ -24,7 +24,6 @@ use super::schema::{META, format_number, meta, signed};
 use super::snapshot::export;
 use super::txn::Decided;
 use super::view::{Current, Pace, Shared, View};
-use crate::engine::{Cause, Panic};
 use kat_proto::authpb::Permission;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId, Revision};
@@ -514,41 +513,6 @@ impl Reader {
     /// Changes the quota of this member, in bytes; 0 or less is none.
     pub fn set_quota(&self, bytes: i64) {
         self.shared().quota.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns the first failure of the store's disk.
-    pub(crate) fn disk_failure(&self) -> Option<Panic> {
-        let engine = Arc::clone(&self.shared().engine);
-        engine.panic().or_else(|| Some(Cause::Other.with(engine.failure()?)))
-    }
-
-    /// Makes everything durable that is applied.
-    pub fn flush(&self) {
-        self.shared().engine.flush();
-    }
-
-    /// Rewrites some files of the engine: small ones, and on a tight disk those with deleted rows.
-    /// Returns whether more of them wait.
-    pub(crate) fn rewrite_tables(&self) -> bool {
-        // Held, so that the store may be replaced meanwhile.
-        let shared = Arc::clone(&self.shared());
-        shared.engine.reclaim(self.sizes().in_use.unsigned_abs()) || shared.engine.merge_tables()
-    }
-
-    /// Gives the space of deleted rows back to the file system, which may take long. The engine
-    /// writes all other rows once more for that. Returns false if the disk has too little space.
-    pub fn defragment(&self) -> bool {
-        let in_use = u64::try_from(self.sizes().in_use).unwrap_or_default();
-        // Held, so that the store may be replaced meanwhile.
-        let shared = Arc::clone(&self.shared());
-        // A quarter more, because clients go on writing.
-        let fits = || shared.engine.free_bytes() >= in_use + in_use / 4;
-        while !fits() && shared.engine.reclaim(in_use) {}
-        let is_affordable = fits();
-        if is_affordable {
-            shared.engine.compact();
-        }
-        is_affordable
     }
 
     /// Keys alive.

@@ -7,6 +7,7 @@
 //! - A store that has not changed since its newest backup gets no new one.
 //! - A failure is logged when it begins and when its reason changes, and tried again soon.
 //! - On a full disk old backups are deleted for a new one.
+//! - A backup keeps deleted rows on the store's disk. If that is nearly full, it is postponed once.
 //!
 //! The disk of backups may be a remote one that does not answer. Only threads that are made for it
 //! wait for it: the status and the metrics have what was found last.
@@ -25,13 +26,14 @@ use super::progress::Progress;
 use super::reclaim::{delete, make_space};
 use super::retention::Retention;
 use super::revision::REVISIONS_SKIPPED;
-use super::write::{in_background, paced, write_store};
+use super::write::{in_background, write_backup};
 use super::{claims, directory};
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
 use crate::space::{are_on_one_disk, measure};
 use kat_core::engine::pinned::{self, Bookmark, Pin};
 use kat_core::replica::{Doubt, Replica};
+use kat_core::store::Postponed;
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
@@ -57,6 +59,8 @@ struct Earlier {
     is_space_held: bool,
     /// Whether it was logged that `backupPath` belongs to another node.
     has_given_way: bool,
+    /// Whether the last backup was postponed.
+    has_postponed: bool,
     /// The failure that was logged last, unless a backup has succeeded since.
     failure: Option<String>,
     /// The directory `backupPath`.
@@ -130,6 +134,11 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
             newest
         }
         Ok(Outcome::NoVoter) => return false,
+        Ok(Outcome::Postponed) => {
+            let why = Postponed.to_string();
+            tracing::info!(event = "backup_postponed", why, "A backup is postponed by a minute");
+            return false;
+        }
         Err(report) => {
             log_failure(&report, &mut earlier.failure);
             return false;
@@ -252,6 +261,8 @@ enum Outcome {
     Unchanged(Checked),
     /// A learner has no backups: its store may be far behind.
     NoVoter,
+    /// The store needs the space of the deleted rows that the backup would keep.
+    Postponed,
 }
 
 /// Everything that is needed to make a backup.
@@ -322,7 +333,9 @@ impl Attempt {
         if !made.map_err(failed)? {
             return Err(self.too_little_space(*is_space_held));
         }
-        let saved = self.save()?;
+        let saved = self.save(!std::mem::take(&mut earlier.has_postponed))?;
+        earlier.has_postponed = saved.is_none();
+        let Some(saved) = saved else { return Ok(Outcome::Postponed) };
         self.delete_old(&saved.path).map_err(failed)?;
         Ok(Outcome::Saved(saved))
     }
@@ -390,8 +403,8 @@ impl Attempt {
         Kind::NO_SPACE.report(what, fix).because(why + more + held)
     }
 
-    /// Writes the store into a new file, and reads it back.
-    fn save(&self) -> Result<Checked, Report> {
+    /// Writes the store into a new file, and reads it back; `None` if that is postponed.
+    fn save(&self, may_postpone: bool) -> Result<Option<Checked>, Report> {
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
         let (partial, time) = Partial::of_backup(&self.directory, &self.owner).map_err(failed)?;
         let file = partial.file();
@@ -399,8 +412,12 @@ impl Attempt {
         if self.replica.doubt() == Some(Doubt::Outvoted) {
             return Err(unfit.because("it differs from that of a majority"));
         }
-        let written = self.replica.read_whole(|it| write_store(it, paced(file), &self.progress));
+        let written =
+            self.replica.read_whole(|it| write_backup(it, file, may_postpone, &self.progress));
         let written = written.map_err(|why| unfit.because(why))?;
+        if written.as_ref().is_err_and(Postponed::causes) {
+            return Ok(None);
+        }
         written.and_then(|()| file.sync_all()).map_err(failed)?;
         drop_from_memory(file);
         let checked = check(partial.path(), file, Hash::Required, &self.progress, &mut |_| {})?;
@@ -409,7 +426,7 @@ impl Attempt {
         let path = self.directory.join(self.owner.file(time, checked.revision));
         partial.publish(&path).map_err(failed)?;
         let (revision, auth_revision) = (checked.revision, checked.auth_revision);
-        Ok(Checked { path, bytes, revision, auth_revision })
+        Ok(Some(Checked { path, bytes, revision, auth_revision }))
     }
 
     /// Deletes backups of this node that are not to be kept. The new one stays, even if others

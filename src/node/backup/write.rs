@@ -62,6 +62,20 @@ pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress)
     written.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
 
+/// Does the same for a scheduled backup, which may give way to a nearly full store.
+pub(super) fn write_backup(
+    reader: &Reader,
+    file: &File,
+    may_postpone: bool,
+    progress: &Progress,
+) -> io::Result<()> {
+    let hashing = Hashing::begin(paced(file), reader.sizes().in_use.unsigned_abs(), progress);
+    let (mut out, mut written) = (BufWriter::with_capacity(BUFFER_BYTES, hashing), Ok(()));
+    reader.scheduled_snapshot(may_postpone, &mut |_, snapshot| written = snapshot(&mut out));
+    written?;
+    out.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
+}
+
 /// A writer that calls a function with the bytes of each write, after they are written.
 pub(super) struct Observed<W, F>(pub(super) W, pub(super) F);
 
@@ -79,7 +93,7 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for Observed<W, F> {
 
 /// Writes a file, and syncs it little by little, with pauses. Otherwise a sync of the raft log
 /// could have to wait for the whole file.
-pub(crate) fn paced(file: &File) -> impl Write {
+fn paced(file: &File) -> impl Write {
     in_steps(file, |_| {
         let begin = Instant::now();
         file.sync_data()?;

@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions};
 
 use super::access::{etcdctl, must};
 use super::{Host, Process, block_on};
-use crate::disk::SmallDisk;
+use crate::disk::{HangingDisk, SmallDisk};
 use crate::network::PROGRAMS;
-use crate::wait::until;
+use crate::wait::{until, within};
 
 /// The error of a write that is refused for want of space.
 const NO_SPACE: &str = "database space exceeded";
@@ -21,6 +22,9 @@ const NO_SPACE: &str = "database space exceeded";
 const DISK_FULL: i32 = 14;
 /// Bytes of each value.
 const VALUE_BYTES: usize = 256 << 10;
+/// The directory of backups, and the file that makes their writes hang.
+const BACKUPS: &str = "kat/backups";
+const HANGS: &str = "hangs";
 
 /// Puts keys until the store refuses one for want of space, or is gone. Returns those that it
 /// has acknowledged, and the error.
@@ -343,6 +347,67 @@ fn a_node_survives_a_full_disk() {
     let file = host.path("saved.db").display().to_string();
     must(&host.output(&["snapshot", "save", &file, "--data-dir", &node.data_dir]));
     disk.make_read_only(false);
+}
+
+fn has_partial_backup(host: &Host) -> bool {
+    let mut files = fs::read_dir(host.path(BACKUPS)).into_iter().flatten().flatten();
+    files.any(|file| file.path().extension().is_some_and(|it| it == "part"))
+}
+
+/// Starts a node with 60 MiB of keys on a nearly full disk. Its backup hangs at the first write.
+fn hang_backup<'a>(host: &'a Host, disk: &SmallDisk, hanging: &HangingDisk) -> Node<'a> {
+    let mut node = Node::init(host, disk);
+    block_on(async {
+        let mut client = host.client().await;
+        for count in 0..240 {
+            client.put(format!("large/{count}"), "l".repeat(VALUE_BYTES), None).await.unwrap();
+        }
+    });
+    node.agent.stop();
+    // Without a backup, the next start begins one.
+    fs::remove_dir_all(host.path(BACKUPS)).ok();
+    fs::write(host.path(HANGS), "w.part").unwrap();
+    let mut run = host.command(&["run", "--data-dir", &node.data_dir]);
+    node.agent = host.start_command("run.log", run.envs(hanging.variables(HANGS)));
+    until("a backup has begun", || has_partial_backup(host).then_some(()));
+    await_reserve(disk);
+    disk.fill_up_to(8 << 20);
+    node.agent.wait_for("released the reserve");
+    disk.fill_up_to(20 << 20);
+    node
+}
+
+#[test]
+fn a_backup_gives_way_to_a_store_that_has_filled_its_disk() {
+    let (host, hanging) = (Host::new("home"), HangingDisk::new());
+    let Some(disk) = small_disk(&host) else { return };
+    let mut node = hang_backup(&host, &disk, &hanging);
+    block_on(async { delete(&mut host.client().await, "large").await });
+    fs::remove_file(host.path(HANGS)).unwrap();
+    node.agent.wait_for("A backup is postponed");
+    until("the space is free", || (disk.free() > 60 << 20).then_some(()));
+    assert!(!has_partial_backup(&host));
+    node.agent.stop();
+}
+
+#[test]
+fn a_postponed_backup_is_saved_although_a_client_keeps_the_disk_full() {
+    let (host, hanging) = (Host::new("home"), HangingDisk::new());
+    let Some(disk) = small_disk(&host) else { return };
+    let mut node = hang_backup(&host, &disk, &hanging);
+    block_on(async {
+        let mut snapshot = host.client().await.snapshot().await.unwrap();
+        snapshot.message().await.unwrap();
+        delete(&mut host.client().await, "large").await;
+        fs::remove_file(host.path(HANGS)).unwrap();
+        node.agent.wait_for("A backup is postponed");
+        within(Duration::from_secs(120), "the second attempt succeeds", || {
+            node.agent.log().contains("Saved a backup").then_some(())
+        });
+        assert!(disk.free() < 40 << 20, "the snapshot has ended early");
+    });
+    until("the space is free", || (disk.free() > 60 << 20).then_some(()));
+    node.agent.stop();
 }
 
 #[test]

@@ -13,27 +13,20 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, founders};
-use crate::disk::{LIBRARY, compile};
-use crate::process::{Folder, Process};
+use crate::disk::HangingDisk;
+use crate::process::Process;
 use crate::server::{Builder, CLIENT, EXTRA, Program, Server, connect};
 use crate::wait::{block_on, in_time, until};
 
 /// The file that makes calls of a server hang.
 const HANGS: &str = "hangs";
 
-/// A library that makes the reads or the writes of some files hang.
-struct HangingDisk(Folder);
-
 impl HangingDisk {
-    fn new() -> HangingDisk {
-        HangingDisk(compile("tests/wire/hanging_disk.c"))
-    }
-
     /// A server on this disk. Its probes have a port, and so threads, of their own.
     fn under(&self, server: Builder) -> Builder {
-        let library = self.0.path(LIBRARY).display().to_string();
+        let variables = self.variables(HANGS);
         let server = server.flags(&["--listen-metrics-urls=EXTRA_URL"]);
-        server.variables(&[("LD_PRELOAD", &library), ("HANG_WHILE", HANGS)])
+        server.variables(&variables.each_ref().map(|(name, value)| (*name, value.as_str())))
     }
 
     fn cluster(&self) -> Cluster {

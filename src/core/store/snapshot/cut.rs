@@ -1,8 +1,11 @@
-//! [`Cut`]: the revision, the leases and the users of a store at one entry, for the archive.
+//! [`Cut`]: the revision, the leases and the users of a store at one entry, for the archive; and
+//! the snapshots that a member makes by itself.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -10,8 +13,10 @@ use super::export::{Buckets, Recipient, Rows};
 use crate::engine::{Family, Frozen, Visit, bolt};
 use crate::store::reader::Reader;
 use crate::store::schema::{LEASES, META, ROLE, USER, meta, number, pair};
-use crate::store::view::Pace;
 use kat_proto::kat::archive::{Accounts, Row};
+
+/// The bytes of rows between two checks whether a snapshot has to end.
+const CHECK_EVERY_BYTES: usize = 1 << 20;
 
 /// The parts of a store that have no history.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -26,11 +31,24 @@ pub struct Cut {
     pub accounts: Accounts,
 }
 
+/// The error of a snapshot that gives way, because it keeps deleted rows on a nearly full disk. The
+/// next attempt must not give way: the disk may stay like that.
+#[derive(Debug, thiserror::Error)]
+#[error("the disk of the store is nearly full, and deleted data is removed first")]
+pub struct Postponed;
+
+impl Postponed {
+    /// Tells whether it is the cause of an error.
+    pub fn causes(error: &io::Error) -> bool {
+        matches!(error.get_ref(), Some(cause) if cause.is::<Postponed>())
+    }
+}
+
 impl Reader {
     /// Returns the cut at the last entry that the engine has, which readers may not see yet.
     #[doc(hidden)]
     pub fn cut(&self) -> Cut {
-        let shared = std::sync::Arc::clone(&self.shared());
+        let shared = Arc::clone(&self.shared());
         Rows(&*shared.engine.freeze()).cut()
     }
 
@@ -38,15 +56,31 @@ impl Reader {
     /// That function fails once the pace of the reader has ended.
     #[doc(hidden)]
     pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(Cut, &mut WriteSnapshot<'_>)) {
-        let shared = std::sync::Arc::clone(&self.shared());
+        self.scheduled_snapshot(false, take);
+    }
+
+    /// Does the same for a snapshot that can be repeated, and so may fail with [`Postponed`].
+    #[doc(hidden)]
+    pub fn scheduled_snapshot(
+        &self,
+        may_postpone: bool,
+        take: &mut dyn FnMut(Cut, &mut WriteSnapshot<'_>),
+    ) {
+        let shared = Arc::clone(&self.shared());
         let frozen = shared.engine.freeze();
-        let paced = Paced(&*frozen, self.pace());
+        let check = || {
+            if may_postpone && self.awaits_space() {
+                return Err(io::Error::other(Postponed));
+            }
+            if self.pace()() { Ok(()) } else { Err(io::Error::other("it was interrupted")) }
+        };
+        let paced = Paced { frozen: &*frozen, check: &check, failure: RefCell::new(None) };
         take(Rows(&*frozen).cut(), &mut |sink| {
             let fill = |file: &mut bolt::Writer<'_>| {
-                Rows(&paced).fill(file, Recipient::Any)?;
-                if (paced.1)() { Ok(()) } else { Err(io::Error::other("it was interrupted")) }
+                let filled = Rows(&paced).fill(file, Recipient::Any);
+                paced.failure.take().map_or(filled, Err)
             };
-            bolt::write(fill, |_| sink).map(drop)
+            check().and_then(|()| bolt::write(fill, |_| sink)).map(drop)
         });
     }
 }
@@ -54,23 +88,30 @@ impl Reader {
 /// Writes a snapshot to a sink.
 pub type WriteSnapshot<'a> = dyn FnMut(&mut dyn Write) -> io::Result<()> + 'a;
 
-/// Rows whose scans end early when the reader's pace says so.
-struct Paced<'a>(&'a dyn Frozen, &'a Pace);
+/// Rows whose scans end early once a check has failed.
+struct Paced<'a> {
+    frozen: &'a dyn Frozen,
+    check: &'a dyn Fn() -> io::Result<()>,
+    failure: RefCell<Option<io::Error>>,
+}
 
 impl Frozen for Paced<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        self.0.get(family, key)
+        self.frozen.get(family, key)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let mut rows = 0_u64;
-        self.0.scan(family, from, to, &mut |key, row| {
-            rows += 1;
-            if rows.is_multiple_of(1024) && !(self.1)() {
-                ControlFlow::Break(())
-            } else {
-                visit(key, row)
+        let mut bytes = 0;
+        self.frozen.scan(family, from, to, &mut |key, row| {
+            bytes += key.len() + row.len();
+            if CHECK_EVERY_BYTES <= bytes {
+                bytes = 0;
+                if let Err(why) = (self.check)() {
+                    self.failure.replace(Some(why));
+                    return ControlFlow::Break(());
+                }
             }
+            visit(key, row)
         });
     }
 }

@@ -117,15 +117,21 @@ impl Maintenance for MaintenanceService {
         // scrub can hold a compaction up for long, so the wait is bounded.
         let purged = self.member.replica.purged(self.member.reader().compact_revision());
         tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
-        let began = std::time::Instant::now();
-        let is_done = self.member.replica.defragment().await;
-        // The engine's own threads do this work, so its duration stands for it.
-        let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
-        kat_core::replica::Meter::current().add(nanos, 0);
-        if !is_done {
-            return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
+        loop {
+            let (began, was_frozen) = (std::time::Instant::now(), self.member.reader().is_frozen());
+            let is_done = self.member.replica.defragment().await;
+            // The engine's own threads do this work, so its duration stands for it.
+            let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
+            kat_core::replica::Meter::current().add(nanos, 0);
+            if is_done {
+                return Ok(Response::new(pb::DefragmentResponse { header: None }));
+            }
+            if !was_frozen && !self.member.reader().is_frozen() {
+                return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
+            }
+            // It may fit after the snapshot, for which etcd waits too.
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
     async fn hash(
