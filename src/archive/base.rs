@@ -1,20 +1,19 @@
 //! [`Base`]: the upload of a base, on a thread of its own, so that changes continue meanwhile.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use futures::executor::block_on;
 
-use crate::error::{Error, Fault, Result};
+use crate::error::{Error, Result};
 use crate::host::Job;
 use crate::lineage;
 use crate::names::{Entry, Kind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_core::replica::Replica;
-use kat_core::store::{Cut, Postponed, WriteSnapshot};
+use kat_core::store::{Cut, WriteSnapshot};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::archive::{Lease, Object, State};
 
@@ -77,15 +76,7 @@ fn upload(
 ) -> Result<[Entry; 2]> {
     let name = timeline.after(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
     let (state, lineage) = (Some(whole(cut)), Some(lineage::of(replica, cut.revision)));
-    let explain = |why: io::Error| match Postponed::causes(&why) {
-        true => {
-            let fix = "wait a minute for the next attempt";
-            Fault::Interrupted.error(format!("a base is postponed: {why}"), fix).into()
-        }
-        false => why,
-    };
-    let (base, base_sha256) =
-        archive.write_base(name.clone(), &mut |sink| snapshot(sink).map_err(explain))?;
+    let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
     Ok([base, archive.write(name.with(Kind::State), object)?])
 }

@@ -5,6 +5,7 @@ use std::{fmt, io};
 use serde::{Deserialize, Serialize};
 
 use crate::names::Name;
+use kat_core::store::Postponed;
 use kat_proto::report::{Kind, Report};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,13 +39,16 @@ pub struct Error {
     /// The object that cannot be read.
     #[serde(skip)]
     pub(crate) object: Option<Box<Name>>,
+    /// Whether a base gave way to a nearly full store.
+    #[serde(skip)]
+    pub(crate) is_postponed: bool,
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl Fault {
     pub fn error(self, what: impl Into<String>, fix: impl Into<String>) -> Error {
-        Error { fault: self, what: what.into(), fix: fix.into(), object: None }
+        Error { fault: self, what: what.into(), fix: fix.into(), object: None, is_postponed: false }
     }
 }
 
@@ -58,6 +62,11 @@ impl Error {
             PermissionDenied | ReadOnlyFilesystem => (Fault::Denied, "correct the permissions"),
             _ => (Fault::Io, "check the path and its disk"),
         };
+        if Postponed::causes(why) {
+            let fix = "wait a minute for the next attempt, or free space on that disk";
+            let error = Fault::Full.error(format!("a base is postponed: {why}"), fix);
+            return Error { is_postponed: true, ..error };
+        }
         Error::inside(why).unwrap_or_else(|| fault.error(format!("cannot {action}: {why}"), fix))
     }
 

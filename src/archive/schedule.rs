@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::error::{Error, Fault};
+use crate::error::Error;
 use crate::host::Host;
 use crate::names::{Kind, Name};
 use crate::timeline::Timeline;
@@ -99,7 +99,7 @@ impl Schedule {
         self.failure = failure.cloned();
         if failure.is_some() {
             // Short attempts take at most a fifth of the time.
-            let pause = match self.was_interrupted() {
+            let pause = match self.was_postponed() {
                 true => POSTPONED_PAUSE,
                 false => FAILED_PAUSE_MAX.min(4 * took),
             };
@@ -108,13 +108,37 @@ impl Schedule {
         }
     }
 
-    /// Tells whether the last base was postponed. Only the stop of the member also interrupts one.
-    pub(crate) fn was_interrupted(&self) -> bool {
-        self.failure.as_ref().is_some_and(|why| why.fault == Fault::Interrupted)
+    /// Tells whether the last base was postponed. The next one then runs to its end.
+    pub(crate) fn was_postponed(&self) -> bool {
+        self.failure.as_ref().is_some_and(|why| why.is_postponed)
     }
 
     /// The failure of the last base, while another one is due.
     pub(crate) fn failure(&self) -> Option<&Error> {
         self.failure.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use kat_core::store::Postponed;
+    use kat_proto::report::Report;
+
+    use super::*;
+
+    #[test]
+    fn a_postponed_base_is_reported_as_a_full_disk_and_repeated_after_a_minute() {
+        let failure = |why: io::Error| Error::io("write to the archive", &why);
+        let (mut schedule, now) = (Schedule::default(), Duration::from_secs(1000));
+        schedule.on_end(Some(&failure(io::Error::other(Postponed))), now, now);
+        assert!(schedule.was_postponed() && schedule.is_demanded);
+        assert_eq!(schedule.not_before, now + POSTPONED_PAUSE);
+        assert_eq!(Report::from(schedule.failure().unwrap().clone()).exit, 14);
+        for kind in [io::ErrorKind::StorageFull, io::ErrorKind::ResourceBusy] {
+            schedule.on_end(Some(&failure(kind.into())), now, now);
+            assert!(!schedule.was_postponed());
+        }
     }
 }

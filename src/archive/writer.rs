@@ -411,7 +411,7 @@ impl Writer {
         if self.base.is_some() || !self.schedule.begins(own, host, store_bytes) {
             return Ok(());
         }
-        let may_postpone = !self.schedule.was_interrupted();
+        let may_postpone = !self.schedule.was_postponed();
         let (base, cut) = Base::begin(&self.archive, &self.replica, own, may_postpone)?;
         self.base = Some(base);
         if self.revision.is_none() {
