@@ -143,8 +143,8 @@ pub trait Engine: Send + Sync {
         false
     }
 
-    /// Tells whether a nearly full disk has deleted rows that [`Engine::reclaim`] has not tried yet.
-    /// It cannot while the engine is frozen.
+    /// Tells whether a nearly full disk has deleted rows that [`Engine::reclaim`] has not tried
+    /// yet. It cannot while the engine is frozen.
     #[doc(hidden)]
     fn awaits_reclaim(&self, _live_bytes: u64) -> bool {
         false

@@ -25,7 +25,7 @@ use super::{Engine as _, Family, Rocks};
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 /// The space for the writes of clients during such a compaction.
 const MARGIN_BYTES: u64 = 256 << 20;
-/// With less free space, the next steps are urgent. A node needs about as much to take writes again.
+/// With less free space, steps are urgent. A node needs about as much to take writes again.
 const NEARLY_FULL_BYTES: u64 = 128 << 20;
 /// Tables grow by less without a purge, through rows that are written again.
 const URGENT_BYTES_MIN: u64 = 1 << 20;
