@@ -255,22 +255,6 @@ impl Rocks {
         tables.len() < before && merge::next_run(tables).is_some()
     }
 
-    pub(super) fn may_rewrite_span(&self) -> bool {
-        Compactions::of(self.free_bytes(), self.table_bytes()) == Compactions::Automatic
-            && self.may_rewrite()
-            && self.sum("rocksdb.num-snapshots") == 0
-    }
-
-    /// Takes one step on any disk. With RocksDB's own sizes, one table would hold the span and the
-    /// newest rows, and all tables between the two would be rewritten.
-    pub(super) fn rewrite_span(&self, family: Family, span: Span<'_>) {
-        let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
-        self.tune(family, Compactions::InSteps(TABLE_BYTES / 4), 0);
-        self.flush();
-        self.rewrite(family, span, false);
-        self.tune(family, steps.compactions, 0);
-    }
-
     fn may_rewrite(&self) -> bool {
         // A rewrite might have to wait for a compaction, which can take hours.
         self.sum("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()

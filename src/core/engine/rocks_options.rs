@@ -21,14 +21,8 @@ const LOG_MEMTABLE_BYTES: usize = 4 << 20;
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
 /// Blocks of rows read back. The store has a cache of its own for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// Files kept open, if the process may have as many, and under any memory limit. One holds 4 to 64
-/// MiB, and opening it takes several reads.
-const OPEN_FILES_MAX: usize = 2048;
-const OPEN_FILES_LIMITED: usize = 256;
-/// One read of a compaction. A sync of the raft log would wait behind RocksDB's own 2 MiB.
-const COMPACTION_READ_BYTES: usize = 256 << 10;
-/// The family that every database has. A store keeps its large values there.
-const DEFAULT: &str = "default";
+/// Files kept open, if the process may have as many; one holds 64 MiB.
+const OPEN_FILES_MAX: u64 = 256;
 /// The write-ahead log, which the next start reads. A file of it can go when all
 /// families are written out, and one that changes little never is by itself:
 /// beyond this size RocksDB writes out those that hold the oldest file.
@@ -50,10 +44,10 @@ pub(super) fn descriptors(
     options: Options,
     compacts: bool,
 ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-    // Without a description, the options of that family would depend on the build of RocksDB.
-    let families = options.families.iter().filter(|name| **name != DEFAULT).chain(&[DEFAULT]);
+    // RocksDB always has the family `default`, whose own options would depend on its build.
+    let families = options.families.iter().chain(&["default"]);
     families.map(move |family| {
-        let mut tuning = family_options(family, options.wal);
+        let mut tuning = family_options(options.wal);
         tuning.set_disable_auto_compactions(!compacts);
         ColumnFamilyDescriptor::new(*family, tuning)
     })
@@ -82,7 +76,6 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_max_open_files(open_files_max(wal));
     options.set_writable_file_max_buffer_size(FILE_BUFFER_BYTES);
-    options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
     options.set_stats_dump_period_sec(0);
@@ -92,12 +85,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     Ok(options)
 }
 
-fn family_options(family: &str, wal: bool) -> rocksdb::Options {
+fn family_options(wal: bool) -> rocksdb::Options {
     let mut blocks = BlockBasedOptions::default();
-    if family == DEFAULT {
-        // The deletions of a purge span all keys, so a read would look into each level.
-        blocks.set_bloom_filter(10.0, false);
-    }
     blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
     let mut options = rocksdb::Options::default();
     options.set_block_based_table_factory(&blocks);
@@ -117,8 +106,7 @@ pub(super) fn state_memtable_bytes() -> usize {
 /// descriptors are for clients (`api/listen/limit.rs`).
 fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let wanted = budget::scaled(OPEN_FILES_MAX).max(OPEN_FILES_LIMITED) as u64;
-    i32::try_from(wanted.min(limit / if wal { 64 } else { 16 })).expect("it is a small number")
+    i32::try_from(OPEN_FILES_MAX.min(limit / if wal { 64 } else { 16 })).expect("it is at most 256")
 }
 
 #[cfg(test)]

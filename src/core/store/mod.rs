@@ -55,7 +55,6 @@ mod body;
 mod index;
 mod key_range;
 mod pins;
-mod rows;
 mod view;
 
 // Reading keys and their history.

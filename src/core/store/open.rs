@@ -15,7 +15,6 @@ use super::index::load::{Workers, load};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
 use super::outcome::Damaged;
-use super::rows::reading::WholeRows;
 use super::schema::{
     ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, format_number, meta, number, pair,
     pair_row, signed,
@@ -96,7 +95,7 @@ impl Store {
         Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
     }
 
-    /// Reads and checks all rows of a store, of split ones the stubs. The engine may be read-only.
+    /// Reads and checks all rows of a store. The engine may be read-only.
     pub(crate) fn inspect(
         engine: &dyn Engine,
         options: &Options,
@@ -143,14 +142,6 @@ pub(crate) struct Inspected {
 }
 
 impl Inspected {
-    /// Checks the split rows too, unless they have more than so many bytes.
-    pub(crate) fn check_values(&self, engine: &dyn Engine, bytes_max: u64) -> Result<(), Damaged> {
-        if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {
-            return Ok(());
-        }
-        WholeRows::Live(engine).try_scan((&[], None), None, &mut |_, _| ControlFlow::Continue(()))
-    }
-
     /// Gives it an engine with the rows that were inspected.
     pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
         Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)

@@ -39,7 +39,6 @@ mod index;
 mod leaving;
 mod mailbox;
 mod outgoing;
-mod prefetch;
 mod progress;
 mod published;
 mod ranges;

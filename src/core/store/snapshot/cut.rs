@@ -96,10 +96,6 @@ struct Paced<'a> {
 }
 
 impl Frozen for Paced<'_> {
-    fn fail(&self, why: &str) -> ! {
-        self.frozen.fail(why)
-    }
-
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.frozen.get(family, key)
     }

@@ -22,5 +22,4 @@ mod prefix_quotas;
 mod prefixes;
 mod rights;
 mod script;
-mod split;
 mod words;
