@@ -225,8 +225,8 @@ pub(super) async fn admit(
         if answering.number != process.number {
             return Err(Exclusion::Copied);
         }
-        // The request of a founder may be older than its first entry. A higher term alone proves
-        // nothing: a heartbeat raises that of a restored member too.
+        // An initial member may have sent the request before its first entry. A higher term alone
+        // proves nothing: a heartbeat also raises the term of a restored member.
         has_served &= has_empty_log(answering) || answering.last <= process.last;
     }
     known.accept(process, has_served)
