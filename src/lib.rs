@@ -93,6 +93,7 @@
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/security.md` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
+//! | large values, and reads from a slow disk | `core/store/rows/`, `core/engine/prefetch.rs` |
 //! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `raft_log/` |
 //! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
 //! | snapshots between members | `core/store/snapshot/stream.rs`, `wire/transport/snapshot/` |

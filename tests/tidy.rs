@@ -70,6 +70,8 @@ const PURE: &[&str] = &["src/core/store/", "src/core/consensus/"];
 const BELOW: &[&str] = &["src/core/store/", "src/core/consensus/", "src/core/engine/"];
 const TIMED: &[&str] =
     &["src/core/store/", "src/core/consensus/", "src/core/engine/", "src/core/replica/"];
+/// A part of the engine on RocksDB, which has its own threads and never runs in the simulator.
+const PREFETCH: &str = "src/core/engine/prefetch.rs";
 const ALL: &[&str] = &["src/", "tests/", "proto/"];
 
 const BANS: &[Ban] = &[
@@ -82,13 +84,13 @@ const BANS: &[Ban] = &[
     Ban {
         words: &["Instant::now", "SystemTime::now", "Timestamp::now", "Zoned::now"],
         inside: TIMED,
-        except: &["src/core/replica/clock.rs"],
+        except: &["src/core/replica/clock.rs", PREFETCH],
         instead: "time enters through replica/clock.rs: take it as an argument",
     },
     Ban {
         words: &["thread::spawn", "thread::Builder", "thread::sleep", "thread::scope"],
         inside: BELOW,
-        except: &["src/core/engine/tests.rs"],
+        except: &["src/core/engine/tests.rs", PREFETCH],
         instead: "threads belong to replica/runtime.rs",
     },
     Ban {

@@ -264,7 +264,7 @@ impl Writer {
     }
 
     fn scratch(&self) -> Scratch {
-        Scratch::beside_store(&self.data_dir, self.replica.reader().sizes().in_use)
+        Scratch::beside_store(&self.data_dir, self.replica.reader().stored_bytes().cast_signed())
     }
 
     fn add(&mut self, entry: Entry) {

@@ -181,7 +181,7 @@ impl Beacon {
             },
             applied: status.applied.0,
             leader: status.leader.map(|leader| leader.0),
-            store_bytes: reader.sizes().in_use.unsigned_abs(),
+            store_bytes: reader.stored_bytes(),
             ..self.announce_closed(replica.identity())
         }
     }

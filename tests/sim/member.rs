@@ -390,6 +390,8 @@ impl Member {
             }
         }
         applier.maybe_purge();
+        // One row at a time, so that faults meet the conversion.
+        reader.convert(1);
     }
 
     fn maybe_flush(&mut self) {

@@ -82,6 +82,8 @@ pub struct Plan {
     pub skew: u64,
     /// Whether the cluster begins as one that was taken over from etcd.
     pub migrates: bool,
+    /// Whether clients write large values, and the cluster gets the newest format meanwhile.
+    pub converts: bool,
     /// Whether a row of a store may change. Otherwise etcd's corruption check runs, and must raise
     /// no alarm.
     pub changes_rows: bool,
@@ -125,6 +127,7 @@ impl Plan {
             skew,
             // No seed of the regressions is among these.
             migrates: seed % 5 == 2,
+            converts: seed % 5 != 2 && seed % 4 == 3,
             changes_rows: !seed.is_multiple_of(3),
             acts_on_stalls: true,
         }

@@ -1,12 +1,13 @@
 //! The requests of simulated clients, and the values in their answers.
 
-use kat_core::store::{Reader, Reply};
+use kat_core::store::{FORMAT, Reader, Reply};
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op, response_op,
 };
 use kat_proto::ids::LeaseId;
+use kat_proto::kat::log::ClusterVersion;
 use kat_proto::kat::log::command::Request;
 use kat_proto::mvccpb::KeyValue;
 
@@ -20,6 +21,21 @@ pub fn lease_key(lease: LeaseId, value: Value) -> Vec<u8> {
     format!("{}{lease}/{value}", Leases::PREFIX).into_bytes()
 }
 
+/// From this value on, each fourth one is large.
+pub const LARGE_FROM: Value = 1 << 32;
+
+/// The bytes of a value.
+pub fn text(value: Value) -> Vec<u8> {
+    let zeros = if LARGE_FROM <= value && value.is_multiple_of(4) { 2100 } else { 0 };
+    [vec![b'0'; zeros], value.to_string().into_bytes()].concat()
+}
+
+/// The decision for the newest format.
+pub fn upgrade() -> Request {
+    let (version, writer) = ("3.7.0".to_owned(), "sim".to_owned());
+    Request::ClusterVersion(ClusterVersion { version, format: FORMAT, writer })
+}
+
 /// A put.
 pub fn put(key: &[u8], value: Value, lease: Option<LeaseId>) -> Request {
     Request::Put(put_request(key, value, lease))
@@ -28,7 +44,7 @@ pub fn put(key: &[u8], value: Value, lease: Option<LeaseId>) -> Request {
 fn put_request(key: &[u8], value: Value, lease: Option<LeaseId>) -> PutRequest {
     PutRequest {
         key: key.to_vec().into(),
-        value: value.to_string().into(),
+        value: text(value).into(),
         lease: lease.map_or(0, |lease| lease.0),
         ..PutRequest::default()
     }
@@ -49,7 +65,7 @@ pub fn delete(key: &[u8]) -> Request {
 /// A put, if the key holds `from`; else a look at what it holds.
 pub fn swap(key: &[u8], from: Option<Value>, to: Value) -> Request {
     let (target, union) = match from {
-        Some(value) => (CompareTarget::Value, TargetUnion::Value(value.to_string().into())),
+        Some(value) => (CompareTarget::Value, TargetUnion::Value(text(value).into())),
         None => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
     };
     let compare = Compare {

@@ -23,6 +23,8 @@ pub struct Sum {
     pub swaps: usize,
     /// Migrations that were finished.
     pub finished: usize,
+    /// Members that have ended with compressed values.
+    pub compressed: usize,
     /// The accidents, and the steps of repairs, by their names.
     pub repairs: BTreeMap<String, u64>,
 }
@@ -39,6 +41,7 @@ impl Sum {
         self.snapshots += other.snapshots;
         self.swaps += other.swaps;
         self.finished += other.finished;
+        self.compressed += other.compressed;
         for (name, count) in &other.repairs {
             *self.repairs.entry(name.clone()).or_default() += count;
         }

@@ -83,7 +83,7 @@ impl Volume {
         let (engine, families) = match fault {
             Fault::Store if rng.chance(300) => return self.states.remove(generation),
             Fault::Store => {
-                (self.states.open(generation).expect("it exists"), store::ENGINE.families)
+                (self.states.open(generation).expect("it exists"), &store::ENGINE.families[..6])
             }
             Fault::Log => (self.engines().log, consensus::FAMILIES),
         };

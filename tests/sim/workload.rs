@@ -67,6 +67,7 @@ enum What {
     Attach(Vec<u8>, Value),
     Renew(LeaseId),
     Compact,
+    Upgrade,
 }
 
 enum Waits {
@@ -99,7 +100,7 @@ impl Workload {
             pause: plan.pause,
             clients,
             registers,
-            count: 0,
+            count: if plan.converts { requests::LARGE_FROM } else { 0 },
             ended: false,
             uses_admission,
         }
@@ -189,6 +190,7 @@ impl Workload {
         self.count += 1;
         let value = self.count;
         match self.rng.between(1, 100) {
+            1 if requests::LARGE_FROM + 100 < value => What::Upgrade,
             1..=70 => self.choose_register(value, record),
             71..=78 => What::PutPair(value),
             79..=88 => What::GetPair,
@@ -239,6 +241,7 @@ impl Workload {
                 Some(requests::grant(*id, ttl))
             }
             What::Attach(key, value) => Some(requests::put(key, *value, self.clients[at].lease)),
+            What::Upgrade => Some(requests::upgrade()),
             What::Compact => {
                 let back = i64::try_from(self.rng.between(1, 100)).expect("a small number");
                 Some(requests::compact((record.order.floor() - back).max(1)))
@@ -328,6 +331,7 @@ fn learn(
 ) -> Result<Option<Answer>, String> {
     let reply = match (what, outcome) {
         (_, Err(Failure::Unavailable(_)))
+        | (What::Upgrade, Ok(_))
         | (What::Attach(..), Err(Failure::Rejected(Rejection::LeaseNotFound)))
         | (What::Compact, Err(Failure::Rejected(Rejection::Compacted { .. }))) => return Ok(None),
         (_, Ok(reply)) => reply,

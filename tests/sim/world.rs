@@ -67,7 +67,11 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
     // The entry that finishes a migration is the only one that sets a version.
     let is_finished = world.newest().is_some_and(|reader| reader.cluster_version().is_some());
     let record = world.record;
+    let stores = world.members.iter().filter_map(Member::reader);
     let sum = Sum {
+        compressed: stores
+            .filter(|it| it.stored_bytes() < it.sizes().in_use.unsigned_abs())
+            .count(),
         answers: world.workload.answered(),
         changes: record.kept.len(),
         entries: record.agreement.entries(),

@@ -11,6 +11,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
         "rocksdb",
         &[
             "src/core/engine/rocks.rs",
+            "src/core/engine/rocks_frozen.rs",
             "src/core/engine/rocks_options.rs",
             "src/core/engine/rewrites.rs",
         ],
@@ -44,6 +45,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
     ),
     ("saphyr_parser", &["src/server/config/"]),
     ("age", &["src/archive/codec.rs"]),
+    ("lz4", &["src/core/store/rows/stored.rs"]),
     ("zstd", &["src/archive/codec.rs"]),
     ("object_store", &["src/archive/bucket/", "src/archive/credentials.rs"]),
     ("clap", &["src/cli/"]),

@@ -21,6 +21,22 @@ pub(crate) const LIBRARY: &str = "disk.so";
 /// The file in which a crashing disk records steps.
 const STEPS: &str = "steps";
 
+/// Returns text that takes its length on a disk: it does not compress.
+pub(crate) fn noise(seed: usize, bytes: usize) -> String {
+    let mut state = (seed as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut text = Vec::with_capacity(bytes + 8);
+    while text.len() < bytes {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        text.extend_from_slice(
+            &((state & 0x3f3f_3f3f_3f3f_3f3f) + 0x3030_3030_3030_3030).to_le_bytes(),
+        );
+    }
+    text.truncate(bytes);
+    String::from_utf8(text).unwrap()
+}
+
 /// A file system in memory.
 pub(crate) struct SmallDisk(PathBuf);
 

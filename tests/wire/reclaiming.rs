@@ -6,7 +6,7 @@ use std::fs;
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions};
 
-use crate::disk::SmallDisk;
+use crate::disk::{SmallDisk, noise};
 use crate::process::Folder;
 use crate::server::{Program, Server, connect, value};
 use crate::wait::{block_on, until, until_async};
@@ -19,7 +19,7 @@ fn start(disk: &SmallDisk) -> Server {
 }
 
 fn text(number: usize) -> String {
-    format!("{number:08}").repeat(VALUE_BYTES / 8)
+    noise(number, VALUE_BYTES)
 }
 
 async fn delete_all(client: &mut Client) {

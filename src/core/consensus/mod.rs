@@ -65,6 +65,7 @@ pub use self::options::Options;
 pub(crate) use self::options::UNCOMMITTED_BYTES_MAX;
 pub(crate) use self::rebase::{check_alone, rebase};
 pub(crate) use self::remains::replay_remains;
+pub(crate) use self::retention::BYTES_MAX_FOR_STORE;
 pub use self::retention::Retention;
 pub use self::rows::GENERATION_ROW;
 pub use self::rows::{

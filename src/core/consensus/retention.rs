@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 /// entry may hold a megabyte.
 const BYTES_MAX: u64 = 256 << 20;
 /// The same from when a member receives the whole store until it has caught up: it needs the
-/// entries behind the store, or else it would receive the store again.
-const BYTES_MAX_FOR_STORE: u64 = 4 << 30;
+/// entries behind the store, or else it would receive the store again. That is 15 MB a second
+/// for as long as 100 GB take at 50 MB a second.
+pub(crate) const BYTES_MAX_FOR_STORE: u64 = 32 << 30;
 /// The entries kept for other members take no more than this part of what the disk has left.
 /// Without space the log could not go on, and the other members can receive the store.
 /// The engine may keep a few files with entries before the cut besides.

@@ -53,17 +53,18 @@ impl Batch {
         self.push(Kind::Put, family, key, value);
     }
 
-    /// Sets a key to the value that `write` appends to a buffer. It saves a copy of the value.
+    /// Sets a key to the value that `write` appends to a buffer, and returns its length.
     pub(crate) fn put_with(
         &mut self,
         family: Family,
         key: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
-    ) {
+    ) -> usize {
         self.bytes.extend_from_slice(key);
         let split = self.bytes.len();
         write(&mut self.bytes);
         self.steps.push(Step { kind: Kind::Put, family, split, end: self.bytes.len() });
+        self.bytes.len() - split
     }
 
     /// Makes room for so many more bytes of keys and values.

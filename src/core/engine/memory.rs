@@ -17,6 +17,9 @@ type Rows = Vec<BTreeMap<Vec<u8>, Bytes>>;
 pub struct Memory {
     wal: bool,
     inner: Mutex<Inner>,
+    /// Once it is set, the engine is cold, and reports the number of keys of each prefetch here.
+    #[cfg(test)]
+    pub(crate) prefetches: std::sync::OnceLock<std::sync::mpsc::SyncSender<usize>>,
 }
 
 struct Inner {
@@ -32,7 +35,12 @@ impl Memory {
     pub fn new(options: Options) -> Memory {
         let rows: Rows = options.families.iter().map(|_| BTreeMap::new()).collect();
         let inner = Inner { durable: rows.clone(), rows, unsynced: Vec::new() };
-        Memory { wal: options.wal, inner: Mutex::new(inner) }
+        Memory {
+            wal: options.wal,
+            inner: Mutex::new(inner),
+            #[cfg(test)]
+            prefetches: <_>::default(),
+        }
     }
 
     /// A power cut: what was not synced or flushed is gone.
@@ -130,6 +138,16 @@ impl Engine for Memory {
     }
 
     fn compact(&self) {}
+
+    #[cfg(test)]
+    fn is_cold(&self) -> bool {
+        self.prefetches.get().is_some()
+    }
+
+    #[cfg(test)]
+    fn prefetch(&self, _: Family, keys: &[&[u8]]) {
+        self.prefetches.get().filter(|_| !keys.is_empty()).map(|it| it.send(keys.len()));
+    }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
         Box::new(Copied(self.lock().rows.clone()))

@@ -29,11 +29,13 @@ mod headroom;
 mod memory;
 mod merge;
 pub mod pinned;
+mod prefetch;
 mod raft_log;
 mod reports;
 mod rewrites;
 mod rocks;
 mod rocks_files;
+mod rocks_frozen;
 mod rocks_options;
 mod saved;
 pub(crate) mod scrub;
@@ -109,6 +111,16 @@ pub trait Engine: Send + Sync {
     /// The values of many keys, in their order.
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>>;
 
+    /// Tells whether reads of keys have waited for the disk of late (`prefetch.rs`).
+    #[doc(hidden)]
+    fn is_cold(&self) -> bool {
+        false
+    }
+
+    /// Reads keys into the cache, several at a time. It leaves a failure to the next read.
+    #[doc(hidden)]
+    fn prefetch(&self, _family: Family, _keys: &[&[u8]]) {}
+
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
@@ -130,6 +142,17 @@ pub trait Engine: Send + Sync {
 
     /// Gives the space of deleted rows back to the file system.
     fn compact(&self);
+
+    /// Returns the bytes of rows that have room to be replaced before [`Engine::compact_span`];
+    /// `None` while that would free no space at once.
+    #[doc(hidden)]
+    fn span_room(&self, _family: Family) -> Option<u64> {
+        Some(u64::MAX)
+    }
+
+    /// Gives back the space of the replaced rows from one key up to and including another.
+    #[doc(hidden)]
+    fn compact_span(&self, _family: Family, _first: &[u8], _last: &[u8]) {}
 
     /// Merges some of the small files that flushes have left (`merge.rs`), which takes a moment.
     /// Returns whether the caller should call it again at once.
@@ -183,7 +206,19 @@ pub trait Engine: Send + Sync {
         self.panic().map(|panic| panic.text)
     }
 
-    /// That panic with its cause.
+    /// Panics as for a damaged file, because of rows that make no sense.
+    #[doc(hidden)]
+    fn fail(&self, why: &str) -> ! {
+        panic!("{why}")
+    }
+
+    /// Tells whether the last run of an inspected engine has read damage.
+    #[doc(hidden)]
+    fn has_read_damage(&self) -> bool {
+        false
+    }
+
+    /// The first panic with its cause.
     #[doc(hidden)]
     fn panic(&self) -> Option<Panic> {
         None
@@ -237,4 +272,10 @@ pub trait Frozen {
 
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
+
+    /// Panics as for a damaged file, because of rows that make no sense.
+    #[doc(hidden)]
+    fn fail(&self, why: &str) -> ! {
+        panic!("{why}")
+    }
 }

@@ -18,10 +18,10 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompac
 
 use super::headroom::Headroom;
 use super::merge::{self, Table};
-use super::rocks_options::state_memtable_bytes;
+use super::rocks_options::{LEVEL_BYTES, state_memtable_bytes};
 use super::{Engine as _, Family, Rocks};
 
-/// More than RocksDB rewrites at once with its own sizes.
+/// More than RocksDB rewrites at once, also in tables that earlier releases have left.
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 /// The space for the writes of clients during such a compaction.
 const MARGIN_BYTES: u64 = 256 << 20;
@@ -93,7 +93,7 @@ impl Rocks {
     fn tune(&self, family: &str, compactions: Compactions, whole_bytes: u64) {
         let numbers = match compactions {
             Compactions::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
-            _ => [0, TABLE_BYTES, 4 * TABLE_BYTES, 25 * TABLE_BYTES],
+            _ => [0, TABLE_BYTES, LEVEL_BYTES, LEVEL_BYTES],
         };
         let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
         // Limits the rows that wait while the flusher takes steps: the next start must write them.
@@ -253,6 +253,34 @@ impl Rocks {
         self.rewrite(&run.family, (&run.first_key, &run.last_key), true);
         let tables = self.tables();
         tables.len() < before && merge::next_run(tables).is_some()
+    }
+
+    /// A rewrite may write the new rows twice, the first two levels, and a table at each end.
+    /// The new rows meet each table of the span on their way down, and so cut a wide one.
+    pub(super) fn room_for_span(&self, family: Family) -> Option<u64> {
+        (self.may_rewrite() && self.frozen_count() == 0).then_some(())?;
+        if Compactions::of(self.free_bytes(), self.table_bytes()) == Compactions::Automatic {
+            return Some(u64::MAX);
+        }
+        let tables = self.tables().into_iter().filter(|it| self.number(&it.family) == family);
+        let tables = Vec::from_iter(tables);
+        let first_level = tables.first().map_or(0, |it| self.first_level(it).min(LAST_LEVEL - 1));
+        let beside =
+            tables.iter().filter(|it| it.level <= first_level).map(|it| it.bytes).sum::<u64>()
+                + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
+                + self.sum("rocksdb.cur-size-all-mem-tables");
+        // Clients must not find the disk nearly full because of it.
+        Some(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
+    }
+
+    /// Takes one step on any disk. With RocksDB's own sizes, one table would hold the span and the
+    /// newest rows, and all tables between the two would be rewritten.
+    pub(super) fn rewrite_span(&self, family: Family, span: Span<'_>) {
+        let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
+        self.tune(family, Compactions::InSteps(TABLE_BYTES / 4), 0);
+        self.flush();
+        self.rewrite(family, span, false);
+        self.tune(family, steps.compactions, 0);
     }
 
     fn may_rewrite(&self) -> bool {

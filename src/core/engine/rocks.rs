@@ -1,4 +1,4 @@
-//! [`Rocks`]: the engine on RocksDB. `rocks_options.rs` and `rewrites.rs` use that crate too.
+//! [`Rocks`]: the engine on RocksDB. `rocks_*.rs` and `rewrites.rs` use that crate too.
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -10,15 +10,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    ColumnFamily, DB, DBRawIterator, Error, ErrorKind, FlushOptions, ReadOptions, Snapshot,
-    WriteBatch, WriteOptions,
+    ColumnFamily, DB, DBRawIterator, Error, ErrorKind, FlushOptions, ReadOptions, WriteBatch,
+    WriteOptions,
 };
 use tempfile::TempDir;
 
 use super::directory::Directory;
 use super::failure::{Cause, Failure, Panic};
+use super::pinned;
+use super::prefetch::Misses;
 use super::rewrites::{Compactions, Steps};
-use super::rocks_files::{lock, open_directory};
+use super::rocks_files::{SUSPECT, lock, open_directory};
+use super::rocks_frozen::Owned;
 use super::rocks_options::{db_options, descriptors};
 use super::scrub::{Flaw, SLICE_BYTES, Throttle, evict_in, is_about_data};
 use super::space::free_bytes;
@@ -50,6 +53,7 @@ pub struct Rocks {
     /// turns.
     mark: Mutex<Mark>,
     failure: Failure,
+    misses: Misses,
     pub(super) is_damaged: AtomicBool,
     /// Held during the steps of `rewrites.rs`.
     pub(super) steps: Mutex<Steps>,
@@ -58,7 +62,7 @@ pub struct Rocks {
     /// Held while lost files are looked for, and the rows are saved.
     guarding: Mutex<()>,
     /// The directory, locked for as long as the engine is open.
-    _lock: Option<File>,
+    lock: Option<File>,
     /// The files that a read-only engine reads in place of its own.
     preview: Option<TempDir>,
 }
@@ -89,6 +93,7 @@ impl Rocks {
         let db = db_options(path, options.wal)
             .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, families))
             .map_err(|why| damage(&directory, &why))?;
+        pinned::remove_file(path.join(SUSPECT)).ok();
         let rocks = Rocks::new(db, directory, options, lock);
         if compactions == Compactions::Suspended {
             rocks.regulate(&mut compactions);
@@ -179,7 +184,7 @@ impl Rocks {
 
     /// Stops rewriting tables without need, as RocksDB does when a snapshot is released. A rewrite
     /// that meets damage fails every later write.
-    fn spare_tables(&self) {
+    pub(super) fn spare_tables(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
         let delay = [("bottommost_file_compaction_delay", "1000000000")];
         for family in self.all_families() {
@@ -277,11 +282,12 @@ impl Rocks {
             synced,
             mark: Mutex::new(mark),
             failure: Failure::default(),
+            misses: Misses::default(),
             is_damaged: AtomicBool::new(false),
             steps: Mutex::default(),
             unreclaimed: AtomicU64::new(0),
             guarding: Mutex::default(),
-            _lock: lock,
+            lock,
             preview: None,
         }
     }
@@ -314,14 +320,21 @@ impl Rocks {
         self.survive(self.db.write_opt(rows, options));
     }
 
-    fn survive<T>(&self, outcome: Result<T, Error>) -> T {
+    pub(super) fn survive<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
             let text = self.directory.shown(why.as_ref());
-            self.failure.raise(&self.directory.path, &text, why.kind() == ErrorKind::Corruption)
+            self.raise(&text, why.kind() == ErrorKind::Corruption)
         })
     }
 
-    fn walk(&self, mut rows: DBRawIterator<'_>, from: &[u8], visit: &mut Visit<'_>) {
+    fn raise(&self, why: &str, is_damage: bool) -> ! {
+        if (is_damage || why.contains("While pread")) && !self.options.wal && self.lock.is_some() {
+            pinned::write(&self.directory.path.join(SUSPECT), "").ok();
+        }
+        self.failure.raise(&self.directory.path, &why, is_damage)
+    }
+
+    pub(super) fn walk(&self, mut rows: DBRawIterator<'_>, from: &[u8], visit: &mut Visit<'_>) {
         rows.seek(from);
         while let Some((key, value)) = rows.item() {
             if visit(key, value) == ControlFlow::Break(()) {
@@ -340,20 +353,28 @@ impl Rocks {
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let value = self.survive(self.db.get_pinned_cf(self.family(family), key));
-        value.map(|value| Bytes::copy_from_slice(&value))
+        let (value, _) = self.misses.timed(|| self.db.get_pinned_cf(self.family(family), key));
+        self.survive(value).map(|value| Bytes::copy_from_slice(&value))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
         let mut options = ReadOptions::default();
         // A list would only push the blocks of single reads out of the cache.
         options.fill_cache(keys.len() == 1);
-        let values =
-            self.db.batched_multi_get_cf_opt(self.family(family), keys.iter(), false, &options);
+        let read = || self.db.batched_multi_get_cf_opt(self.family(family), keys, false, &options);
+        let (values, _) = self.misses.timed(read);
         let owned = |value: Option<_>| {
             value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
         };
         values.into_iter().map(|value| owned(self.survive(value))).collect()
+    }
+
+    fn is_cold(&self) -> bool {
+        self.misses.is_cold()
+    }
+
+    fn prefetch(&self, family: Family, keys: &[&[u8]]) {
+        self.misses.prefetch(keys, &|key| drop(self.db.get_pinned_cf(self.family(family), key)));
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
@@ -401,6 +422,14 @@ impl Engine for Rocks {
         }
     }
 
+    fn span_room(&self, family: Family) -> Option<u64> {
+        self.room_for_span(family)
+    }
+
+    fn compact_span(&self, family: Family, first: &[u8], last: &[u8]) {
+        self.rewrite_span(family, (first, last));
+    }
+
     fn merge_tables(&self) -> bool {
         self.merge_run()
     }
@@ -425,11 +454,11 @@ impl Engine for Rocks {
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
-        Box::new(Still { rocks: self, snapshot: self.db.snapshot() })
+        Box::new(self.still())
     }
 
     fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
-        Some(Box::new(Owned::new(self, |rocks| Still { rocks, snapshot: rocks.db.snapshot() })))
+        Some(Box::new(Owned::new(self, |rocks| rocks.still())))
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -446,58 +475,20 @@ impl Engine for Rocks {
         scrubbed
     }
 
+    fn fail(&self, why: &str) -> ! {
+        self.raise(why, true)
+    }
+
+    fn has_read_damage(&self) -> bool {
+        self.directory.stable.join(SUSPECT).exists()
+    }
+
     fn panic(&self) -> Option<Panic> {
         self.failure.get()
     }
 
     fn free_bytes(&self) -> u64 {
         free_bytes(&self.directory.path)
-    }
-}
-
-/// All families at one sequence number.
-struct Still<'a> {
-    rocks: &'a Rocks,
-    snapshot: Snapshot<'a>,
-}
-
-impl Drop for Still<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.rocks.spare_tables();
-        }
-    }
-}
-
-impl Frozen for Still<'_> {
-    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let value = self.snapshot.get_cf(self.rocks.family(family), key);
-        self.rocks.survive(value).map(Bytes::from)
-    }
-
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let family = self.rocks.family(family);
-        let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
-        self.rocks.walk(rows, from, visit);
-    }
-}
-
-self_cell::self_cell!(
-    /// A frozen engine that keeps the engine open.
-    struct Owned {
-        owner: Arc<Rocks>,
-        #[covariant]
-        dependent: Still,
-    }
-);
-
-impl Frozen for Owned {
-    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        self.borrow_dependent().get(family, key)
-    }
-
-    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        self.borrow_dependent().scan(family, from, to, visit);
     }
 }
 
@@ -533,7 +524,7 @@ fn read_files(
 }
 
 /// A scan does not fill the cache, which reads of single rows need.
-fn scan_options(to: Option<&[u8]>) -> ReadOptions {
+pub(super) fn scan_options(to: Option<&[u8]>) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     if let Some(to) = to {

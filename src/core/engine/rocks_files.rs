@@ -13,6 +13,8 @@ use super::{Damage, pinned};
 
 /// The file that names the MANIFEST. Every database has it.
 pub(super) const CURRENT: &str = "CURRENT";
+/// The file that makes the next start read all values.
+pub(super) const SUSPECT: &str = "suspect";
 const IDENTITY: &str = "IDENTITY";
 
 /// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its

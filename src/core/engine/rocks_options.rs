@@ -21,8 +21,24 @@ const LOG_MEMTABLE_BYTES: usize = 4 << 20;
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
 /// Blocks of rows read back. The store has a cache of its own for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// Files kept open, if the process may have as many; one holds 64 MiB.
-const OPEN_FILES_MAX: u64 = 256;
+/// Files kept open, if the process may have as many, and under any memory limit. One holds 4 to 64
+/// MiB, and opening it takes several reads.
+const OPEN_FILES_MAX: usize = 2048;
+const OPEN_FILES_LIMITED: usize = 256;
+/// One read of a compaction. A sync of the raft log would wait behind RocksDB's own 2 MiB.
+const COMPACTION_READ_BYTES: usize = 256 << 10;
+/// The size of the first level, and about that of a compaction. One thread does all of them, and
+/// writes are slowed down if level 0 fills meanwhile. RocksDB's own 1.6 GiB take a minute on a
+/// network volume.
+pub(super) const LEVEL_BYTES: u64 = 128 << 20;
+/// The tables of level 0 at which writes are slowed down, and stopped. Each has only a few MiB.
+const FLUSHED_TABLES_MAX: [i32; 2] = [40, 60];
+/// The size of a level of large values to that of the level above. A deletion counts as two values,
+/// so about a sixth of them may be deleted ones. With RocksDB's own 10, it is an eighteenth, and
+/// a purge of that many rewrites all values.
+const VALUES_LEVEL_FACTOR: f64 = 4.0;
+/// The family that every database has. A store keeps its large values there.
+const DEFAULT: &str = "default";
 /// The write-ahead log, which the next start reads. A file of it can go when all
 /// families are written out, and one that changes little never is by itself:
 /// beyond this size RocksDB writes out those that hold the oldest file.
@@ -44,10 +60,10 @@ pub(super) fn descriptors(
     options: Options,
     compacts: bool,
 ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-    // RocksDB always has the family `default`, whose own options would depend on its build.
-    let families = options.families.iter().chain(&["default"]);
+    // Without a description, the options of that family would depend on the build of RocksDB.
+    let families = options.families.iter().filter(|name| **name != DEFAULT).chain(&[DEFAULT]);
     families.map(move |family| {
-        let mut tuning = family_options(options.wal);
+        let mut tuning = family_options(family, options.wal);
         tuning.set_disable_auto_compactions(!compacts);
         ColumnFamilyDescriptor::new(*family, tuning)
     })
@@ -76,6 +92,7 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_max_open_files(open_files_max(wal));
     options.set_writable_file_max_buffer_size(FILE_BUFFER_BYTES);
+    options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
     options.set_stats_dump_period_sec(0);
@@ -85,11 +102,19 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     Ok(options)
 }
 
-fn family_options(wal: bool) -> rocksdb::Options {
-    let mut blocks = BlockBasedOptions::default();
+fn family_options(family: &str, wal: bool) -> rocksdb::Options {
+    let (mut options, mut blocks) = (rocksdb::Options::default(), BlockBasedOptions::default());
+    if family == DEFAULT {
+        options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_FACTOR);
+        // The deletions of a purge span all keys, so a read would look into each level.
+        blocks.set_bloom_filter(10.0, false);
+    }
     blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
-    let mut options = rocksdb::Options::default();
     options.set_block_based_table_factory(&blocks);
+    options.set_max_bytes_for_level_base(LEVEL_BYTES);
+    options.set_max_compaction_bytes(LEVEL_BYTES);
+    options.set_level_zero_slowdown_writes_trigger(FLUSHED_TABLES_MAX[0]);
+    options.set_level_zero_stop_writes_trigger(FLUSHED_TABLES_MAX[1]);
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state_memtable_bytes() });
@@ -106,7 +131,8 @@ pub(super) fn state_memtable_bytes() -> usize {
 /// descriptors are for clients (`api/listen/limit.rs`).
 fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    i32::try_from(OPEN_FILES_MAX.min(limit / if wal { 64 } else { 16 })).expect("it is at most 256")
+    let wanted = budget::scaled(OPEN_FILES_MAX).max(OPEN_FILES_LIMITED) as u64;
+    i32::try_from(wanted.min(limit / if wal { 64 } else { 16 })).expect("it is a small number")
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use super::inbox::Input;
 use super::queue::Queue;
 use super::shared::Shared;
 use super::stall::Part;
+use crate::consensus::BYTES_MAX_FOR_STORE;
 use crate::engine::Engine;
 use crate::store::SEGMENTS_FORMAT;
 use kat_proto::ids::LogIndex;
@@ -19,9 +20,6 @@ use kat_proto::ids::LogIndex;
 /// The longest that something applied stays undurable: bounds what a restart
 /// replays where writes are rare, at a negligible cost.
 const FLUSH_EVERY: Duration = Duration::from_secs(30);
-
-/// The size up to which the log is not cut while another member fetches the store for a repair.
-const HELD_BYTES_MAX: u64 = 4 << 30;
 
 /// With less free space, flushes are as small as they can be, and one follows each purge.
 pub(super) const SPARE_BYTES: u64 = 256 << 20;
@@ -103,8 +101,9 @@ impl Flusher {
             drop(flushing);
             self.durable = applied;
             let free = self.free_bytes();
+            // While another member fetches the store for a repair.
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
-                && self.log.disk_bytes() < HELD_BYTES_MAX.min(free / 4);
+                && self.log.disk_bytes() < BYTES_MAX_FOR_STORE.min(free / 4);
             if !is_held {
                 self.report(free);
             }

@@ -43,6 +43,9 @@ use kat_proto::report::{Kind, Report, newer};
 /// Where the log of every cluster begins: behind the founding.
 pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
 
+/// A start checks large values if they have at most so many bytes, and else leaves them to scrubs.
+const CHECKED_BYTES_MAX: u64 = 128 << 20;
+
 /// The engines of a member.
 #[derive(Clone)]
 pub struct Engines {
@@ -189,8 +192,10 @@ pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), Unusa
 fn open_checked(
     engines: &Engines,
     options: &store::Options,
+    checked_max: u64,
 ) -> Result<(Log, Store, u64), Unusable> {
-    let ((log, store, generation), states) = (inspect(engines, options)?, &engines.states);
+    let ((log, store, generation), states) =
+        (inspect(engines, options, checked_max)?, &engines.states);
     // First: a part of a store or of a table may have filled the disk, and opening takes space.
     states.retain(generation);
     states.remove_unfinished(generation);
@@ -198,12 +203,16 @@ fn open_checked(
     Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
 }
 
-/// Does all checks of a start, and changes no file.
+/// Does all checks of a start, on a store of any size, and changes no file.
 pub fn check_engines(engines: &Engines) -> Result<(), Unusable> {
-    inspect(engines, &store::Options::default()).map(drop)
+    inspect(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
-fn inspect(engines: &Engines, options: &store::Options) -> Result<(Log, Inspected, u64), Unusable> {
+fn inspect(
+    engines: &Engines,
+    options: &store::Options,
+    checked_max: u64,
+) -> Result<(Log, Inspected, u64), Unusable> {
     let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
     let generation = generation.map_err(damaged)?;
     if !states.exists(generation) {
@@ -214,6 +223,8 @@ fn inspect(engines: &Engines, options: &store::Options) -> Result<(Log, Inspecte
         return Err(Unusable::Newer(writer));
     }
     let store = Store::inspect(&*state, options, on_all_cores).map_err(damaged)?;
+    let checked_max = if state.has_read_damage() { u64::MAX } else { checked_max };
+    store.check_values(&*state, checked_max).map_err(damaged)?;
     drop(state);
     let (applied, term) = store.position;
     let log = Log::inspect(Arc::clone(&engines.log), applied, Some(term)).map_err(damaged)?;
@@ -222,7 +233,7 @@ fn inspect(engines: &Engines, options: &store::Options) -> Result<(Log, Inspecte
 
 /// Checks a log that has a gap against its store, and makes it writable.
 pub fn skip_gap(engines: &Engines) -> Result<(), Unusable> {
-    open_checked(engines, &store::Options::default()).map(drop)
+    open_checked(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
 /// Applies the committed entries that follow a store, from consecutive writes to a damaged log.
@@ -253,8 +264,13 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
 
 /// Opens the log and the store, and applies the entries that are known to be committed, one at a
 /// time, so that no queue ever holds them.
-fn load(engines: &Engines, options: &store::Options, limits: Limits) -> Result<Loaded, Unusable> {
-    let (mut log, mut store, generation) = open_checked(engines, options)?;
+fn load(
+    engines: &Engines,
+    options: &store::Options,
+    limits: Limits,
+    checked_max: u64,
+) -> Result<Loaded, Unusable> {
+    let (mut log, mut store, generation) = open_checked(engines, options, checked_max)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
     let (durable, journal) = (reader.applied(), Journal::default());
@@ -298,7 +314,8 @@ pub struct Stopped {
 /// Reads a copy of a member's engines. The copy must not be started afterwards: its store holds
 /// entries that may not be committed.
 pub fn read_stopped(engines: &Engines, options: &store::Options) -> Result<Stopped, Unusable> {
-    let Loaded { mut log, mut store, applied, .. } = load(engines, options, Limits::default())?;
+    let Loaded { mut log, mut store, applied, .. } =
+        load(engines, options, Limits::default(), u64::MAX)?;
     log.commit_tail();
     let replayed = log.replay(applied.0, &mut |Committed { index, term, data, change }| {
         // The committed membership decides whether the cluster has a quorum.
@@ -312,7 +329,7 @@ pub fn read_stopped(engines: &Engines, options: &store::Options) -> Result<Stopp
 
 /// Applies the committed entries of a member that does not run, and flushes its store.
 pub(super) fn apply_committed(engines: &Engines) -> Result<(), Unusable> {
-    load(engines, &store::Options::default(), Limits::default())?.store.reader().flush();
+    load(engines, &store::Options::default(), Limits::default(), u64::MAX)?.store.reader().flush();
     Ok(())
 }
 
@@ -331,8 +348,10 @@ pub(super) fn open_with_limits(
     options: &Options,
     etcd_limits: Limits,
 ) -> Result<Parts, Unusable> {
+    // A forced start removes the members that could repair this one.
+    let checked_max = if options.force_new_cluster { u64::MAX } else { CHECKED_BYTES_MAX };
     let Loaded { mut log, mut store, journal, generation, durable, applied: mut place } =
-        load(&engines, &options.store, etcd_limits)?;
+        load(&engines, &options.store, etcd_limits, checked_max)?;
     if options.force_new_cluster {
         place = force_new_cluster(&mut log, (&mut store, &journal), place).map_err(damaged)?;
     }

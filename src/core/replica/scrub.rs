@@ -2,11 +2,11 @@
 //! hashes its keys at a mark.
 //!
 //! ```text
-//!   tables ──▶ segments ──▶ keys
+//!   keys ──▶ tables ──▶ large values ──▶ segments
 //! ```
 //!
-//! Each step needs the tables to be intact: a dropped segment leaves the store as the only copy of
-//! its entries, and the hash would panic at a damaged block.
+//! The hash is first, because a purge waits for it; it counts only if the store is intact. Segments
+//! are last: a dropped one leaves the store as the only copy of its entries.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::failure::Failure;
 use super::inbox::Input;
 use super::replica::Replica;
-use crate::engine::{Flaw, Throttle};
+use crate::engine::{Flaw, Throttle, tolerate};
 use crate::store::{Caller, Digest, Mark, mark_request};
 use kat_proto::ids::LogIndex;
 
@@ -74,23 +74,21 @@ impl Replica {
     #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
         let log = self.shared().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
-        let keys = if has_mark { self.reader().sizes().in_use.unsigned_abs() } else { 0 };
-        self.reader().disk_bytes() + log + keys
+        let (all, split) =
+            (self.reader().sizes().in_use.unsigned_abs(), self.reader().split_bytes());
+        let keys = if has_mark { all.saturating_sub(split) } else { 0 };
+        self.reader().disk_bytes() + log + keys + if split == 0 { 0 } else { all }
     }
 
     /// Reads the member from its disk, and hashes its keys at a mark. This blocks. Returns `None`
     /// if the member has crashed.
     #[doc(hidden)]
-    pub fn scrub(&self, mut mark: Option<Mark>, throttle: &mut Throttle<'_>) -> Option<Scrubbed> {
+    pub fn scrub(&self, mark: Option<Mark>, throttle: &mut Throttle<'_>) -> Option<Scrubbed> {
         self.contain(|| {
-            let mut scrubbed = self.scrub_files(&mut |bytes| {
-                drop(mark.take_if(|mark| mark.delays_purge()));
-                throttle(bytes)
-            });
-            if scrubbed.store.is_none() {
-                scrubbed.digest = mark.and_then(|mark| mark.digest(throttle));
-            }
-            scrubbed
+            // The tables report the damage that the hash meets.
+            let digest = mark.and_then(|mark| tolerate(|| mark.digest(throttle)).ok()?);
+            let scrubbed = self.scrub_files(throttle);
+            Scrubbed { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
         })
     }
 

@@ -112,8 +112,8 @@ impl Store {
             return self.publish(index, term, before, work);
         }
         let commands = read_entry(data);
-        // The rows of puts are about as long as their commands.
-        work.batch.reserve(data.len() + 32 * commands.len() + 128);
+        // The rows of puts are about as long as their commands; large ones also have a stub.
+        work.batch.reserve(data.len() / 16 * 17 + 32 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
         for (id, request, stamp) in commands {
             let operation = request.as_ref().map_or("unknown", |(_, request)| operation(request));

@@ -41,6 +41,14 @@ impl<'a> Body<'a> {
         }
         Some(body)
     }
+
+    /// Appends all fields but the value.
+    pub(super) fn encode_without_value(&self, out: &mut Vec<u8>) {
+        let &Body { key, create_revision, mod_revision, version, lease, .. } = self;
+        encode_key(key, out);
+        KeyValue { create_revision, mod_revision, version, lease, ..KeyValue::default() }
+            .encode_raw(out);
+    }
 }
 
 /// Refuses a number that does not fit into 64 bits, as the decoder of a row does.
@@ -59,11 +67,7 @@ fn slice<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
     let room = encoded_len(key.len()) + kv.encoded_len();
     let mut bytes = Vec::with_capacity(room);
-    if !key.is_empty() {
-        bytes.push(KEY);
-        encode_varint(key.len() as u64, &mut bytes);
-        bytes.extend_from_slice(key);
-    }
+    encode_key(key, &mut bytes);
     let key_end = bytes.len();
     kv.key = Bytes::new();
     kv.encode(&mut bytes).expect("a vector grows");
@@ -75,6 +79,14 @@ pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
         kv.value = bytes.slice(end - kv.value.len()..end);
     }
     bytes
+}
+
+fn encode_key(key: &[u8], out: &mut Vec<u8>) {
+    if !key.is_empty() {
+        out.push(KEY);
+        encode_varint(key.len() as u64, out);
+        out.extend_from_slice(key);
+    }
 }
 
 /// The length of the row of a deletion.

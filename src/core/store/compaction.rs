@@ -14,8 +14,9 @@ use std::sync::Arc;
 
 use super::index::key::Fate;
 use super::outcome::Purged;
-use super::read::hash::{Hasher, parse};
+use super::read::hash::Hasher;
 use super::rejection::Rejection;
+use super::rows::stored::Stored;
 use super::schema::{META, REVISIONS, meta, number, revision_start};
 use super::view::Shared;
 use crate::engine::Batch;
@@ -26,8 +27,8 @@ const SLICE_REMOVED_MAX: u64 = 10_000;
 /// Revisions that are remembered for this, until the next start. The oldest go
 /// first: the engine has rewritten those files long since.
 const STOPS_MAX: usize = 1000;
-/// Bytes in a slice of purge: all of them are read, to be hashed.
-const SLICE_BYTES_MAX: usize = 8 << 20;
+/// Bytes that a slice reads, while the next entry waits. Of a split row it reads only the stub.
+const SLICE_BYTES_MAX: usize = 1 << 20;
 /// Compactions that wait for their purge: the one under way and the newest. One
 /// in between is covered by the newest.
 const JOBS_MAX: usize = 2;
@@ -119,7 +120,7 @@ impl Jobs {
                 return true;
             }
         }
-        let mut batch = Batch::default();
+        let (_purging, mut batch) = (shared.purging.lock(), Batch::default());
         let is_done = job.slice(shared, self.slice_rows_max, &mut self.stops, &mut batch);
         let leaves = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
         if is_done {
@@ -179,7 +180,7 @@ impl Job {
         let stop = stops.range(main + 1..).next().filter(|stop| **stop <= *to).copied();
         let end = revision_start(stop.unwrap_or(*to + 1));
         let mut is_done = stop.is_none();
-        shared.engine.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
+        shared.engine.scan_long(REVISIONS, &from, Some(&end), &mut |key, row| {
             if rows == rows_max || bytes >= SLICE_BYTES_MAX {
                 is_done = false;
                 next.extend_from_slice(key);
@@ -187,17 +188,20 @@ impl Job {
             }
             rows += 1;
             bytes += row.len();
-            let (version, body) = parse(key, row);
+            let (version, row) = Stored::of(key, row);
             let mut state = shared.state.write();
-            let fate = state.keyspace.purge(version, body.key, row.len(), (*to, listed));
+            let fate = state.keyspace.purge(version, row.body.key, row.whole_len(), (*to, listed));
+            if fate == Fate::Goes {
+                state.keyspace.split -= row.split_bytes();
+            }
             drop(state);
-            hasher.row(version, row, fate == Fate::Survives);
+            hasher.row(version, &row, fate == Fate::Survives);
             if fate == Fate::Goes {
                 *removed += 1;
                 if removed.is_multiple_of(SLICE_REMOVED_MAX) {
                     stops.insert(version.main);
                 }
-                batch.delete(REVISIONS, key);
+                row.delete(key, batch);
             }
             ControlFlow::Continue(())
         });

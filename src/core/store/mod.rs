@@ -55,6 +55,7 @@ mod body;
 mod index;
 mod key_range;
 mod pins;
+mod rows;
 mod view;
 
 // Reading keys and their history.

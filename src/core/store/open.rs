@@ -15,9 +15,10 @@ use super::index::load::{Workers, load};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
 use super::outcome::Damaged;
+use super::rows::reading::WholeRows;
 use super::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, format_number, meta, number, pair,
-    pair_row, signed,
+    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, VALUES, format_number, meta, number,
+    pair, pair_row, signed,
 };
 use super::stock::Release;
 use super::view::{Published, Shared, State};
@@ -95,7 +96,7 @@ impl Store {
         Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
     }
 
-    /// Reads and checks all rows of a store. The engine may be read-only.
+    /// Reads and checks all rows of a store, of split ones the stubs. The engine may be read-only.
     pub(crate) fn inspect(
         engine: &dyn Engine,
         options: &Options,
@@ -142,6 +143,18 @@ pub(crate) struct Inspected {
 }
 
 impl Inspected {
+    /// Checks the split rows too, unless they have more than so many bytes.
+    pub(crate) fn check_values(&self, engine: &dyn Engine, bytes_max: u64) -> Result<(), Damaged> {
+        if bytes_max == u64::MAX {
+            // A rewrite also fails at damage among the deleted values, which no stub leads to.
+            engine.scan_long(VALUES, &[], None, &mut |_, _| ControlFlow::Continue(()));
+        }
+        if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {
+            return Ok(());
+        }
+        WholeRows::Live(engine).try_scan((&[], None), None, &mut |_, _| ControlFlow::Continue(()))
+    }
+
     /// Gives it an engine with the rows that were inspected.
     pub(crate) fn into_store(self, engine: Arc<dyn Engine>) -> Store {
         Store::new(Arc::new(Shared::new(engine, self.quota, self.state)), self.jobs)

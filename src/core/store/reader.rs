@@ -20,7 +20,7 @@ use super::read::range_rows::RangeRows;
 use super::read::range_stream::RangeStream;
 use super::read::{hash, history};
 use super::rejection::Rejection;
-use super::schema::{META, format_number, meta, signed};
+use super::schema::signed;
 use super::snapshot::export;
 use super::txn::Decided;
 use super::view::{Current, Pace, Shared, View};
@@ -320,7 +320,7 @@ impl Reader {
 
     /// The format in the rows, which lags [`Reader::format`] while an entry is applied.
     pub(crate) fn written_format(&self) -> Option<u32> {
-        self.shared().engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
+        self.shared().written_format()
     }
 
     /// Active alarms, by type (CORRUPT first, then NOSPACE) and member.

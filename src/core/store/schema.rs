@@ -3,7 +3,12 @@
 //! ```text
 //! family     key                              value
 //! revisions  main (8 BE) · sub (8 BE)         KeyValue, as on the wire
+//!                                             or a stub: 0 (1) · the length and the CRC-32C of
+//!                                             that row, the length of its value in `values`
+//!                                             (4 BE each) · the KeyValue without its value
 //!            main (8 BE) · sub (8 BE) · 't'   KeyValue with nothing but the key
+//! values     the key of a stub                the length of the row (4 BE) · the row, or its
+//!                                             shorter LZ4 block
 //! leases     id (8 BE)                        TTL (8 BE) · remaining TTL (8 BE)
 //! auth       on                               1 (1), if accounts are enforced
 //!            revision                         of accounts (8 BE), if they ever changed
@@ -26,10 +31,11 @@
 //!            compatible                       empty: stock etcd may be a member
 //!            origin                           the older version of etcd that the data came from
 //!            stock                            the release of the stock members, as text
+//!            converted                        the key before which large rows are split
 //! ```
 //!
-//! All but `applied`, `finished`, `allocated` and `stock` are alike on all members
-//! at the same index; so are the rows of `revisions`, apart from those that a
+//! All but `applied`, `finished`, `allocated`, `stock` and `converted` are alike on all members
+//! at the same index; so are the whole rows of `revisions`, apart from those that a
 //! compaction has made unreadable and that are not purged yet.
 
 use std::ops::Deref;
@@ -38,7 +44,7 @@ use crate::engine::{self, Family};
 
 /// How the state engine is opened.
 pub const ENGINE: engine::Options = engine::Options {
-    families: &["revisions", "leases", "auth", "members", "alarms", "meta"],
+    families: &["revisions", "leases", "auth", "members", "alarms", "meta", "default"],
     wal: false,
 };
 
@@ -57,17 +63,23 @@ pub(super) const MEMBERS: Family = Family(3);
 pub(super) const ALARMS: Family = Family(4);
 /// Single numbers.
 pub(super) const META: Family = Family(5);
+/// Large rows. It is RocksDB's own family: an earlier release cannot open a store with a new one.
+pub(super) const VALUES: Family = Family(6);
 
 /// The newest format that this version knows. It rises by one with each release that adds a
 /// command or a row. A store has it from when all members of its cluster know it, so that
 /// members can be upgraded one by one, and put back until the last one is upgraded.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 /// The format of a cluster that was taken over from etcd: its log has etcd's entries, and it has
 /// the row `compatible` until the migration is finished.
 pub const MIGRATED_FORMAT: u32 = 2;
 /// The format from which a member keeps its raft log in segments. The rows are those of the formats
 /// before.
 pub const SEGMENTS_FORMAT: u32 = 3;
+/// The format from which large rows are split (`rows/`). Snapshots have whole rows.
+pub(super) const SPLIT_FORMAT: u32 = 4;
+/// The row `converted` at the end: it is after all keys.
+pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
 /// The format with which every store begins.
 pub(super) const FIRST_FORMAT: u32 = 1;
 
@@ -89,6 +101,7 @@ pub(super) mod meta {
     /// Only snapshot files depend on it, and earlier releases ignore it.
     pub(in crate::store) const ORIGIN: &[u8] = b"origin";
     pub(in crate::store) const STOCK: &[u8] = b"stock";
+    pub(in crate::store) const CONVERTED: &[u8] = b"converted";
 }
 
 /// One change of one key: the transaction's revision, the place within it, and

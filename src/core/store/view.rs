@@ -33,7 +33,8 @@ use super::members::Members;
 use super::outcome::Kept;
 use super::pins::Pins;
 use super::rejection::Rejection;
-use super::schema::{REVISIONS, Version};
+use super::rows::reading::damaged;
+use super::schema::{ALL_CONVERTED, META, Version, format_number, meta};
 use super::stock::Release;
 use super::usage::policy::Policy;
 use super::work::Work;
@@ -81,6 +82,12 @@ pub(super) struct Shared {
     pub(super) steps: AtomicU64,
     /// Whether `policy` has any quota: every write asks.
     pub(super) has_policy: AtomicBool,
+    /// Whether all large rows are split.
+    pub(super) is_converted: AtomicBool,
+    /// Whether the log says that their conversion waits for space.
+    pub(super) has_warned_of_room: AtomicBool,
+    /// Held during a slice of a purge, so that the conversion writes no purged row again.
+    pub(super) purging: Mutex<()>,
     /// The quotas of prefixes on this member.
     pub(super) policy: RwLock<Policy>,
     pub(super) state: RwLock<State>,
@@ -133,8 +140,12 @@ impl Published {
 impl Shared {
     /// A new store's.
     pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: State) -> Shared {
+        let converted = engine.get(META, meta::CONVERTED);
         Shared {
             engine,
+            is_converted: AtomicBool::new(converted.is_some_and(|it| it == ALL_CONVERTED)),
+            has_warned_of_room: AtomicBool::new(false),
+            purging: Mutex::default(),
             quota: AtomicI64::new(quota),
             is_auth_on: AtomicBool::new(state.accounts.is_on()),
             has_learner: AtomicBool::new(state.members.has_learner()),
@@ -154,6 +165,11 @@ impl Shared {
     pub(super) fn pin(self: &Arc<Shared>, published: Published, at: i64) -> View {
         self.pins.lock().add_view(at);
         View { shared: Arc::clone(self), published, at, pace: None }
+    }
+
+    /// The format in the rows, which lags that in memory while an entry is applied.
+    pub(super) fn written_format(&self) -> Option<u32> {
+        self.engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
     }
 
     /// Whether the rows take more than a percentage of the quota.
@@ -323,24 +339,24 @@ impl Source<'_> {
 
     fn fetch_part(&self, picks: &mut [Pick]) {
         let mut absent = Vec::new();
-        for (place, pick) in picks.iter_mut().enumerate().filter(|(_, pick)| pick.body.is_none()) {
+        for pick in picks.iter_mut().filter(|pick| pick.body.is_none()) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {
                 Ok(found) => pick.body = Some(self.unwritten[found].1.clone()),
-                Err(_) => absent.push((place, pick.version.key())),
+                Err(_) => absent.push((pick.version.key(), pick.row_len())),
             }
         }
         if absent.is_empty() {
             return;
         }
         self.step();
-        let keys: Vec<&[u8]> = absent.iter().map(|(_, key)| &**key).collect();
-        for ((place, _), body) in absent.iter().zip(self.shared.engine.get_many(REVISIONS, &keys)) {
-            let version = picks[*place].version;
-            let body = body.unwrap_or_else(|| panic!("the row of {version:?} is missing"));
+        let lacking = picks.iter_mut().filter(|pick| pick.body.is_none());
+        for (pick, body) in lacking.zip(self.shared.get_many(&absent)) {
+            let body =
+                body.unwrap_or_else(|| self.shared.rows().fail(&damaged(&pick.version.key())));
             Cost::count(|it| {
                 (it.reads, it.read_bytes) = (it.reads + 1, it.read_bytes + body.len());
             });
-            picks[*place].body = Some(body);
+            pick.body = Some(body);
         }
     }
 }

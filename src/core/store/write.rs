@@ -13,7 +13,8 @@ use super::index::keyspace::{SLICE_KEYS_MAX, Wants};
 use super::key_range::KeyRange;
 use super::read::cursor::Cursor;
 use super::read::range::header;
-use super::schema::{REVISIONS, Version, signed};
+use super::rows::stored::split;
+use super::schema::{REVISIONS, SPLIT_FORMAT, Version, signed};
 use super::view::{Shared, Source};
 use super::work::Work;
 use crate::budget;
@@ -71,8 +72,13 @@ impl<'a> Write<'a> {
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
         state.leases.attach(&request.key, written.lease, lease);
+        let splits = SPLIT_FORMAT <= state.members.format();
         drop(state);
-        self.work.batch.put(REVISIONS, &version.key(), &written.body);
+        let (key, batch) = (version.key(), &mut self.work.batch);
+        match splits.then(|| split(&key, &written.body, batch)).flatten() {
+            Some(bytes) => self.shared.state.write().keyspace.split += bytes,
+            None => batch.put(REVISIONS, &key, &written.body),
+        }
         self.work.unwritten.push((version, written.body));
         self.events.push(Event { deleted: false, kv: written.kv, previous: written.previous });
         let prev_kv = held.filter(|_| request.prev_kv);

@@ -24,7 +24,7 @@ use kat_server::process::start_command;
 /// The most bytes of a response that is read as a whole.
 const RESPONSE_MAX: usize = 64 << 20;
 /// The longest wait for a response to begin. Some requests wait for a quorum.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running node of a data directory, for a command on the same machine.

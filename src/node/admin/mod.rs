@@ -15,7 +15,6 @@ mod server;
 mod target;
 
 pub use client::Admin;
-pub(super) use client::TIMEOUT;
 pub(super) use kat_wire::net::connection::is_denied;
 pub use kat_wire::net::connection::{Connection, Login, cause, lacks_quorum};
 pub(super) use probe::{Probe, query, read, status};

@@ -7,12 +7,13 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
 
-use crate::admin::{Admin, TIMEOUT};
+use crate::admin::Admin;
 use crate::backup::check::{Hash, check};
 use crate::backup::directory::{check_mounted, of_node};
 use crate::backup::names::Owner;
@@ -234,7 +235,11 @@ impl Source {
                 return Ok(tokio::task::block_in_place(written).map_err(failed)?);
             }
         };
-        let response = admin.open(Method::GET, PATH, Vec::new(), TIMEOUT).await?;
+        // The node measures its store first, which takes longer the larger it is.
+        let response = tokio::select! {
+            response = admin.open(Method::GET, PATH, Vec::new(), Duration::MAX) => response?,
+            () = progress.stopped() => return Err(interrupted().into()),
+        };
         let size = response.headers().get(SIZE).and_then(|size| size.to_str().ok()?.parse().ok());
         let size: u64 = size.ok_or_else(|| cut_off("the node did not send the snapshot size"))?;
         let mut pieces = Body::new(response.into_body()).into_data_stream();

@@ -51,7 +51,7 @@ fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &m
 /// Publishes the size of the largest snapshot that fits, and makes room for a growing store. It
 /// never returns.
 pub(super) async fn watch(local: &NodeContext) {
-    let in_use = || local.replica.reader().sizes().in_use.unsigned_abs();
+    let in_use = || local.replica.reader().stored_bytes();
     let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
     for check in 0_u32.. {
         let Ok((_, free)) = measure(&local.paths.data_dir.join(MEMBER)) else { return };
@@ -75,6 +75,7 @@ pub(super) async fn watch(local: &NodeContext) {
             smallest = store;
         } else if !local.peers.is_receiving_snapshot() {
             let bytes = Transport::largest_snapshot(room(backups));
+            let bytes = local.replica.reader().fitting_into(bytes);
             local.memory.note(|findings| findings.snapshot_room_bytes = Some(bytes));
         }
         sleep(CHECK_EVERY).await;

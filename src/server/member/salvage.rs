@@ -38,6 +38,7 @@ impl Salvaged {
         let states = RocksGenerations::new(copy.path().to_owned(), STATE, store::ENGINE);
         let read = |generation: u64| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
+            store.reader().check_values(&mut |_| true).ok()?;
             let from = store.reader().applied().0 + 1;
             let last = RaftLog::visit_remains(&place.join(LOG), LOG_ENGINE, from, &mut |writes| {
                 apply_remains(&mut store, writes);

@@ -30,6 +30,8 @@ pub(super) const APPLIED: HeaderName = HeaderName::from_static("x-kat-applied");
 
 /// About how many bytes the snapshot in a request has. The exact size is known at its end.
 pub(super) const STORE_BYTES: HeaderName = HeaderName::from_static("x-kat-store-bytes");
+/// The disk space that it needs, if its values compress.
+pub(super) const DISK_BYTES: HeaderName = HeaderName::from_static("x-kat-disk-bytes");
 
 /// In a refusal: the sender's cluster, if that of the refusing member was made of it by
 /// `kat-agent recover`, without the sender.

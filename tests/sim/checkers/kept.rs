@@ -5,6 +5,7 @@ use kat_core::store::{Reader, Rejection};
 use kat_proto::etcdserverpb::RangeRequest;
 
 use super::linear::Value;
+use crate::requests::text;
 
 /// The changes that were acknowledged.
 #[derive(Default)]
@@ -40,7 +41,7 @@ impl Kept {
                 Err(Rejection::Compacted { .. }) => continue,
                 Err(why) => return Err(format!("reading at revision {revision}: {why}")),
             };
-            let expected = value.map(|value| (value.to_string().into_bytes(), *revision));
+            let expected = value.map(|value| (text(value), *revision));
             let found = found.map(|kv| (kv.value.to_vec(), kv.mod_revision));
             if found != expected {
                 let key = String::from_utf8_lossy(key);

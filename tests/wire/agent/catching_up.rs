@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
 use super::{Host, Process, block_on, until};
-use crate::disk::SmallDisk;
+use crate::disk::{SmallDisk, noise};
 
 const VALUE_BYTES: usize = 512 << 10;
 
@@ -81,7 +81,10 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     block_on(async {
         let mut client = host.client().await;
         for count in 0..quota * 95 / 100 / VALUE_BYTES as u64 {
-            client.put(format!("k{count}"), vec![b'v'; VALUE_BYTES], None).await.unwrap();
+            client
+                .put(format!("k{count}"), noise(usize::try_from(count).unwrap(), VALUE_BYTES), None)
+                .await
+                .unwrap();
         }
     });
     let data_dir = node(&host, C).data_dir().display().to_string();
@@ -163,7 +166,10 @@ fn a_store_that_is_too_large_for_the_default_quota_keeps_that_of_earlier_version
     block_on(async {
         let mut client = host.client().await;
         for count in 0..lowered * 85 / 100 / VALUE_BYTES as u64 {
-            client.put(format!("k{count}"), vec![b'v'; VALUE_BYTES], None).await.unwrap();
+            client
+                .put(format!("k{count}"), noise(usize::try_from(count).unwrap(), VALUE_BYTES), None)
+                .await
+                .unwrap();
         }
     });
     let restart = |agent: &mut Process| {

@@ -12,7 +12,7 @@ use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions};
 
 use super::access::{etcdctl, must};
 use super::{Host, Process, block_on};
-use crate::disk::{HangingDisk, SmallDisk};
+use crate::disk::{HangingDisk, SmallDisk, noise};
 use crate::network::PROGRAMS;
 use crate::wait::{until, within};
 
@@ -32,9 +32,7 @@ async fn fill(mut client: Client, prefix: &str) -> (BTreeSet<String>, String) {
     let mut written = BTreeSet::new();
     for count in 0.. {
         let key = format!("{prefix}/{count:04}");
-        // Different bytes: some file systems compress.
-        let value = format!("{key}-{count:x}").repeat(VALUE_BYTES / (key.len() + 2));
-        match client.put(key.as_str(), value, None).await {
+        match client.put(key.as_str(), noise(count, VALUE_BYTES), None).await {
             Ok(_) => written.insert(key),
             Err(why) => return (written, why.to_string()),
         };
@@ -360,7 +358,7 @@ fn hang_backup<'a>(host: &'a Host, disk: &SmallDisk, hanging: &HangingDisk) -> N
     block_on(async {
         let mut client = host.client().await;
         for count in 0..240 {
-            client.put(format!("large/{count}"), "l".repeat(VALUE_BYTES), None).await.unwrap();
+            client.put(format!("large/{count}"), noise(count, VALUE_BYTES), None).await.unwrap();
         }
     });
     node.agent.stop();
@@ -423,7 +421,7 @@ fn writes_resume_when_another_program_gives_its_space_back() {
             if disk.free() < 52 << 20 {
                 break;
             }
-            client.put(format!("kept/{count}"), "k".repeat(VALUE_BYTES), None).await.unwrap();
+            client.put(format!("kept/{count}"), noise(count, VALUE_BYTES), None).await.unwrap();
         }
     });
     until("the reserve is released", || {

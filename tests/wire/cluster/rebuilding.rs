@@ -21,13 +21,17 @@ const REPAIRED: &str = "repair_finished";
 
 /// Three members with a marked key in their stores. They flush after a few entries.
 fn start() -> Cluster {
-    start_with("--snapshot-count=20")
+    start_as(Program::Kat)
 }
 
-fn start_with(flag: &str) -> Cluster {
+fn start_as(program: Program) -> Cluster {
+    start_with(program, "--snapshot-count=20")
+}
+
+fn start_with(program: Program, flag: &str) -> Cluster {
     let folder = Folder::new();
     let member = |at: usize| {
-        let builder = Server::builder(Program::Kat).folder(&folder).peer_tls();
+        let builder = Server::builder(program).folder(&folder).peer_tls();
         builder.default_flag(&format!("--data-dir=m{at}")).ready_when(READY)
     };
     let members: Vec<_> = (0..3).map(member).collect();
@@ -125,7 +129,7 @@ fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
 
 #[test]
 fn stores_are_repaired_from_and_by_the_last_release() {
-    let mut cluster = start();
+    let mut cluster = start_as(Program::Previous);
     let ids = cluster.ids();
     for (damaged, others) in [(Program::Kat, Program::Previous), (Program::Previous, Program::Kat)]
     {
@@ -186,7 +190,7 @@ fn two_damaged_members_of_three_are_repaired_one_after_the_other() {
 #[test]
 fn a_source_that_finds_damage_keeps_the_quorum_and_is_repaired_next() {
     // Without flushes, no merge of tables reads the damage first.
-    let mut cluster = start_with("--snapshot-count=100000");
+    let mut cluster = start_with(Program::Kat, "--snapshot-count=100000");
     let (ids, leader, first) = (cluster.ids(), 0, 1);
     stop(&mut cluster[leader]);
     cluster[leader].start_again();
@@ -345,9 +349,10 @@ fn members_of_release_0_2_count_for_the_majority_and_send_no_store() {
     if !runs_slow_test() {
         return;
     }
-    let mut cluster = start();
+    let mut cluster = start_as(Program::Previous);
     let ids = cluster.ids();
     cluster[2].start_again_as(Program::Kat02);
+    cluster[..2].iter_mut().for_each(|member| member.start_again_as(Program::Kat));
     stop_and_damage(&mut cluster[0]);
     cluster[0].start_again();
     // It opens a repaired directory.

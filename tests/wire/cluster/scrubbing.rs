@@ -313,9 +313,11 @@ fn members_of_release_0_2_are_compared_by_their_keys() {
     if !runs_slow_test() {
         return;
     }
-    let mut cluster = start("store");
+    let mut cluster = Cluster::start(Program::Previous, 3, &[]);
+    for (at, program) in [(1, Program::Kat02), (0, Program::Kat), (2, Program::Kat)] {
+        cluster[at].start_again_as(program);
+    }
     forge_key(&mut cluster[2]);
-    cluster[1].start_again_as(Program::Kat02);
     let outcomes = scrub(&cluster[0], 11);
     assert_eq!(outcomes[2]["findings"][0]["text"], "its keys differ from those of m0, m1");
     cluster[2].wait_for("repair_finished");

@@ -2,17 +2,49 @@
 //!
 //! The members begin with the last release, which `make test-more` builds.
 
+use std::ops::Range;
+
 use super::founding::{check_all, followers, write_while};
 use super::{Cluster, READY};
-use crate::server::{Program, connect};
+use crate::disk::noise;
+use crate::server::{Program, Server, connect, value};
 use crate::wait::{block_on, until, until_async};
+
+/// Returns a value that is split from storage format 4 on.
+fn large(number: usize) -> String {
+    noise(number, 2000).repeat(number % 4 + 1)
+}
+
+fn put_large(member: &Server, numbers: Range<usize>) {
+    block_on(async {
+        let mut client = connect(&member.endpoint()).await;
+        for number in numbers {
+            client.put(format!("large/{}", number % 70), large(number), None).await.unwrap();
+        }
+    });
+}
+
+/// Waits until all members have the same HashKV, and returns its revision.
+fn await_equal_hashes(cluster: &Cluster) -> i64 {
+    let hash = async |member: &Server| {
+        let hashed = connect(&member.endpoint()).await.hash_kv(0).await.ok()?;
+        Some((hashed.header()?.revision(), hashed.hash()))
+    };
+    until("all members have the same hash", || {
+        let hashes = cluster.iter().map(|it| block_on(hash(it))).collect::<Option<Vec<_>>>()?;
+        hashes.iter().all(|it| *it == hashes[0]).then_some(hashes[0].0)
+    })
+}
 
 #[test]
 fn no_write_fails_while_members_get_another_version() {
     let mut cluster = Cluster::start(Program::Previous, 3, &[]);
     let mut written = Vec::new();
     let (new, old) = (Program::Kat, Program::Previous);
-    for (at, program) in [(0, new), (1, new), (0, old), (2, new), (0, new)] {
+    let steps = [(0, new), (1, new), (0, old), (2, new), (0, new)];
+    for (step, (at, program)) in steps.into_iter().enumerate() {
+        put_large(&cluster[at], 20 * step..20 * (step + 1));
+        await_equal_hashes(&cluster);
         // A client of the member that stops has to go to another one.
         let others = followers(&cluster, at);
         written.extend(write_while(&others, || {
@@ -20,17 +52,33 @@ fn no_write_fails_while_members_get_another_version() {
             cluster[at].start_again_as(program);
         }));
     }
+    let revision = await_equal_hashes(&cluster);
+    let hash_before = async |at: usize| {
+        connect(&cluster[at].endpoint()).await.hash_kv(revision).await.unwrap().hash()
+    };
+    let before = block_on(hash_before(0));
     written.extend(write_while(&[cluster[0].endpoint()], || {
-        let has_moved = |at: usize| cluster[at].whole_log().contains("log_upgraded");
-        until("all logs are in segments", || (0..3).all(has_moved).then_some(()));
+        for event in ["log_upgraded", "store_converted"] {
+            until(event, || cluster.iter().all(|it| it.whole_log().contains(event)).then_some(()));
+        }
     }));
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
     }
-    // The last release knows every format, so the way back stays open.
+    put_large(&cluster[1], 100..110);
+    await_equal_hashes(&cluster);
+    assert_eq!([0, 1, 2].map(|at| block_on(hash_before(at))), [before; 3]);
     cluster[0].terminate();
-    cluster[0].start_again_as(old);
-    block_on(check_all(&cluster[0].endpoint(), &written));
+    let (exit, log) = cluster[0].setup().clone().program(old).refused();
+    assert!(exit == 11 && log.contains(env!("CARGO_PKG_VERSION")), "{log}");
+    cluster[0].start_again();
+    block_on(async {
+        check_all(&cluster[0].endpoint(), &written).await;
+        let mut client = connect(&cluster[0].endpoint()).await;
+        for number in 40..110 {
+            assert!(value(&mut client, &format!("large/{}", number % 70)).await == large(number));
+        }
+    });
 }
 
 /// A new member has no log, so the raft leader sends it a snapshot.

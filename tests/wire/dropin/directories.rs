@@ -45,7 +45,9 @@ fn stock_etcd_refuses_a_directory_of_kat() {
 
 #[test]
 fn all_files_of_a_member_are_below_member_also_after_an_upgrade() {
-    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    // The other member keeps the cluster at the format of the last release.
+    let mut cluster = Cluster::start(Program::Previous, 2, &[]);
+    cluster[0].start_again_as(Program::Kat);
     let data = cluster[0].path("data");
     let names =
         || fs::read_dir(&data).unwrap().map(|it| it.unwrap().file_name()).collect::<Vec<_>>();

@@ -9,7 +9,7 @@ use kat::embed::{Builder, Failure, Repair, Server as Embedded, Tls};
 use kat::state::StateStore as _;
 
 use crate::cluster::READY;
-use crate::disk::SmallDisk;
+use crate::disk::{SmallDisk, noise};
 use crate::harm::{MARK, flip_marked, flip_table, kept};
 use crate::process::{Folder, free_ports, peer};
 use crate::server::{PEER, Program, Server};
@@ -152,7 +152,7 @@ fn a_full_disk_stops_the_member_and_not_the_host() {
     let (builder, _) = member("a", &disk.path("data"), "http");
     block_on(async {
         let server = serving(builder.clone()).await;
-        let (state, value) = (server.state(), vec![7; 1 << 20]);
+        let (state, value) = (server.state(), noise(7, 1 << 20).into_bytes());
         state.put("before", &value).await.unwrap();
         disk.fill();
         let mut acknowledged = 0;

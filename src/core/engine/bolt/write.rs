@@ -33,7 +33,10 @@ pub fn write<W: Write>(
     fill: impl Fn(&mut Writer<'_>) -> io::Result<()>,
     begin: impl FnOnce(u64) -> W,
 ) -> io::Result<W> {
-    let layout = Writer::fill(&mut io::sink(), &fill)?;
+    let layout = Writer::fill(&mut io::sink(), &|writer: &mut Writer<'_>| {
+        writer.is_measuring = true;
+        fill(writer)
+    })?;
     let mut sink = begin(layout.bytes());
     sink.write_all(&layout.head())?;
     let written = Writer::fill(&mut sink, &fill)?;
@@ -88,6 +91,8 @@ fn small(number: usize) -> u32 {
 /// Takes the rows of a file, in order.
 pub struct Writer<'a> {
     sink: &'a mut dyn Write,
+    /// Whether only the lengths of values count.
+    pub(crate) is_measuring: bool,
     /// The next page.
     next: u64,
     /// The trees that are not finished, each within the one before.
@@ -171,7 +176,8 @@ impl Writer<'_> {
         sink: &mut dyn Write,
         fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
     ) -> io::Result<Layout> {
-        let mut writer = Writer { sink, next: FIRST_PAGE, trees: vec![Tree::new()] };
+        let mut writer =
+            Writer { sink, is_measuring: false, next: FIRST_PAGE, trees: vec![Tree::new()] };
         fill(&mut writer)?;
         let root = writer.finish()?;
         Ok(Layout { root, pages: writer.next })

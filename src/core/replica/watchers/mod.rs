@@ -39,6 +39,7 @@ mod index;
 mod leaving;
 mod mailbox;
 mod outgoing;
+mod prefetch;
 mod progress;
 mod published;
 mod ranges;

@@ -60,6 +60,10 @@ impl Slice {
         let (current, room) = (Revision(reader.revision()), memory.room());
         let bytes_max = (SLICE_BYTES.min(room / 2).max(1), room);
         let history = reader.history_within(&interest.range, from, bytes_max)?;
+        if reader.is_cold() {
+            let events = history.changes.iter().flat_map(|changes| &changes.events);
+            reader.prefetch_before(interest.lacking(events));
+        }
         let (revisions, share, long) = Default::default();
         let mut slice = Slice { revisions, share, long, next: history.next, current };
         let mut bytes = 0;
@@ -93,12 +97,16 @@ impl Slice {
     }
 }
 
-/// The turns in which streams read history.
-pub(super) struct Readers(Arc<Lane>);
+/// The turns in which streams read history, and those of `prefetch.rs`.
+pub(super) struct Readers {
+    history: Arc<Lane>,
+    pub(super) prefetches: Arc<Lane>,
+}
 
 impl Default for Readers {
     fn default() -> Readers {
-        Readers(Arc::new(Lane::new(READERS, 0)))
+        let lane = || Arc::new(Lane::new(READERS, 0));
+        Readers { history: lane(), prefetches: lane() }
     }
 }
 
@@ -128,7 +136,7 @@ impl Readers {
     ) -> Reading {
         let state = Arc::<Mutex<State>>::default();
         let reading = Reading { state: Arc::clone(&state), meter: Meter::of_call() };
-        let (lane, mailbox) = (Arc::clone(&self.0), Arc::clone(mailbox));
+        let (lane, mailbox) = (Arc::clone(&self.history), Arc::clone(mailbox));
         let (reader, interest, memory) = (reader.clone(), interest.clone(), memory.clone());
         let read = move || Slice::read(&reader, &interest, from, &memory);
         let Ok(runtime) = Handle::try_current() else {

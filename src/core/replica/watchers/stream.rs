@@ -19,6 +19,7 @@ use super::index::Registration;
 use super::leaving::Leaving;
 use super::mailbox::{Mailbox, Note};
 use super::outgoing::Outgoing;
+use super::prefetch::Prefetch;
 use super::progress::Progress;
 use super::reading::Reading;
 use super::watcher::{NO_ID, State, Watcher, response};
@@ -67,7 +68,8 @@ pub struct WatchStream {
     /// The memory that they have in common with the responses of other streams.
     pub(super) common: Option<Arc<Share>>,
     /// Notes that were taken from the mailbox.
-    notes: VecDeque<Note>,
+    pub(super) notes: VecDeque<Note>,
+    pub(super) prefetch: Prefetch,
     /// Watchers that read history.
     pub(super) behind: BTreeSet<u64>,
     /// The next of them is the first from this number on.
@@ -113,6 +115,7 @@ impl WatchStream {
             share: Share::default(),
             common: None,
             notes: VecDeque::new(),
+            prefetch: Prefetch::default(),
             behind: BTreeSet::new(),
             turn: 0,
             reading: None,
@@ -322,6 +325,9 @@ impl WatchStream {
         if self.answer_progress(Revision(first.revision.0 - 1)) {
             return Step::Done;
         }
+        if !self.take_prefetched() {
+            return Step::Idle;
+        }
         if let Some(note) = self.notes.pop_front() {
             self.deliver(&note);
         }
@@ -428,7 +434,7 @@ impl WatchStream {
 impl WatchStream {
     /// Whether it has work that does not wait for new events.
     pub(super) fn is_busy(&self) -> bool {
-        self.reading.is_some() || self.check_from.is_some()
+        self.reading.is_some() || self.check_from.is_some() || !self.notes.is_empty()
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Watcher`]: one watcher of a stream: its range, its position and its options.
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::batch::Batch;
@@ -33,7 +34,7 @@ pub(super) struct Interest {
     /// Which events it wants.
     pub(super) wants: Kinds,
     /// Whether it wants what the keys held before.
-    prev_kv: bool,
+    pub(super) prev_kv: bool,
     /// The size from which on its responses are split, if it allows that.
     pub(super) fragment_bytes: Option<usize>,
 }
@@ -95,7 +96,7 @@ impl Watcher {
     pub(super) fn bytes(&self) -> usize {
         let KeyRange { from, to } = &self.interest.range;
         // The allocator rounds a size up by at most a quarter.
-        4 * size_of::<Watcher>() + (from.len() + to.as_ref().map_or(0, bytes::Bytes::len)) * 5 / 4
+        4 * size_of::<Watcher>() + (from.len() + to.as_ref().map_or(0, Bytes::len)) * 5 / 4
     }
 
     /// A response of this watcher without events.
@@ -119,7 +120,17 @@ impl Interest {
         wanted.map(made).collect()
     }
 
-    /// The same choice, for events that are read while they are sent.
+    /// Returns the key and the revision of each event whose previous value has to be read.
+    pub(super) fn lacking<'a>(
+        &self,
+        events: impl IntoIterator<Item = &'a Event>,
+    ) -> impl Iterator<Item = (Bytes, Revision)> {
+        let wanted = events.into_iter().filter(|it| self.prev_kv && self.wants.holds(it.deleted));
+        let lacking = wanted.filter(|it| it.previous == Previous::Unknown);
+        lacking.map(|it| (it.kv.key.clone(), Revision(it.kv.mod_revision)))
+    }
+
+    /// The watcher's choice, for events that are read while they are sent.
     pub(super) fn filter(&self) -> EventFilter {
         let Kinds { puts, deletes } = self.wants;
         EventFilter { range: self.range.clone(), puts, deletes, prev_kv: self.prev_kv }

@@ -5,6 +5,7 @@ use super::keyspace::{Head, row_len};
 use super::sorted_keys::common_length;
 use super::tree::{Builder, Run};
 use crate::store::body::Body;
+use crate::store::rows::stored::Stored;
 use crate::store::schema::Version;
 
 /// Bytes of the keys of a chunk.
@@ -44,9 +45,10 @@ impl Chunk {
         self.rows.len() >= rows_max || self.keys.len() >= KEY_BYTES_MAX
     }
 
-    pub(super) fn push(&mut self, version: Version, body: &Body<'_>, row: &[u8]) {
-        let &Body { key, create_revision, version: count, lease, .. } = body;
-        let head = Head { create_revision, version: count, lease, row_len: row_len(row) };
+    pub(super) fn push(&mut self, version: Version, row: &Stored<'_>) {
+        let Body { key, create_revision, version: count, lease, .. } = row.body;
+        let head =
+            Head { create_revision, version: count, lease, row_len: row_len(row.whole_len()) };
         self.rows.push(Row { version, head, key: self.keys.len()..self.keys.len() + key.len() });
         self.keys.extend_from_slice(key);
     }

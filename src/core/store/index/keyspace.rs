@@ -16,6 +16,7 @@ use crate::store::body;
 use crate::store::cost::prices::Cost;
 use crate::store::events::Previous;
 use crate::store::key_range::{KeyRange, successor};
+use crate::store::rows::stored::SplitBytes;
 use crate::store::schema::{ROW_BYTES, Version, signed};
 use kat_proto::mvccpb::KeyValue;
 
@@ -42,6 +43,8 @@ pub(crate) struct Keyspace {
     pub(crate) lacks_flips: bool,
     cache: Cache,
     bytes: usize,
+    /// The part of those bytes that is in split rows.
+    pub(in crate::store) split: SplitBytes,
 }
 
 /// A key that was created or deleted.
@@ -106,6 +109,7 @@ impl Keyspace {
             lacks_flips: false,
             cache,
             bytes: 0,
+            split: SplitBytes::default(),
         }
     }
 
@@ -399,12 +403,12 @@ impl KeyIndex {
 
 fn head(kv: &KeyValue, row: &[u8]) -> Head {
     let KeyValue { create_revision, version, lease, .. } = *kv;
-    Head { create_revision, version, lease, row_len: row_len(row) }
+    Head { create_revision, version, lease, row_len: row_len(row.len()) }
 }
 
 /// A row came in one message, and those are shorter than that.
-pub(crate) fn row_len(row: &[u8]) -> u32 {
-    u32::try_from(row.len()).expect("a row fits into a message")
+pub(crate) fn row_len(len: usize) -> u32 {
+    u32::try_from(len).expect("a row fits into a message")
 }
 
 #[cfg(test)]

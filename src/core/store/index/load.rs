@@ -24,9 +24,10 @@ use super::newest::Newest;
 use super::tree::Run;
 use crate::budget;
 use crate::engine::Engine;
-use crate::store::body::Body;
 use crate::store::lease::Leases;
 use crate::store::outcome::Damaged;
+use crate::store::rows::reading::WholeRows;
+use crate::store::rows::stored::{SplitBytes, Stored};
 use crate::store::schema::{REVISIONS, ROW_BYTES, Version, revision_start};
 
 /// Runs a worker on one or more threads at once, and returns when all have ended.
@@ -94,6 +95,7 @@ impl Runs {
 /// What a part holds beside its keys.
 struct Part {
     bytes: usize,
+    split: SplitBytes,
     has_leases: bool,
     newest: Newest,
 }
@@ -123,7 +125,8 @@ impl Load<'_> {
         parts.sort_by_key(|(at, _)| *at);
         let mut all = self.empty_part();
         for (_, part) in parts {
-            let Part { bytes, has_leases, newest } = part?;
+            let Part { bytes, split, has_leases, newest } = part?;
+            all.split += split;
             (all.bytes, all.has_leases) = (all.bytes + bytes, all.has_leases || has_leases);
             all.newest.append(newest);
         }
@@ -136,14 +139,16 @@ impl Load<'_> {
         }
         let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
         keyspace.load(tree, all.bytes);
+        keyspace.split = all.split;
         if let Some(from) = all.newest.from(keyspace.cache_bytes_max()) {
-            self.warm(from, &mut keyspace);
+            self.warm(from, &mut keyspace)?;
         }
         Ok(keyspace)
     }
 
     fn empty_part(&self) -> Part {
-        Part { bytes: 0, has_leases: false, newest: Newest::new(self.cache_bytes) }
+        let newest = Newest::new(self.cache_bytes);
+        Part { bytes: 0, split: SplitBytes::default(), has_leases: false, newest }
     }
 
     /// Returns the first key of each part.
@@ -172,7 +177,7 @@ impl Load<'_> {
     ) -> Result<Part, Damaged> {
         let (mut part, mut failure) = (self.empty_part(), None);
         self.engine.scan_long(REVISIONS, from, to, &mut |key, row| {
-            let (Some(version), Some(body)) = (Version::parse(key), Body::parse(row)) else {
+            let (Some(version), Some(row)) = (Version::parse(key), Stored::parse(row)) else {
                 failure = Some(format!("bad row of a revision: {key:?}"));
                 return ControlFlow::Break(());
             };
@@ -184,26 +189,30 @@ impl Load<'_> {
             if chunk.is_full(self.sizes.chunk_rows) {
                 add_run(chunk, runs);
             }
-            chunk.push(version, &body, row);
-            part.bytes += ROW_BYTES + row.len();
-            part.has_leases |= body.lease != 0;
-            part.newest.push(version.main, row.len());
+            chunk.push(version, &row);
+            part.bytes += ROW_BYTES + row.whole_len();
+            part.split += row.split_bytes();
+            part.has_leases |= row.body.lease != 0;
+            part.newest.push(version.main, row.whole_len());
             ControlFlow::Continue(())
         });
         add_run(chunk, runs);
         failure.map_or(Ok(part), |why| Err(Damaged(why)))
     }
 
-    /// Fills the cache with the rows from a revision on.
-    fn warm(&self, from: i64, keyspace: &mut Keyspace) {
-        self.engine.scan_long(REVISIONS, &revision_start(from), None, &mut |key, row| {
-            if let Some((version, body)) = Version::parse(key).zip(Body::parse(row))
-                && !version.deleted
-            {
-                keyspace.remember(body.key, version, &Bytes::copy_from_slice(row));
-            }
-            ControlFlow::Continue(())
-        });
+    /// Fills the cache with the rows from a revision on, and checks the split ones among them.
+    fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), Damaged> {
+        WholeRows::Live(self.engine).try_scan(
+            (&revision_start(from), None),
+            None,
+            &mut |key, row| {
+                let (version, stored) = Stored::of(key, row);
+                if !version.deleted {
+                    keyspace.remember(stored.body.key, version, &Bytes::copy_from_slice(row));
+                }
+                ControlFlow::Continue(())
+            },
+        )
     }
 }
 
@@ -324,7 +333,7 @@ mod tests {
         for main in 2..40 {
             let version = Version { main, sub: 0, deleted: false };
             let row = keyspace.put(version, &key, Bytes::new(), 0).body;
-            chunk.push(version, &Body::parse(&row).unwrap(), &row);
+            chunk.push(version, &Stored::parse(&row).unwrap());
             add_run(&mut chunk, &runs);
             assert!(runs.lock().waiting.len() <= 5, "revision {main}");
         }

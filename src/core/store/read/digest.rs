@@ -101,10 +101,25 @@ impl Reader {
         Mark { index, members, digest, keys, store }
     }
 
-    /// Reads the files of the store from the disk.
+    /// Reads the files of the store from the disk, and then the values that hashes do not read.
     pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
         // Held, so that the store may be replaced meanwhile.
-        Arc::clone(&self.shared()).engine.scrub(throttle)
+        Arc::clone(&self.shared()).engine.scrub(throttle)?;
+        self.check_values(throttle)
+    }
+
+    /// Reads the split rows, of which a start reads only the stubs.
+    #[doc(hidden)]
+    pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), Flaw> {
+        match self.split_bytes() {
+            0 => Ok(()),
+            _ => Arc::clone(&self.shared()).rows().check(self.revision(), throttle),
+        }
+    }
+
+    /// Returns the bytes of those rows.
+    pub(crate) fn split_bytes(&self) -> u64 {
+        self.shared().state.read().keyspace.split.whole
     }
 
     /// Returns the size of the files of the store.
@@ -120,7 +135,7 @@ impl Mark {
     }
 
     /// Tells whether a compaction waits for this mark, and the store needs its space.
-    pub(crate) fn delays_purge(&self) -> bool {
+    fn delays_purge(&self) -> bool {
         let compacted = self.store.state.read().published.compacted;
         compacted > self.digest.compact_revision && self.store.exceeds(50)
     }

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::encode_varint;
 
-use super::hash::parse;
 use super::history::event;
 use super::range_rows::framed;
 use crate::store::events::Previous;
@@ -19,7 +18,8 @@ use crate::store::index::keyspace::Pick;
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
-use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::rows::stored::Stored;
+use crate::store::schema::{Version, revision_start};
 use crate::store::view::{ListRead, ListView, Source};
 use kat_proto::mvccpb::Event;
 
@@ -151,8 +151,8 @@ impl Pinned {
             let (from, to) =
                 (Version { main, sub, deleted: false }.key(), revision_start(main + 1));
             let (mut rows, mut seen, mut bytes, mut has_gap) = (Vec::new(), 0, 0, false);
-            shared.engine.scan(REVISIONS, &from, Some(&to), &mut |key, row| {
-                let (version, body) = parse(key, row);
+            shared.rows().scan((&from, Some(&to)), Some(&filter.range), &mut |key, row| {
+                let (version, Stored { body, .. }) = Stored::of(key, row);
                 has_gap |= version.sub != sub;
                 (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
                 let is_wanted = if version.deleted { filter.deletes } else { filter.puts };

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use crc32c::{crc32c, crc32c_append};
 
-use crate::store::body::Body;
 use crate::store::outcome::Hashed;
 use crate::store::rejection::Rejection;
+use crate::store::rows::stored::Stored;
 use crate::store::schema::{
     ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, Version, meta, number, pair, pair_row,
     revision_start,
@@ -45,7 +45,7 @@ impl Hasher {
     }
 
     /// Takes the next row.
-    pub(crate) fn row(&mut self, version: Version, body: &[u8], is_alive: bool) {
+    pub(in crate::store) fn row(&mut self, version: Version, row: &Stored<'_>, is_alive: bool) {
         self.is_anything_alive |= is_alive;
         if version.deleted && version.main == self.compacted {
             return;
@@ -55,8 +55,10 @@ impl Hasher {
         key[8] = b'_';
         key[9..17].copy_from_slice(&u64::from(version.sub).to_be_bytes());
         let key = &key[..if version.deleted { 18 } else { 17 }];
-        let add = |sum| crc32c_append(crc32c_append(sum, key), body);
-        self.sum_of_all = add(self.sum_of_all);
+        let add = |sum| row.append_to(crc32c_append(sum, key));
+        if !self.is_anything_alive {
+            self.sum_of_all = add(self.sum_of_all);
+        }
         if version.main > self.compacted || is_alive {
             self.sum = add(self.sum);
         }
@@ -129,15 +131,15 @@ impl HashWalk {
                 return ControlFlow::Break(());
             }
             (count, bytes) = (count + 1, bytes + key.len() + row.len());
-            let (version, body) = parse(key, row);
+            let (version, row) = Stored::of(key, row);
             let state = shared.state.read();
-            let index = state.keyspace.get(body.key);
+            let index = state.keyspace.get(row.body.key);
             let is_doomed = version.main <= compacted
                 && index.and_then(|index| index.survivor(compacted)) != Some(version);
             let is_alive = index.and_then(|index| index.visible(at)) == Some(version);
             drop(state);
             if !is_doomed {
-                hasher.row(version, row, is_alive);
+                hasher.row(version, &row, is_alive);
             }
             ControlFlow::Continue(())
         });
@@ -148,13 +150,6 @@ impl HashWalk {
     pub(crate) fn finish(&self) -> Hashed {
         self.hasher.finish()
     }
-}
-
-/// A row that this store has written.
-pub(crate) fn parse<'a>(key: &[u8], row: &'a [u8]) -> (Version, Body<'a>) {
-    let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
-    let body = Body::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}"));
-    (version, body)
 }
 
 /// A checksum over all rows that members must have alike, at one entry. It means
@@ -173,12 +168,12 @@ pub(crate) fn hash(shared: &Arc<Shared>, pace: &Pace) -> u32 {
         if rows.is_multiple_of(SLICE_ROWS_MAX) && !pace() {
             return ControlFlow::Break(());
         }
-        let (version, body) = parse(key, row);
+        let (version, row) = Stored::of(key, row);
         let state = shared.state.read();
-        let survivor = state.keyspace.get(body.key).and_then(|index| index.survivor(compacted));
+        let survivor = state.keyspace.get(row.body.key).and_then(|index| index.survivor(compacted));
         drop(state);
         if version.main > compacted || survivor == Some(version) {
-            sum = crc32c_append(crc32c_append(sum, key), row);
+            sum = row.append_to(crc32c_append(sum, key));
         }
         ControlFlow::Continue(())
     });

@@ -10,14 +10,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::hash::parse;
-use crate::engine::{Frozen, Visit};
+use crate::engine::Frozen;
 use crate::store::body;
 use crate::store::cost::prices::Cost;
 use crate::store::events::{Changes, Event, History, Previous};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::schema::{REVISIONS, Version, revision_start};
+use crate::store::rows::reading::{WholeRows, damaged};
+use crate::store::rows::stored::Stored;
+use crate::store::schema::{REVISIONS, VALUES, Version, revision_start};
 use crate::store::view::{Shared, View};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
@@ -32,6 +33,8 @@ const VERSIONS_MAX: usize = 500;
 const GATHERED_MAX: usize = 16 << 10;
 /// To read a row that the index names takes about as long as to read so many in order.
 const ROWS_PER_LOOKUP: i64 = 8;
+/// Rows that a cold store reads at the same time.
+const PREFETCH_ROWS: usize = 32;
 
 /// The bytes of rows after which a history ends, and the memory that one revision may take.
 type Bounds = (usize, usize);
@@ -143,10 +146,8 @@ impl Hold {
 
     /// Events of a range from a held revision on.
     pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
-        let scan_rows = |from: &[u8], to: &[u8], visit: &mut Visit<'_>| {
-            self.rows.scan(REVISIONS, from, Some(to), visit);
-        };
-        scan(scan_rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
+        let rows = WholeRows::Frozen(&*self.rows);
+        scan(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
     }
 }
 
@@ -170,12 +171,7 @@ fn of_range(
 ) -> History {
     match gather(shared, view, range, from) {
         Some(versions) => read(shared, view, &versions, bytes_max),
-        None => {
-            let scan_rows = |from: &[u8], to: &[u8], visit: &mut Visit<'_>| {
-                shared.engine.scan(REVISIONS, from, Some(to), visit);
-            };
-            scan(scan_rows, range, from..=view.published.revision, bytes_max)
-        }
+        None => scan(shared.rows(), range, from..=view.published.revision, bytes_max),
     }
 }
 
@@ -204,13 +200,20 @@ fn gather(shared: &Shared, view: &View, range: &KeyRange, since: i64) -> Option<
 /// Reads the rows of all versions that a range has from a revision on.
 fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
     let mut piece = Piece::new(bytes_max, VERSIONS_MAX);
-    for version in versions {
+    for (at, version) in versions.iter().enumerate() {
         if !piece.takes(*version) {
             return piece.end(version.main);
         }
-        let Some(row) = shared.engine.get(REVISIONS, &version.key()) else {
+        if at.is_multiple_of(PREFETCH_ROWS) && shared.engine.is_cold() {
+            let keys = Vec::from_iter(versions[at..].iter().take(PREFETCH_ROWS).map(|it| it.key()));
+            let keys = Vec::from_iter(keys.iter().map(|key| &**key));
+            [REVISIONS, VALUES].into_iter().for_each(|it| shared.engine.prefetch(it, &keys));
+        }
+        let Some(row) = shared.rows().get(&version.key()) else {
             // A purge up to this very revision leaves only the last change of a key.
-            assert!(version.main == view.at, "the row of {version:?} is missing");
+            if version.main != view.at {
+                shared.rows().fail(&damaged(&version.key()));
+            }
             continue;
         };
         piece.push(*version, row);
@@ -220,7 +223,7 @@ fn read(shared: &Shared, view: &View, versions: &[Version], bytes_max: Bounds) -
 
 /// Reads all rows, and keeps those of a range.
 fn scan(
-    scan_rows: impl FnOnce(&[u8], &[u8], &mut Visit<'_>),
+    rows: WholeRows<'_>,
     range: &KeyRange,
     revisions: RangeInclusive<i64>,
     bytes_max: Bounds,
@@ -229,8 +232,8 @@ fn scan(
     let (from, newest) = revisions.into_inner();
     let (start, end) = (revision_start(from), revision_start(newest + 1));
     let mut next = newest + 1;
-    scan_rows(&start, &end, &mut |key, row| {
-        let (version, body) = parse(key, row);
+    rows.scan((&start, Some(&end)), Some(range), &mut |key, row| {
+        let (version, Stored { body, .. }) = Stored::of(key, row);
         if !piece.takes(version) {
             next = version.main;
             return ControlFlow::Break(());

@@ -133,7 +133,8 @@ impl<'a> Plan<'a> {
         for pick in part {
             if let (None, Some(row)) = (pick.head, &pick.body) {
                 let KeyValue { create_revision, version, lease, .. } = body::decode(row.clone());
-                pick.head = Some(Head { create_revision, version, lease, row_len: row_len(row) });
+                pick.head =
+                    Some(Head { create_revision, version, lease, row_len: row_len(row.len()) });
             }
             pick.body.take_if(|_| !self.shows_values());
         }

@@ -1,7 +1,7 @@
 //! [`Cut`]: the revision, the leases and the users of a store at one entry, for the archive; and
 //! the snapshots that a member makes by itself.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -74,7 +74,8 @@ impl Reader {
             }
             if self.pace()() { Ok(()) } else { Err(io::Error::other("it was interrupted")) }
         };
-        let paced = Paced { frozen: &*frozen, check: &check, failure: RefCell::new(None) };
+        let (unchecked, failure) = Default::default();
+        let paced = Paced { frozen: &*frozen, check: &check, unchecked, failure };
         take(Rows(&*frozen).cut(), &mut |sink| {
             let fill = |file: &mut bolt::Writer<'_>| {
                 let filled = Rows(&paced).fill(file, Recipient::Any);
@@ -92,24 +93,29 @@ pub type WriteSnapshot<'a> = dyn FnMut(&mut dyn Write) -> io::Result<()> + 'a;
 struct Paced<'a> {
     frozen: &'a dyn Frozen,
     check: &'a dyn Fn() -> io::Result<()>,
+    /// The bytes since the last check, in all scans: that of the values runs within another.
+    unchecked: Cell<usize>,
     failure: RefCell<Option<io::Error>>,
 }
 
 impl Frozen for Paced<'_> {
+    fn fail(&self, why: &str) -> ! {
+        self.frozen.fail(why)
+    }
+
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.frozen.get(family, key)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let mut bytes = 0;
         self.frozen.scan(family, from, to, &mut |key, row| {
-            bytes += key.len() + row.len();
-            if CHECK_EVERY_BYTES <= bytes {
-                bytes = 0;
-                if let Err(why) = (self.check)() {
-                    self.failure.replace(Some(why));
-                    return ControlFlow::Break(());
-                }
+            self.unchecked.update(|bytes| bytes + key.len() + row.len());
+            if self.failure.borrow().is_none() && CHECK_EVERY_BYTES <= self.unchecked.get() {
+                self.unchecked.set(0);
+                self.failure.replace((self.check)().err());
+            }
+            if self.failure.borrow().is_some() {
+                return ControlFlow::Break(());
             }
             visit(key, row)
         });

@@ -44,9 +44,11 @@ use crate::engine::{Family, Frozen};
 use crate::store::alarm::Alarms;
 use crate::store::auth::{self, ROLE, USER};
 use crate::store::members::Members;
+use crate::store::rows::reading::WholeRows;
+use crate::store::rows::stored::Stored;
 use crate::store::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, Version,
-    format_number, meta, number, pair,
+    ALARMS, AUTH, FIRST_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT, SPLIT_FORMAT,
+    Version, format_number, meta, number, pair,
 };
 use crate::store::stock::names;
 use crate::store::view::Shared;
@@ -81,6 +83,11 @@ pub(crate) trait Buckets {
 
     /// A row of the bucket.
     fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()>;
+
+    /// Tells whether only the lengths of values count.
+    fn is_measuring(&self) -> bool {
+        false
+    }
 }
 
 impl Buckets for Writer<'_> {
@@ -94,6 +101,10 @@ impl Buckets for Writer<'_> {
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         Writer::put(self, key, value)
+    }
+
+    fn is_measuring(&self) -> bool {
+        self.is_measuring
     }
 }
 
@@ -164,8 +175,8 @@ impl Rows<'_> {
         let format = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row));
         let is_named = |format: &u32| match recipient {
             Recipient::StockMember => false,
-            // A file has no raft log, so earlier releases can restore it.
-            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT),
+            // A file has no raft log and no split rows, so earlier releases can restore it.
+            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT | SPLIT_FORMAT),
             Recipient::Member => *format != FIRST_FORMAT,
         };
         let Some(format) = format.filter(is_named) else { return Ok(()) };
@@ -200,12 +211,19 @@ impl Rows<'_> {
     }
 
     fn revisions(self, file: &mut impl Buckets) -> io::Result<()> {
-        self.each(REVISIONS, |key, row| {
-            let version = Version::parse(key);
-            let version = version.unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
-            let (bytes, len) = revision_key(version);
-            file.put(&bytes[..len], row)
-        })
+        let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
+        let mut put = |key: &[u8], row: &[u8]| {
+            let (version, stored) = Stored::of(key, row);
+            let ((key, len), whole_len) = (revision_key(version), stored.whole_len());
+            zeros.resize(whole_len.max(zeros.len()), 0);
+            outcome = file.put(&key[..len], if is_measuring { &zeros[..whole_len] } else { row });
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        match is_measuring {
+            true => self.0.scan(REVISIONS, &[], None, &mut put),
+            false => WholeRows::Frozen(self.0).scan((&[], None), None, &mut put),
+        }
+        outcome
     }
 
     fn leases(self, file: &mut impl Buckets) -> io::Result<()> {

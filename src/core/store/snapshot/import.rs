@@ -33,9 +33,10 @@ use crate::store::lease::TTL_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER};
 use crate::store::outcome::{Damaged, ImportError, Membership};
+use crate::store::rows::stored::split;
 use crate::store::schema::{
-    AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, Version, format_number, is_origin,
-    meta, number, pair_row,
+    ALL_CONVERTED, AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, SPLIT_FORMAT,
+    Version, format_number, is_origin, meta, number, pair_row,
 };
 use crate::store::stock::{Roster, Source, names};
 use kat_proto::etcdserverpb::{AlarmMember, Member};
@@ -279,6 +280,11 @@ impl Rows {
         Ok(())
     }
 
+    /// The bucket with the format comes before that with the keys.
+    fn splits(&self) -> bool {
+        self.keeps_members && SPLIT_FORMAT <= self.format
+    }
+
     /// A version of a key; they ascend.
     fn key(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let version = parse_revision(key).filter(|version| version.main > 0)?;
@@ -287,7 +293,9 @@ impl Rows {
         if !counts.iter().all(|count| (0..COUNT_MAX).contains(count)) {
             return None;
         }
-        self.batch.put(REVISIONS, &version.key(), row);
+        if !self.splits() || split(&version.key(), row, &mut self.batch).is_none() {
+            self.batch.put(REVISIONS, &version.key(), row);
+        }
         self.revision = version.main;
         self.versions += 1;
         Some(())
@@ -444,6 +452,9 @@ impl Rows {
         }
         open::begin(&genesis, self.revision, &mut self.batch);
         self.batch.put(META, meta::FORMAT, &self.format.to_be_bytes());
+        if self.splits() {
+            self.batch.put(META, meta::CONVERTED, ALL_CONVERTED);
+        }
         let imported = Imported {
             index: genesis.index,
             term: genesis.term,

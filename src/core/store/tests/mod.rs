@@ -22,4 +22,5 @@ mod prefix_quotas;
 mod prefixes;
 mod rights;
 mod script;
+mod split;
 mod words;

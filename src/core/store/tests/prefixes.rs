@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::corners::{Fixture, compact, delete, put};
 use crate::engine::{Engine as _, Memory};
-use crate::store::read::hash::parse;
+use crate::store::rows::stored::Stored;
 use crate::store::schema::{REVISIONS, ROW_BYTES};
 use crate::store::{ENGINE, Growth, Options, PrefixRow, SizeSample, Store, Sums, key_text};
 use kat_proto::ids::ClusterId;
@@ -78,8 +78,8 @@ fn the_history_is_measured_apart_from_the_live_keys() {
 fn scan(fixture: &Fixture) -> Vec<(Vec<u8>, u64, bool)> {
     let mut rows = Vec::new();
     fixture.engine.scan(REVISIONS, &[], None, &mut |key, row| {
-        let (version, body) = parse(key, row);
-        rows.push((body.key.to_vec(), (ROW_BYTES + row.len()) as u64, !version.deleted));
+        let (version, row) = Stored::of(key, row);
+        rows.push((row.body.key.to_vec(), (ROW_BYTES + row.whole_len()) as u64, !version.deleted));
         ControlFlow::Continue(())
     });
     let mut newer = std::collections::BTreeSet::new();

@@ -80,7 +80,7 @@ impl Archiver {
     }
 
     pub(super) fn scratch(&self) -> Scratch {
-        Scratch::beside_store(&self.data_dir, self.replica.reader().sizes().in_use)
+        Scratch::beside_store(&self.data_dir, self.replica.reader().stored_bytes().cast_signed())
     }
 
     /// Runs work that reads the archive. It ends when the caller has gone.

@@ -134,7 +134,7 @@ impl Repairs {
 async fn prune(member_dir: PathBuf, reader: Reader) {
     loop {
         tokio::time::sleep(PRUNE_EVERY).await;
-        let (member_dir, bytes) = (member_dir.clone(), reader.sizes().in_use.unsigned_abs());
+        let (member_dir, bytes) = (member_dir.clone(), reader.stored_bytes());
         tokio::task::spawn_blocking(move || kept::prune(&member_dir, bytes)).await.ok();
     }
 }

@@ -60,7 +60,8 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     let (mut facts, on_disk) = tokio::join!(in_memory(observer), read_disk(observer, tls));
     let OnDisk { free_bytes, certificate, is_way_back_closed } = on_disk;
     facts.disk = free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < FREE_BYTES_MIN });
-    facts.snapshot_room_bytes = free_bytes.map(Transport::largest_snapshot);
+    let room = free_bytes.map(Transport::largest_snapshot);
+    facts.snapshot_room_bytes = room.map(|it| observer.replica.reader().fitting_into(it));
     if let Some((begins, ends)) = certificate {
         facts.certificate_ends = Timestamp::from_second(ends).ok();
         facts.certificate_days = u32::try_from((ends - begins) / (24 * 3600)).unwrap_or(0);

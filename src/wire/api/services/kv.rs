@@ -3,7 +3,7 @@
 //! A write is checked, compared with the quota, and proposed to raft. A read waits until
 //! this member has applied all that was committed before, unless it is serializable. Then
 //! it reads the store: small reads on the thread of the connection, long ones on a thread
-//! of their own.
+//! of their own, as are those that may wait for the disk.
 //!
 //! Each method has one function here, for the calls that are served directly (`grpc/direct.rs`), by
 //! tonic (`kv_tonic.rs`), and for locks and elections.
@@ -64,7 +64,8 @@ impl KvService {
         let is_small = |response: &pb::RangeResponse| {
             response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_bytes_min())
         };
-        let got = request.range_end.is_empty().then(|| member.reader().range(&request));
+        let is_quick = request.range_end.is_empty() && !member.reader().is_cold_get(&request);
+        let got = is_quick.then(|| member.reader().range(&request));
         let got = got.transpose()?.filter(is_small);
         let (mut response, rows) = match got {
             Some(response) => (response, None),
@@ -238,7 +239,8 @@ impl KvService {
         estimate: Estimate,
         read: impl FnOnce(&Reader) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        if is_short(estimate.cost) || estimate.cost.looks == 1 {
+        let waits = 0 < estimate.cost.reads && self.member.reader().is_cold();
+        if !waits && (is_short(estimate.cost) || estimate.cost.looks == 1) {
             return Ok(read(self.member.reader()));
         }
         let (result, share) = long_read(self.member.reader(), call.share.take(), read).await?;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::room;
 use crate::transport::codec::take_message;
-use crate::transport::identity::STORE_BYTES;
+use crate::transport::identity::{DISK_BYTES, STORE_BYTES, text};
 use crate::transport::input::Input;
 use crate::transport::local::Local;
 use crate::transport::refused::Refused;
@@ -94,6 +94,7 @@ pub(crate) async fn snapshot(
     let log = |refused: &Refused| local.refusals.add(refused, &head.headers);
     let is_etcd = local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES);
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
+    let disk = text(&head.headers, &DISK_BYTES).and_then(|it| it.parse().ok()).unwrap_or(size);
     let mut input = Input::new(body, SILENCE_MAX);
     let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
     local.arrivals.failures.admit(message.term, Instant::now()).inspect_err(log)?;
@@ -107,13 +108,13 @@ pub(crate) async fn snapshot(
     // Only now: the snapshot before has given its space back.
     let room = &local.arrivals.room;
     let _claim = room.claim();
-    let fits = room.ensure(size, 0, || local.replica.reader().free_bytes());
+    let fits = room.ensure(disk, 0, || local.replica.reader().free_bytes());
     end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
     let (out, pieces) = mpsc::channel(PIECES_MAX);
     let download =
-        Download { local: Arc::clone(&local), sender: sender.clone(), index, size, is_etcd };
+        Download { local: Arc::clone(&local), sender: sender.clone(), index, size, disk, is_etcd };
     // The connection may end at any time, but a store that has arrived is used.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
@@ -183,6 +184,8 @@ struct Download {
     index: u64,
     /// The bytes that the sender has declared, which may be wrong.
     size: u64,
+    /// The same on the disk.
+    disk: u64,
     /// Whether it is a database of etcd.
     is_etcd: bool,
 }
@@ -202,7 +205,9 @@ impl Download {
             if bytes - checked >= ROOM_CHECK_EVERY {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
-                let fits = local.arrivals.room.ensure(*size, bytes, free).await;
+                // The rows so far may be those that do not compress.
+                let written = bytes.min(self.disk) + bytes.saturating_sub(*size);
+                let fits = local.arrivals.room.ensure(self.disk, written, free).await;
                 fits.map_err(|Refused(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
             local.arrivals.set_progress(bytes, *size);

@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::source::{Form, Reading, read_store};
-use crate::transport::identity::STORE_BYTES;
+use crate::transport::identity::{DISK_BYTES, STORE_BYTES};
 use crate::transport::local::Local;
 use crate::transport::urls::Urls;
 use kat_proto::ids::MemberId;
@@ -166,7 +166,7 @@ async fn upload(local: &Local, urls: &Urls, message: &Message, member: &str) -> 
     let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
     let mut request = local.post("application/octet-stream");
     if !is_compatible {
-        request = request.header(STORE_BYTES, bytes);
+        request = request.header(STORE_BYTES, bytes).header(DISK_BYTES, reader.stored_bytes());
     }
     // It answers when the store is in place. The kernel notices a member that is gone.
     let answer = local.client.ask(&url, "/raft/snapshot", request, body, Duration::MAX).await;

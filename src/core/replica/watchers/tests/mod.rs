@@ -5,6 +5,7 @@
 //! `random` lets many streams and a writer run at once; `scale` counts what many
 //! watchers cost, and `turns` is about many that read history.
 
+mod cold;
 mod joins;
 mod large;
 mod random;

@@ -35,13 +35,16 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new() -> World {
-        let engine = Arc::new(Memory::new(ENGINE));
+        World::on(Arc::new(Memory::new(ENGINE)), &Options::default())
+    }
+
+    pub(super) fn on(engine: Arc<Memory>, options: &Options) -> World {
         let member = Member { id: 1, ..Member::default() };
         let index = LogIndex(1);
         let genesis =
             Genesis { cluster: ClusterId(1), members: vec![member], index, term: Term(1) };
         Store::found(engine.as_ref(), &genesis);
-        let store = Store::open(engine, &Options::default()).unwrap();
+        let store = Store::open(engine, options).unwrap();
         let hub = Watchers::new(store.reader());
         World { store, index, hub }
     }

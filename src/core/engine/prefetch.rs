@@ -1,0 +1,131 @@
+//! Reads of rows that the page cache does not have.
+//!
+//! RocksDB reads the blocks of a batch one after the other, and a network volume takes a
+//! millisecond for each. So while an engine is cold, threads first read the rows into its cache. A
+//! warm engine starts none, and its callers read on their own threads, which costs less.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, Builder};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// A read that takes longer may have waited for the disk.
+const SLOW: Duration = Duration::from_micros(200);
+/// How long an engine is cold after such a wait, and how often a wait is confirmed.
+const COLD_FOR: Duration = Duration::from_secs(1);
+const CONFIRM_EVERY: Duration = Duration::from_millis(50);
+/// The reads of one caller at a time. A sync of the raft log may wait behind them.
+const READS_MAX: usize = 8;
+/// If so many first rows are in memory, the others are not prefetched.
+const SAMPLE_ROWS: usize = 8;
+
+/// Knows whether reads have waited for the disk of late.
+#[derive(Default)]
+pub(super) struct Misses {
+    may_be_cold: AtomicBool,
+    last: Mutex<Last>,
+}
+
+#[derive(Default)]
+struct Last {
+    miss: Option<Instant>,
+    check: Option<Instant>,
+    disk_bytes: Option<u64>,
+}
+
+impl Misses {
+    pub(super) fn is_cold(&self) -> bool {
+        self.may_be_cold.load(Ordering::Relaxed) && {
+            let last = self.last.lock();
+            let is_cold = last.miss.is_some_and(|at| at.elapsed() < COLD_FOR);
+            self.may_be_cold.store(is_cold, Ordering::Relaxed);
+            is_cold
+        }
+    }
+
+    /// Runs a read, and also returns whether it was slow.
+    pub(super) fn timed<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+        let began = Instant::now();
+        let (found, now) = (read(), Instant::now());
+        let is_slow = SLOW < now - began;
+        if is_slow {
+            self.confirm(now, read_from_disk);
+        }
+        (found, is_slow)
+    }
+
+    /// A busy processor makes reads slow too. Without the kernel's count, the time decides.
+    fn confirm(&self, now: Instant, disk_bytes: impl FnOnce() -> Option<u64>) {
+        let Some(mut last) = self.last.try_lock() else { return };
+        if last.check.is_none_or(|at| at + CONFIRM_EVERY <= now) {
+            let bytes = disk_bytes();
+            if bytes.is_none() || last.disk_bytes.is_some() && last.disk_bytes != bytes {
+                last.miss = Some(now);
+                self.may_be_cold.store(true, Ordering::Relaxed);
+            }
+            (last.check, last.disk_bytes) = (Some(now), bytes);
+        }
+    }
+
+    /// Reads keys one by one until one is slow, and then the rest at the same time.
+    pub(super) fn prefetch(&self, keys: &[&[u8]], read: &(dyn Fn(&[u8]) + Sync)) {
+        let first = keys.iter().take(SAMPLE_ROWS).position(|key| self.timed(|| read(key)).1);
+        let Some(rest) = first.map(|at| &keys[at + 1..]) else { return };
+        let next = AtomicUsize::new(0);
+        let work = || {
+            while let Some(key) = rest.get(next.fetch_add(1, Ordering::Relaxed)) {
+                self.timed(|| read(key));
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..rest.len().min(READS_MAX) {
+                // The others do the work of a thread that cannot be started.
+                Builder::new().name("kat-prefetch".to_owned()).spawn_scoped(scope, work).ok();
+            }
+            work();
+        });
+    }
+}
+
+/// Returns the bytes that this process has read from disks.
+fn read_from_disk() -> Option<u64> {
+    let counts = std::fs::read_to_string("/proc/self/io").ok()?;
+    counts.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn a_slow_read_is_a_miss_only_if_the_disk_was_read() {
+        let is_cold = |first: Instant, bytes: [Option<u64>; 2]| {
+            let misses = Misses::default();
+            misses.confirm(first, || bytes[0]);
+            misses.confirm(first + CONFIRM_EVERY, || bytes[1]);
+            misses.is_cold()
+        };
+        let (recent, old) = (Instant::now() + 3600 * COLD_FOR, Instant::now() - 2 * COLD_FOR);
+        assert!(is_cold(recent, [Some(1), Some(2)]) && is_cold(recent, [None, None]));
+        assert!(!is_cold(recent, [Some(1), Some(1)]) && !is_cold(old, [Some(1), Some(2)]));
+    }
+
+    #[test]
+    fn the_rows_after_a_slow_one_are_read_at_the_same_time() {
+        let (together, reads) = (Barrier::new(READS_MAX), AtomicUsize::new(0));
+        let mut keys = [&b"other"[..]; 1 + 2 * READS_MAX];
+        keys[0] = b"slow";
+        Misses::default().prefetch(&keys, &|key| {
+            let began = Instant::now();
+            while key == b"slow" && began.elapsed() <= SLOW {}
+            if key == b"other" {
+                together.wait();
+            }
+            reads.fetch_add(1, Ordering::Relaxed);
+        });
+        assert_eq!(reads.into_inner(), keys.len());
+    }
+}

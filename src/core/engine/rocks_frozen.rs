@@ -1,0 +1,69 @@
+//! A frozen engine on RocksDB.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rocksdb::Snapshot;
+
+use super::rocks::scan_options;
+use super::{Engine as _, Family, Frozen, Rocks, Visit};
+
+/// All families at one sequence number.
+pub(super) struct Still<'a> {
+    rocks: &'a Rocks,
+    snapshot: Snapshot<'a>,
+}
+
+impl Rocks {
+    pub(super) fn still(&self) -> Still<'_> {
+        Still { rocks: self, snapshot: self.db.snapshot() }
+    }
+}
+
+impl Drop for Still<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.rocks.spare_tables();
+        }
+    }
+}
+
+impl Frozen for Still<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let value = self.snapshot.get_cf(self.rocks.family(family), key);
+        self.rocks.survive(value).map(Bytes::from)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let family = self.rocks.family(family);
+        let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
+        self.rocks.walk(rows, from, visit);
+    }
+
+    fn fail(&self, why: &str) -> ! {
+        self.rocks.fail(why)
+    }
+}
+
+self_cell::self_cell!(
+    /// A frozen engine that keeps the engine open.
+    pub(super) struct Owned {
+        owner: Arc<Rocks>,
+        #[covariant]
+        dependent: Still,
+    }
+);
+
+impl Frozen for Owned {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        self.borrow_dependent().get(family, key)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.borrow_dependent().scan(family, from, to, visit);
+    }
+
+    fn fail(&self, why: &str) -> ! {
+        self.borrow_owner().fail(why)
+    }
+}

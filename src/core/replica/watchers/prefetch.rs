@@ -1,0 +1,64 @@
+//! [`Prefetch`]: while the store is cold, previous values are read ahead on another thread.
+//!
+//! The thread of a stream also serves other calls, and would wait for the disk at each event. The
+//! rows only enter the engine's cache, so the stream holds no memory, and its watchers stay synced.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+use super::stream::WatchStream;
+use crate::replica::fair::{Flow, Meter};
+
+/// The notes, and the most rows, that are read ahead at a time.
+const NOTES_MAX: usize = 64;
+const ROWS_MAX: usize = 4096;
+
+#[derive(Default)]
+pub(super) struct Prefetch {
+    /// How many of the next notes it covers.
+    notes: usize,
+    is_running: Arc<AtomicBool>,
+}
+
+impl WatchStream {
+    /// Tells whether the first note is to be delivered now. If not, the mailbox wakes the stream.
+    pub(super) fn take_prefetched(&mut self) -> bool {
+        if self.prefetch.notes == 0 && self.hub.reader().is_cold() {
+            self.begin_prefetch();
+        }
+        let is_ready = !self.prefetch.is_running.load(Ordering::Acquire);
+        self.prefetch.notes = self.prefetch.notes.saturating_sub(is_ready.into());
+        is_ready
+    }
+
+    fn begin_prefetch(&mut self) {
+        let mut keys = Vec::new();
+        for note in self.notes.iter().take(NOTES_MAX) {
+            self.prefetch.notes += 1;
+            if let Some(interest) = self.watchers.get(&note.number).map(|it| &it.interest)
+                && interest.prev_kv
+                && let Some(changes) = note.changes.upgrade()
+            {
+                keys.extend(interest.lacking(changes.within(&interest.range)).take(ROWS_MAX));
+            }
+            if NOTES_MAX <= keys.len() {
+                break;
+            }
+        }
+        let (Ok(runtime), false) = (Handle::try_current(), keys.is_empty()) else { return };
+        let (reader, lane) = (self.hub.reader().clone(), self.hub.readers().prefetches.clone());
+        let (mailbox, is_running) = (self.mailbox.clone(), self.prefetch.is_running.clone());
+        let (flow, meter) = (Flow::current(), Meter::of_call());
+        let read = meter.wrap(move || reader.prefetch_before(keys));
+        is_running.store(true, Ordering::Release);
+        runtime.spawn(async move {
+            let _held = (lane.enter(flow, 1).await, meter);
+            spawn_blocking(read).await.ok();
+            is_running.store(false, Ordering::Release);
+            mailbox.wake();
+        });
+    }
+}

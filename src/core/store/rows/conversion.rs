@@ -1,0 +1,92 @@
+//! Splits the large rows that were written before format 4, beside the applier.
+//!
+//! A step splits the next rows, has the engine drop their old copies, and only then records where
+//! it has ended. So the conversion needs the space of one step, and a crash repeats one step.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::stored::{LARGE_BYTES, SplitBytes, Stored, split};
+use crate::engine::Batch;
+use crate::store::reader::Reader;
+use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
+use crate::store::view::Shared;
+
+/// The bytes that a step reads. The next flush waits for it.
+pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
+/// Smaller steps would mostly rewrite the tables at their ends.
+const STEP_BYTES_MIN: usize = 4 << 20;
+
+impl Reader {
+    /// Takes a step of about so many bytes, if one is due and the disk has room. Returns whether
+    /// the next one may follow at once. One thread at a time may call it.
+    #[doc(hidden)]
+    pub fn convert(&self, bytes_max: usize) -> bool {
+        // Held, so that the store may be replaced meanwhile.
+        let shared = Arc::clone(&self.shared());
+        let engine = &shared.engine;
+        let Some(bytes_max) = shared.next_step(bytes_max) else { return false };
+        let from = engine.get(META, meta::CONVERTED).unwrap_or_default();
+        let (mut bytes, mut last_large, mut next) = (0, None, ALL_CONVERTED.to_vec());
+        engine.scan_long(REVISIONS, &from, None, &mut |key, row| {
+            if bytes_max <= bytes {
+                key.clone_into(&mut next);
+                return ControlFlow::Break(());
+            }
+            bytes += key.len() + row.len();
+            let ((version, stored), mut batch) = (Stored::of(key, row), Batch::default());
+            if let Some(sizes) = split(key, row, &mut batch) {
+                shared.replace_row((stored.body.key, version), batch, sizes);
+            }
+            // The old copy of a stub may be left from a step before a crash.
+            last_large = (LARGE_BYTES <= stored.whole_len()).then_some(version).or(last_large);
+            ControlFlow::Continue(())
+        });
+        if let Some(last) = last_large {
+            engine.compact_span(REVISIONS, &from, &last.key());
+        }
+        let mut batch = Batch::default();
+        batch.put(META, meta::CONVERTED, &next);
+        engine.write(batch);
+        shared.is_converted.store(next == ALL_CONVERTED, Ordering::Relaxed);
+        if next == ALL_CONVERTED {
+            tracing::info!(event = "store_converted", "all large values are in storage format 4");
+        } else if from.is_empty() {
+            tracing::info!(event = "store_converting", "converting large values in the background");
+        }
+        next != ALL_CONVERTED
+    }
+}
+
+impl Shared {
+    /// Returns the size of the next step, if one is due and has room.
+    fn next_step(&self, bytes_max: usize) -> Option<usize> {
+        if self.is_converted.load(Ordering::Relaxed) || self.written_format() < Some(SPLIT_FORMAT) {
+            return None;
+        }
+        let room = usize::try_from(self.engine.span_room(REVISIONS)?).unwrap_or(usize::MAX);
+        let has_room = STEP_BYTES_MIN <= room;
+        // A store of less than a step has nothing to gain.
+        let is_large = STEP_BYTES as u64 <= self.state.read().in_use().unsigned_abs();
+        if !has_room && is_large && !self.has_warned_of_room.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                event = "store_conversion_waits",
+                "older values stay uncompressed until the disk has more free space"
+            );
+        }
+        has_room.then(|| bytes_max.min(room))
+    }
+
+    /// Writes the new form of a row, unless a purge has taken its version out of the index.
+    fn replace_row(&self, (key, version): (&[u8], Version), batch: Batch, sizes: SplitBytes) {
+        let _purging = self.purging.lock();
+        let mut state = self.state.write();
+        let versions = state.keyspace.get(key).into_iter().flat_map(|it| it.since(version.main));
+        if versions.take_while(|it| *it <= version).any(|it| it == version) {
+            state.keyspace.split += sizes;
+            drop(state);
+            self.engine.write(batch);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Reads whole rows, whether they are split or not.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::stored::{LARGE_BYTES, Stored, is_stub, unpack};
+use crate::engine::scrub::SLICE_BYTES;
+use crate::engine::{Batch, Change, Engine, Family, Flaw, Frozen, Throttle, Visit};
+use crate::store::key_range::KeyRange;
+use crate::store::outcome::Damaged;
+use crate::store::schema::{REVISIONS, RevisionKey, VALUES, number, revision_start};
+use crate::store::view::Shared;
+
+/// The bytes of stubs, and of the rows between them, whose values one scan reads.
+const JOINED_BYTES: usize = 32 << 10;
+/// The bytes of those values. A scan that its engine ends early still visits all of them.
+const JOINED_VALUE_BYTES: usize = 8 << 20;
+
+/// The key of a row, and the length that the index has for it.
+pub(in crate::store) type Wanted = (RevisionKey, usize);
+
+/// The first key, and the one before which a scan ends.
+type Span<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// Takes a key, its row in `revisions`, and that in `values` if there is one.
+type VisitJoined<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
+
+/// The rows of a store.
+#[derive(Clone, Copy)]
+pub(in crate::store) enum WholeRows<'a> {
+    Live(&'a dyn Engine),
+    Frozen(&'a dyn Frozen),
+}
+
+impl WholeRows<'_> {
+    /// Returns one row.
+    pub(in crate::store) fn get(self, key: &[u8]) -> Option<Bytes> {
+        let row = self.get_in(REVISIONS, key)?;
+        if !is_stub(&row) {
+            return Some(row);
+        }
+        Some(self.unpack(key, self.get_in(VALUES, key)?))
+    }
+
+    /// Visits rows in their order. Those of keys outside a range may be stubs.
+    pub(in crate::store) fn scan(self, span: Span<'_>, of: Option<&KeyRange>, to: &mut Visit<'_>) {
+        self.try_scan(span, of, to).unwrap_or_else(|why| self.fail(&why));
+    }
+
+    /// Does the same, and returns the damage of a value that differs from its stub.
+    pub(in crate::store) fn try_scan(
+        self,
+        span: Span<'_>,
+        of: Option<&KeyRange>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), Damaged> {
+        let wants = |key: &[u8], row: &[u8]| {
+            is_stub(row) && of.is_none_or(|range| range.holds(Stored::of(key, row).1.body.key))
+        };
+        let mut checked = Ok(());
+        self.join(span, &wants, &mut |key, row, packed| {
+            if !wants(key, row) {
+                return visit(key, row);
+            }
+            let (_, stub) = Stored::of(key, row);
+            if let Some(row) = packed.and_then(unpack).filter(|it| stub.stands_for(it)) {
+                return visit(key, &row);
+            }
+            checked = Err(damaged(key));
+            Break(())
+        });
+        checked
+    }
+
+    /// Compares the stubs up to a revision with their values, in slices.
+    pub(in crate::store) fn check(
+        self,
+        last: i64,
+        throttle: &mut Throttle<'_>,
+    ) -> Result<(), Flaw> {
+        let (mut next, end) = (Some(Vec::new()), revision_start(last + 1));
+        while let Some(from) = next.take() {
+            let mut bytes = 0;
+            let checked = self.try_scan((&from, Some(&end)), None, &mut |key, row| {
+                bytes += key.len() + row.len();
+                next = (4 * SLICE_BYTES <= bytes).then(|| [key, &[0]].concat());
+                if next.is_some() { Break(()) } else { Continue(()) }
+            });
+            checked.map_err(|Damaged(why)| Flaw::Damaged(why))?;
+            throttle(bytes as u64).then_some(()).ok_or_else(Flaw::stopped)?;
+        }
+        Ok(())
+    }
+
+    /// Visits the rows of `revisions`, and with each wanted stub its value.
+    fn join(
+        self,
+        span: Span<'_>,
+        wants: &dyn Fn(&[u8], &[u8]) -> bool,
+        visit: &mut VisitJoined<'_>,
+    ) {
+        // The family of a waiting row tells whether it needs its value.
+        let (mut waiting, mut value_bytes) = (Batch::default(), 0);
+        self.scan_in(REVISIONS, span, &mut |key, row| {
+            if waiting.is_empty() {
+                value_bytes = 0;
+            }
+            match wants(key, row) {
+                true => {
+                    value_bytes += Stored::of(key, row).1.whole_len();
+                    waiting.put(VALUES, key, row);
+                }
+                false if waiting.is_empty() || JOINED_BYTES <= row.len() => {
+                    self.join_part(&mut waiting, visit)?;
+                    return visit(key, row, None);
+                }
+                false => waiting.put(REVISIONS, key, row),
+            }
+            if JOINED_BYTES <= waiting.bytes() || JOINED_VALUE_BYTES <= value_bytes {
+                self.join_part(&mut waiting, visit)?;
+            }
+            Continue(())
+        });
+        let (Break(()) | Continue(())) = self.join_part(&mut waiting, visit);
+    }
+
+    /// Takes the waiting rows, and visits them during one scan of their values.
+    fn join_part(self, waiting: &mut Batch, visit: &mut VisitJoined<'_>) -> ControlFlow<()> {
+        if waiting.is_empty() {
+            return Continue(());
+        }
+        let waiting = std::mem::take(waiting);
+        let rows = Vec::from_iter(waiting.changes().filter_map(|(family, change)| match change {
+            Change::Put(key, row) => Some((key, row, family == VALUES)),
+            _ => None,
+        }));
+        let last = rows.iter().rfind(|(.., is_wanted)| *is_wanted).expect("the first one is");
+        let (first, end) = (rows[0].0, [last.0, &[0]].concat());
+        let mut take = |(key, row, is_wanted): (&[u8], &[u8], bool), found: Option<&[u8]>| {
+            if !is_wanted {
+                return visit(key, row, None);
+            }
+            match found.map(Bytes::copy_from_slice).or_else(|| self.get_in(VALUES, key)) {
+                // A purge has removed both since the stub was read.
+                None if self.get_in(REVISIONS, key).is_none() => Continue(()),
+                packed => visit(key, row, packed),
+            }
+        };
+        let (mut rows, mut flow) = (rows.into_iter().peekable(), Continue(()));
+        self.scan_in(VALUES, (first, Some(&end)), &mut |key, packed| {
+            let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.0 <= key));
+            flow = reached.try_for_each(|row| take(row, (row.0 == key).then_some(packed)));
+            flow
+        });
+        flow?;
+        rows.try_for_each(|row| take(row, None))
+    }
+
+    fn unpack(self, key: &[u8], packed: Bytes) -> Bytes {
+        unpack(packed).unwrap_or_else(|| self.fail(&damaged(key)))
+    }
+
+    pub(in crate::store) fn fail(self, Damaged(why): &Damaged) -> ! {
+        match self {
+            WholeRows::Live(engine) => engine.fail(why),
+            WholeRows::Frozen(frozen) => frozen.fail(why),
+        }
+    }
+
+    fn get_in(self, family: Family, key: &[u8]) -> Option<Bytes> {
+        match self {
+            WholeRows::Live(engine) => engine.get(family, key),
+            WholeRows::Frozen(frozen) => frozen.get(family, key),
+        }
+    }
+
+    fn scan_in(self, family: Family, (from, to): Span<'_>, visit: &mut Visit<'_>) {
+        match self {
+            WholeRows::Live(engine) => engine.scan(family, from, to, visit),
+            WholeRows::Frozen(frozen) => frozen.scan(family, from, to, visit),
+        }
+    }
+}
+
+pub(in crate::store) fn damaged(key: &[u8]) -> Damaged {
+    let revision = key.get(..8).and_then(number).unwrap_or_default();
+    Damaged(format!("a value of revision {revision} is not intact"))
+}
+
+fn keys_of(wanted: &[Wanted], selects: impl Fn(usize) -> bool) -> Vec<&[u8]> {
+    wanted.iter().filter(|(_, len)| selects(*len)).map(|(key, _)| &**key).collect()
+}
+
+impl Shared {
+    pub(in crate::store) fn rows(&self) -> WholeRows<'_> {
+        WholeRows::Live(&*self.engine)
+    }
+
+    /// Returns many rows. The stub of a large one is not read.
+    pub(in crate::store) fn get_many(&self, wanted: &[Wanted]) -> Vec<Option<Bytes>> {
+        if 1 < wanted.len() && self.engine.is_cold() {
+            self.prefetch(wanted);
+        }
+        let get = |family, keys: Vec<&[u8]>| match keys.is_empty() {
+            true => Vec::new().into_iter(),
+            false => self.engine.get_many(family, &keys).into_iter(),
+        };
+        let mut values = get(VALUES, keys_of(wanted, |len| LARGE_BYTES <= len));
+        let mut rows = Vec::from_iter(wanted.iter().map(|(key, len)| {
+            let packed = (LARGE_BYTES <= *len).then(|| values.next())???;
+            Some(self.rows().unpack(key, packed))
+        }));
+        let others = wanted.iter().zip(&rows).filter(|(_, row)| row.is_none());
+        let found = get(REVISIONS, others.map(|((key, _), _)| &**key).collect());
+        let others = wanted.iter().zip(&mut rows).filter(|(_, row)| row.is_none());
+        for (((key, _), row), found) in others.zip(found) {
+            // The conversion may have split it meanwhile.
+            *row = found.and_then(|it| if is_stub(&it) { self.rows().get(key) } else { Some(it) });
+        }
+        rows
+    }
+
+    /// Brings rows from the disk into the engine's cache.
+    pub(in crate::store) fn prefetch(&self, wanted: &[Wanted]) {
+        let is_converted = self.is_converted.load(Ordering::Relaxed);
+        self.engine.prefetch(VALUES, &keys_of(wanted, |len| LARGE_BYTES <= len));
+        self.engine.prefetch(REVISIONS, &keys_of(wanted, |len| len < LARGE_BYTES || !is_converted));
+    }
+}

@@ -1,0 +1,149 @@
+//! [`Stored`]: a whole row or a stub; and the making of a stub and its value (`schema.rs`).
+
+use std::ops::{AddAssign, SubAssign};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use crc32c::{crc32c, crc32c_append};
+use lz4::block::{compress_to_buffer, decompress};
+
+use super::crc;
+use crate::engine::Batch;
+use crate::store::body::Body;
+use crate::store::schema::{REVISIONS, VALUES, Version};
+
+/// The length from which a row is split. Readers do not depend on it.
+pub(super) const LARGE_BYTES: usize = 2048;
+/// The first byte of a stub. It is the tag of no field.
+const STUB: u8 = 0;
+/// LZ4 expands no byte to more.
+const EXPANSION_MAX: usize = 255;
+
+/// The value of a row of `revisions`.
+pub(in crate::store) struct Stored<'a> {
+    /// The fields; a stub has no value.
+    pub(in crate::store) body: Body<'a>,
+    bytes: &'a [u8],
+    stub: Option<Stub>,
+}
+
+#[derive(Clone, Copy)]
+struct Stub {
+    len: u32,
+    crc: u32,
+    packed_len: u32,
+}
+
+/// The bytes of split rows: as quotas count them, and in the engine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::store) struct SplitBytes {
+    pub(in crate::store) whole: u64,
+    pub(in crate::store) stored: u64,
+}
+
+impl AddAssign for SplitBytes {
+    fn add_assign(&mut self, more: SplitBytes) {
+        (self.whole, self.stored) = (self.whole + more.whole, self.stored + more.stored);
+    }
+}
+
+impl SubAssign for SplitBytes {
+    fn sub_assign(&mut self, less: SplitBytes) {
+        (self.whole, self.stored) = (self.whole - less.whole, self.stored - less.stored);
+    }
+}
+
+impl<'a> Stored<'a> {
+    /// Returns `None` for bytes that are no row.
+    pub(in crate::store) fn parse(bytes: &'a [u8]) -> Option<Stored<'a>> {
+        let Some(mut rest) = bytes.strip_prefix(&[STUB]) else {
+            return Some(Stored { body: Body::parse(bytes)?, bytes, stub: None });
+        };
+        let mut next = || rest.try_get_u32().ok();
+        let stub = Some(Stub { len: next()?, crc: next()?, packed_len: next()? });
+        Some(Stored { body: Body::parse(rest)?, bytes, stub })
+    }
+
+    /// Parses a row that this store has written.
+    pub(in crate::store) fn of(key: &[u8], row: &'a [u8]) -> (Version, Stored<'a>) {
+        let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
+        (version, Stored::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}")))
+    }
+
+    /// Returns the length of the whole row.
+    pub(in crate::store) fn whole_len(&self) -> usize {
+        self.stub.map_or(self.bytes.len(), |stub| stub.len as usize)
+    }
+
+    /// Continues a CRC-32C over the whole row.
+    pub(in crate::store) fn append_to(&self, sum: u32) -> u32 {
+        match self.stub {
+            Some(stub) => crc::append(sum, stub.len, stub.crc),
+            None => crc32c_append(sum, self.bytes),
+        }
+    }
+
+    pub(in crate::store) fn split_bytes(&self) -> SplitBytes {
+        self.stub.map(|stub| stub.split_bytes(self.bytes.len())).unwrap_or_default()
+    }
+
+    pub(in crate::store) fn delete(&self, key: &[u8], batch: &mut Batch) {
+        batch.delete(REVISIONS, key);
+        if self.stub.is_some() {
+            batch.delete(VALUES, key);
+        }
+    }
+
+    /// Tells whether this is the stub of a row.
+    pub(super) fn stands_for(&self, row: &[u8]) -> bool {
+        self.stub.is_some_and(|stub| (stub.len as usize, stub.crc) == (row.len(), crc32c(row)))
+            && Body::parse(row).is_some_and(|body| Body { value: &[], ..body } == self.body)
+    }
+}
+
+impl Stub {
+    fn split_bytes(self, own_len: usize) -> SplitBytes {
+        SplitBytes { whole: self.len.into(), stored: u64::from(self.packed_len) + own_len as u64 }
+    }
+}
+
+pub(super) fn is_stub(row: &[u8]) -> bool {
+    row.first() == Some(&STUB)
+}
+
+/// Writes a row as a stub and a value; `None` if it is too small for that, or mostly a key.
+pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Option<SplitBytes> {
+    let len = u32::try_from(row.len()).ok().filter(|_| LARGE_BYTES <= row.len())?;
+    let body = Body::parse(row).filter(|body| body.key.len() < body.value.len())?;
+    let packed_len = batch.put_with(VALUES, key, |out| {
+        out.put_u32(len);
+        pack(row, out);
+    });
+    let packed_len = u32::try_from(packed_len).expect("a row fits into a message");
+    let stub = Stub { len, crc: crc32c(row), packed_len };
+    Some(stub.split_bytes(batch.put_with(REVISIONS, key, |out| {
+        out.push(STUB);
+        out.extend([len, stub.crc, packed_len].map(u32::to_be_bytes).as_flattened());
+        body.encode_without_value(out);
+    })))
+}
+
+/// Appends a row, compressed if that saves an eighth.
+fn pack(row: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    out.resize(start + row.len() / 8 * 7, 0);
+    let compressed = compress_to_buffer(row, None, false, &mut out[start..]).ok();
+    out.truncate(start + compressed.unwrap_or(0));
+    if compressed.is_none() {
+        out.extend_from_slice(row);
+    }
+}
+
+/// Returns the row in a value of `values`; `None` if there is none in it.
+pub(super) fn unpack(mut packed: Bytes) -> Option<Bytes> {
+    let len = packed.try_get_u32().ok()? as usize;
+    if len == packed.len() {
+        return Some(packed);
+    }
+    let room = i32::try_from(len).ok().filter(|_| len / EXPANSION_MAX <= packed.len())?;
+    decompress(&packed, Some(room)).ok().filter(|row| row.len() == len).map(Bytes::from)
+}
