@@ -9,6 +9,7 @@ use crate::context::node::NodeContext;
 use crate::{access, candidates};
 use kat_proto::etcdserverpb::Member;
 use kat_server::errors::{Kind, Report};
+use kat_wire::api::Exclusion;
 
 /// The result of a removal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +76,11 @@ pub(crate) async fn remove(
         if is_up(member) {
             candidates::withdraw(local, member).await;
         }
-        remove_member(&local.replica, member.id).await?;
+        // The others may refuse this member before it has received the commit of its own removal.
+        tokio::select! {
+            removed = remove_member(&local.replica, member.id) => removed?,
+            Exclusion::Removed = local.peers.excluded(), if is_own => {}
+        }
         let (name, voters) = (name(member), then.total);
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
         if !is_own {
