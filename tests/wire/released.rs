@@ -35,6 +35,8 @@ const RELEASES: [Release; 4] = [FIRST, V0_2_0, V0_3_0, V0_4_0];
 const FORMAT_2: Release = Release { commit: "05773b7", slot: 0 };
 /// The first commit with format 3, whose raft log is in segments.
 const FORMAT_3: Release = Release { commit: "29311de", slot: 0 };
+/// The first commit with format 4, whose large values are split.
+const FORMAT_4: Release = Release { commit: "cbf79ee", slot: 0 };
 
 impl Release {
     fn file(self, name: &str) -> PathBuf {

@@ -11,7 +11,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{
-    FIRST, FORMAT_2, FORMAT_3, RELEASES, Release, V0_2_0, V0_3_0, V0_4_0, command, kat, printed,
+    FIRST, FORMAT_2, FORMAT_3, FORMAT_4, RELEASES, Release, V0_2_0, V0_3_0, V0_4_0, command, kat,
+    printed,
 };
 use crate::cluster::READY;
 use crate::disk::CrashingDisk;
@@ -125,15 +126,17 @@ fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
 }
 
 #[test]
-fn a_killed_member_of_format_3_serves_all_its_data() {
-    let folder = unpacked(FORMAT_3, "member.tar.gz");
-    assert!(folder.path("alone/member/log/segment-0000000001.log").exists());
-    for _ in 0..2 {
-        // Another test has the recorded address, so the list of members differs.
-        let (mut process, endpoint) = member(FORMAT_3, &folder, "alone", 11);
-        process.wait_for(READY);
-        let is_asked = |question: &str| !question.starts_with("member");
-        check_answers(&FORMAT_3.file("member.txt"), &endpoint, &[], is_asked);
+fn a_killed_member_of_format_3_or_4_serves_all_its_data() {
+    for format in [FORMAT_3, FORMAT_4] {
+        let folder = unpacked(format, "member.tar.gz");
+        assert!(folder.path("alone/member/log/segment-0000000001.log").exists());
+        for _ in 0..2 {
+            // Another test has the recorded address, so the list of members differs.
+            let (mut process, endpoint) = member(format, &folder, "alone", 11);
+            process.wait_for(READY);
+            let is_asked = |question: &str| !question.starts_with("member");
+            check_answers(&format.file("member.txt"), &endpoint, &[], is_asked);
+        }
     }
 }
 
