@@ -63,6 +63,17 @@ pub use self::rocks::Rocks;
 pub use self::scrub::{Flaw, Throttle};
 pub use self::space::{Space, free_bytes};
 
+/// The answer of [`Engine::span_room`].
+#[doc(hidden)]
+pub enum SpanRoom {
+    /// The disk has room to replace rows of so many bytes.
+    Bytes(u64),
+    /// A compaction runs. The call has waited for it, and may be repeated at once.
+    Busy,
+    /// A snapshot, a scrub or damage keeps the old rows.
+    Held,
+}
+
 /// One of the families named when the engine was opened, by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Family(pub u8);
@@ -143,11 +154,10 @@ pub trait Engine: Send + Sync {
     /// Gives the space of deleted rows back to the file system.
     fn compact(&self);
 
-    /// Returns the bytes of rows that have room to be replaced before [`Engine::compact_span`];
-    /// `None` while that would free no space at once.
+    /// Tells whether rows can be replaced, and [`Engine::compact_span`] would free their space.
     #[doc(hidden)]
-    fn span_room(&self, _family: Family) -> Option<u64> {
-        Some(u64::MAX)
+    fn span_room(&self, _family: Family) -> SpanRoom {
+        SpanRoom::Bytes(u64::MAX)
     }
 
     /// Gives back the space of the replaced rows from one key up to and including another.

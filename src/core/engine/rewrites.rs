@@ -19,7 +19,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompac
 use super::headroom::Headroom;
 use super::merge::{self, Table};
 use super::rocks_options::{LEVEL_BYTES, state_memtable_bytes};
-use super::{Engine as _, Family, Rocks};
+use super::{Engine as _, Family, Rocks, SpanRoom};
 
 /// More than RocksDB rewrites at once, also in tables that earlier releases have left.
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
@@ -257,10 +257,16 @@ impl Rocks {
 
     /// A rewrite may write the new rows twice, the first two levels, and a table at each end.
     /// The new rows meet each table of the span on their way down, and so cut a wide one.
-    pub(super) fn room_for_span(&self, family: Family) -> Option<u64> {
-        (self.may_rewrite() && self.frozen_count() == 0).then_some(())?;
+    pub(super) fn room_for_span(&self, family: Family) -> SpanRoom {
+        if 0 < self.frozen_count() || !self.may_delete_tables() {
+            return SpanRoom::Held;
+        }
+        self.await_compactions();
+        if !self.may_rewrite() {
+            return SpanRoom::Busy;
+        }
         if Compactions::of(self.free_bytes(), self.table_bytes()) == Compactions::Automatic {
-            return Some(u64::MAX);
+            return SpanRoom::Bytes(u64::MAX);
         }
         let tables = self.tables().into_iter().filter(|it| self.number(&it.family) == family);
         let tables = Vec::from_iter(tables);
@@ -270,7 +276,7 @@ impl Rocks {
                 + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
                 + self.sum("rocksdb.cur-size-all-mem-tables");
         // Clients must not find the disk nearly full because of it.
-        Some(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
+        SpanRoom::Bytes(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
     }
 
     /// Takes one step on any disk. With RocksDB's own sizes, one table would hold the span and the
@@ -302,6 +308,10 @@ impl Rocks {
         let family = self.family(self.number(family));
         self.db.compact_range_cf_opt(family, Some(first), Some(last), &options);
         // That call can return before RocksDB's thread has deleted the inputs.
+        self.await_compactions();
+    }
+
+    fn await_compactions(&self) {
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(CLEANUP_MICROS_MAX);
         self.db.wait_for_compact(&wait).ok();

@@ -26,7 +26,9 @@ use super::rocks_options::{db_options, descriptors};
 use super::scrub::{Flaw, SLICE_BYTES, Throttle, evict_in, is_about_data};
 use super::space::free_bytes;
 use super::wal::{self, Mark, Torn};
-use super::{Batch, Change, Damage, Engine, Family, Frozen, Options, Visit, rocks_files, saved};
+use super::{
+    Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, rocks_files, saved,
+};
 
 /// What a long scan reads with one system call. Other reads take one block of 4 KiB.
 const READAHEAD_BYTES: usize = 256 << 10;
@@ -422,7 +424,7 @@ impl Engine for Rocks {
         }
     }
 
-    fn span_room(&self, family: Family) -> Option<u64> {
+    fn span_room(&self, family: Family) -> SpanRoom {
         self.room_for_span(family)
     }
 

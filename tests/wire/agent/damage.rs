@@ -13,6 +13,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 use serde_json::Value;
 
 use super::Host;
+use crate::disk::noise;
 use crate::server::{Builder, Program, Server, connect};
 use crate::wait::{block_on, until};
 
@@ -362,7 +363,7 @@ fn the_commands_of_a_node_report_a_damaged_table_and_change_no_file() {
     block_on(async {
         let mut client = host.client().await;
         for number in 0..12 {
-            client.put(format!("key/{number}"), vec![b'x'; 1 << 20], None).await.unwrap();
+            client.put(format!("key/{number}"), noise(number, 1 << 20), None).await.unwrap();
         }
     });
     agent.stop();

@@ -13,6 +13,7 @@ use kat::engine::{Batch, Engine as _, Family, Rocks};
 use serde_json::{Value, json};
 
 use super::{Cluster, founders};
+use crate::disk::noise;
 use crate::harm::{MARK, flip_marked, kept};
 use crate::process::{Folder, free_ports};
 use crate::server::{PEER, Program, Server, connect, value};
@@ -62,7 +63,7 @@ pub(super) fn put(member: &Server, keys: usize, bytes: usize) {
         // A write that is forwarded to a leader which has just been killed times out.
         until_async("a leader answers", async || client.clone().get("key", None).await.ok()).await;
         for number in 0..keys {
-            client.put(format!("key{number}"), "v".repeat(bytes), None).await.unwrap();
+            client.put(format!("key{number}"), noise(number, bytes), None).await.unwrap();
         }
     });
 }
@@ -198,7 +199,7 @@ fn a_store_that_differs_from_the_majority_is_rebuilt_without_an_alarm() {
     until("the member is repaired", || passes(&cluster[2], "/readyz").then_some(()));
     block_on(async {
         let mut client = connect(&cluster[2].endpoint()).await;
-        assert_eq!(value(&mut client, "key0").await, "vvvvv");
+        assert_eq!(value(&mut client, "key0").await, noise(0, 5));
         let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
         assert!(alarms.alarms().is_empty());
     });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::stored::{LARGE_BYTES, SplitBytes, Stored, split};
-use crate::engine::Batch;
+use crate::engine::{Batch, SpanRoom};
 use crate::store::reader::Reader;
 use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
 use crate::store::view::Shared;
@@ -16,7 +16,7 @@ use crate::store::view::Shared;
 /// The bytes that a step reads. The next flush waits for it.
 pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
 /// Smaller steps would mostly rewrite the tables at their ends.
-const STEP_BYTES_MIN: usize = 4 << 20;
+const STEP_BYTES_MIN: u64 = 4 << 20;
 
 impl Reader {
     /// Takes a step of about so many bytes, if one is due and the disk has room. Returns whether
@@ -26,7 +26,22 @@ impl Reader {
         // Held, so that the store may be replaced meanwhile.
         let shared = Arc::clone(&self.shared());
         let engine = &shared.engine;
-        let Some(bytes_max) = shared.next_step(bytes_max) else { return false };
+        if shared.is_converted.load(Ordering::Relaxed)
+            || shared.written_format() < Some(SPLIT_FORMAT)
+        {
+            return false;
+        }
+        let bytes_max = match engine.span_room(REVISIONS) {
+            SpanRoom::Bytes(room @ STEP_BYTES_MIN..) => {
+                usize::try_from(room).map_or(bytes_max, |room| room.min(bytes_max))
+            }
+            SpanRoom::Bytes(_) => {
+                shared.warn_of_room();
+                return false;
+            }
+            SpanRoom::Busy => return true,
+            SpanRoom::Held => return false,
+        };
         let from = engine.get(META, meta::CONVERTED).unwrap_or_default();
         let (mut bytes, mut last_large, mut next) = (0, None, ALL_CONVERTED.to_vec());
         engine.scan_long(REVISIONS, &from, None, &mut |key, row| {
@@ -60,22 +75,15 @@ impl Reader {
 }
 
 impl Shared {
-    /// Returns the size of the next step, if one is due and has room.
-    fn next_step(&self, bytes_max: usize) -> Option<usize> {
-        if self.is_converted.load(Ordering::Relaxed) || self.written_format() < Some(SPLIT_FORMAT) {
-            return None;
-        }
-        let room = usize::try_from(self.engine.span_room(REVISIONS)?).unwrap_or(usize::MAX);
-        let has_room = STEP_BYTES_MIN <= room;
-        // A store of less than a step has nothing to gain.
+    fn warn_of_room(&self) {
+        // A store of less than a step has little to gain.
         let is_large = STEP_BYTES as u64 <= self.state.read().in_use().unsigned_abs();
-        if !has_room && is_large && !self.has_warned_of_room.swap(true, Ordering::Relaxed) {
+        if is_large && !self.has_warned_of_room.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 event = "store_conversion_waits",
                 "older values stay uncompressed until the disk has more free space"
             );
         }
-        has_room.then(|| bytes_max.min(room))
     }
 
     /// Writes the new form of a row, unless a purge has taken its version out of the index.
