@@ -34,9 +34,9 @@ pub(super) const LEVEL_BYTES: u64 = 128 << 20;
 /// The tables of level 0 at which writes are slowed down, and stopped. Each has only a few MiB.
 const FLUSHED_TABLES_MAX: [i32; 2] = [40, 60];
 /// The size of a level of large values to that of the level above. A deletion counts as two values,
-/// so about a sixth of them may be deleted ones. With RocksDB's own 10, it is an eighteenth, and
+/// so a quarter of them may be deleted ones. With RocksDB's own 10, it is an eighteenth, and
 /// a purge of that many rewrites all values.
-const VALUES_LEVEL_FACTOR: f64 = 4.0;
+const VALUES_LEVEL_FACTOR: f64 = 3.0;
 /// The family that every database has. A store keeps its large values there.
 const DEFAULT: &str = "default";
 /// The write-ahead log, which the next start reads. A file of it can go when all
