@@ -97,6 +97,11 @@ impl Volume {
         self.0.path().join("files")
     }
 
+    /// Lets its loop device take several requests at a time.
+    pub(crate) fn overlap_requests(&self) -> Result<()> {
+        self.run(r#"losetup --direct-io=on "$(findmnt --noheadings --output SOURCE files)""#)
+    }
+
     /// The writes that it has received.
     pub(crate) fn writes(&self) -> Result<u64> {
         Ok(self.0.path().join("fuse/writes").metadata()?.len())

@@ -16,8 +16,8 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, volumes, fairness, the archive and the migration have their own tables; one without
-//!   a measured row stays as it is.
+//!   workloads, volumes, a large store, fairness, the archive and the migration have their own
+//!   tables; one without a measured row stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
 
@@ -34,6 +34,7 @@ mod embedded;
 mod fairness;
 mod floor;
 mod kubernetes;
+mod large;
 mod light;
 mod load;
 mod migration;

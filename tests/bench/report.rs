@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, volumes, workloads};
+use crate::{archive, fairness, large, volumes, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -54,6 +54,7 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
     for (name, title) in [
         ("workloads", workloads::TITLE),
         ("volumes", volumes::TITLE),
+        ("large", large::TITLE),
         ("fairness", fairness::TITLE),
         ("archive", archive::TITLE),
     ] {
@@ -99,7 +100,8 @@ fn table(results: &[Measured<'_>]) -> Result<String> {
         "| load | figure | kat | etcd | kat : etcd |\n|---|---|--:|--:|--:|\n".to_owned();
     for (row, outcome) in results {
         let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
-        let own = row.lines.iter().filter(|_| row.title.starts_with(volumes::TITLE));
+        let shows_all = [volumes::TITLE, large::TITLE].iter().any(|it| row.title.starts_with(it));
+        let own = row.lines.iter().filter(|_| shows_all);
         let metrics = shown.flat_map(|(_, metrics)| *metrics).chain(own.map(|(metric, _)| metric));
         for (at, metric) in metrics.enumerate() {
             let median = |side| middle(&outcome.values(side, *metric)).map_or("–".into(), short);

@@ -228,7 +228,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.extend(crate::volumes::rows());
-    rows.extend([crate::du::row(bench), crate::top::row()]);
+    rows.extend([crate::large::row(bench), crate::du::row(bench), crate::top::row()]);
     rows.extend(fairness::rows());
     rows.extend(migration::rows(bench));
     rows

@@ -92,6 +92,8 @@ pub(crate) struct Usage {
     pub(crate) cpu_seconds: f64,
     /// Bytes that were sent to the disk.
     pub(crate) written_bytes: f64,
+    /// Bytes that were read from it.
+    pub(crate) read_bytes: f64,
     /// Resident memory.
     pub(crate) resident_bytes: f64,
     /// The most that was ever resident, since the last [`Group::forget_peak`].
@@ -227,6 +229,7 @@ impl Group {
             let usage = usage_of(child.id()).context("the server is gone")?;
             sum.cpu_seconds += usage.cpu_seconds;
             sum.written_bytes += usage.written_bytes;
+            sum.read_bytes += usage.read_bytes;
             sum.resident_bytes += usage.resident_bytes;
             sum.peak_bytes += usage.peak_bytes;
         }
@@ -505,6 +508,7 @@ fn usage_of(pid: u32) -> Option<Usage> {
     Some(Usage {
         cpu_seconds,
         written_bytes: number(&read("io")?, "write_bytes:")?,
+        read_bytes: number(&read("io")?, "read_bytes:")?,
         resident_bytes: number(&status, "VmRSS:")? * 1024.0,
         peak_bytes: number(&status, "VmHWM:")? * 1024.0,
     })

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kat::proto::etcdserverpb as pb;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use crate::clients::{self, fill_with, key, range_of};
 use crate::rows::{
@@ -29,6 +30,10 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     let mut rows = vec![
         per_core(1, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
         per_core(1, "puts of 4 KiB", 3.0, |bench, group| puts(bench, group, 4096)),
+        per_core(1, "puts of 4 random KiB", 3.0, |bench, group| {
+            let value = (0..128).flat_map(|at: u8| Sha256::digest([at])).collect();
+            puts_of(bench, group, &value)
+        }),
         per_core(1, "linearizable gets", 5.0, gets),
         per_core(3, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
         per_core(3, "linearizable gets", 5.0, gets),
@@ -96,7 +101,10 @@ fn scatter(number: usize, range: usize) -> usize {
 }
 
 fn puts(bench: &Bench, group: &Group, value_bytes: usize) -> Result<Sample> {
-    let value = kubernetes::object(0, value_bytes);
+    puts_of(bench, group, &kubernetes::object(0, value_bytes))
+}
+
+fn puts_of(bench: &Bench, group: &Group, value: &Bytes) -> Result<Sample> {
     let request = |number| {
         let (key, value) = (key(scatter(number, KEYS)), value.clone());
         pb::PutRequest { key, value, ..Default::default() }.encode_to_vec()
