@@ -198,3 +198,34 @@ fn the_raft_log_leaves_the_last_space_to_the_store() {
     write(&server, 70..88);
     until("the second segment has allocated little", is_small);
 }
+
+#[test]
+fn a_conversion_waits_for_space_and_fits_on_a_tight_disk() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 512) else { return };
+    let data_dir = format!("--data-dir={}", disk.path("data").display());
+    let mut server = Server::builder(Program::Previous).flags(&[&data_dir]).start();
+    let (endpoint, text) = (server.endpoint(), |number| noise(number, 1024).repeat(128));
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        for number in 0..720 {
+            client.put(format!("kept/{number}"), text(number), None).await.unwrap();
+        }
+    });
+    server.terminate();
+    disk.fill_up_to(100 << 20);
+    server.start_again_as(Program::Kat);
+    server.wait_for("store_conversion_waits");
+    server.terminate();
+    disk.make_room();
+    disk.fill_up_to(300 << 20);
+    server.start_again();
+    server.wait_for("store_converted");
+    until("the space is free", || (disk.free() > 380 << 20).then_some(()));
+    block_on(async {
+        let mut client = connect(&endpoint).await;
+        for number in 0..720 {
+            assert!(value(&mut client, &format!("kept/{number}")).await == text(number));
+        }
+    });
+}

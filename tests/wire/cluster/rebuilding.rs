@@ -59,7 +59,7 @@ fn data_dir(member: &Server) -> PathBuf {
 }
 
 /// Stops a member cleanly. On a busy machine it may exit with a table that is not in use yet.
-fn stop(member: &mut Server) {
+pub(super) fn stop(member: &mut Server) {
     until("the member stops cleanly", || {
         member.terminate();
         if !member.log().contains("the store is not flushed") {

@@ -12,6 +12,7 @@ use etcd_client::{AlarmAction, AlarmType, PutOptions};
 use kat::engine::{Batch, Engine as _, Family, Rocks};
 use serde_json::{Value, json};
 
+use super::rebuilding::stop;
 use super::{Cluster, founders};
 use crate::disk::noise;
 use crate::harm::{MARK, flip_marked, kept};
@@ -58,12 +59,16 @@ pub(super) fn passes(member: &Server, path: &str) -> bool {
 }
 
 pub(super) fn put(member: &Server, keys: usize, bytes: usize) {
+    put_value(member, keys, &"v".repeat(bytes));
+}
+
+fn put_value(member: &Server, keys: usize, value: &str) {
     block_on(async {
         let mut client = connect(&member.endpoint()).await;
         // A write that is forwarded to a leader which has just been killed times out.
         until_async("a leader answers", async || client.clone().get("key", None).await.ok()).await;
         for number in 0..keys {
-            client.put(format!("key{number}"), noise(number, bytes), None).await.unwrap();
+            client.put(format!("key{number}"), value, None).await.unwrap();
         }
     });
 }
@@ -85,8 +90,8 @@ pub(super) fn flip(path: &Path, at: u64) {
 
 /// Returns a table of a running member that holds values, and that no read has a reason to touch.
 pub(super) fn table(member: &mut Server) -> PathBuf {
-    put(member, 20, 10_000);
-    member.terminate();
+    put_value(member, 20, &noise(0, 10_000));
+    stop(member);
     member.start_again();
     files(member, "state", "sst").pop().unwrap()
 }
@@ -168,7 +173,8 @@ fn a_flipped_bit_is_found_and_repaired() {
 
 /// Writes a row with valid checksums into the store of a member, and starts it again.
 fn forge(member: &mut Server, family: &str, key: &[u8], row: &[u8]) {
-    member.terminate();
+    // A start would apply the entries again that the store lacks.
+    stop(member);
     let store = Rocks::open(&member.path("data/member/state"), kat::store::ENGINE).unwrap();
     let at = kat::store::ENGINE.families.iter().position(|name| *name == family).unwrap();
     let mut batch = Batch::default();
@@ -199,7 +205,7 @@ fn a_store_that_differs_from_the_majority_is_rebuilt_without_an_alarm() {
     until("the member is repaired", || passes(&cluster[2], "/readyz").then_some(()));
     block_on(async {
         let mut client = connect(&cluster[2].endpoint()).await;
-        assert_eq!(value(&mut client, "key0").await, noise(0, 5));
+        assert_eq!(value(&mut client, "key0").await, "vvvvv");
         let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
         assert!(alarms.alarms().is_empty());
     });

@@ -8,7 +8,6 @@ use etcd_client::GetOptions;
 use super::Cluster;
 use super::replacing::{self, copy, data, endpoints, set_role};
 use super::scrubbing::{command, flip, forge_key, passes, put, scrub, start_with, table};
-use crate::disk::noise;
 use crate::process::Folder;
 use crate::server::{Server, connect};
 use crate::wait::{block_on, until};
@@ -54,7 +53,7 @@ fn a_disputed_store_is_no_snapshot_and_its_leader_hands_over_to_the_chosen_one()
     cluster[1].start_again();
     set_role(&endpoints(&cluster)[..2], 0, true);
     cluster[2].start_again();
-    assert_eq!(stored(&cluster[2], "key0").unwrap(), noise(0, 5));
+    assert_eq!(stored(&cluster[2], "key0").unwrap(), "vvvvv");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, founders};
-use crate::disk::HangingDisk;
+use crate::disk::{HangingDisk, noise};
 use crate::process::Process;
 use crate::server::{Builder, CLIENT, EXTRA, Program, Server, connect};
 use crate::wait::{block_on, in_time, until};
@@ -153,7 +153,7 @@ fn a_member_whose_client_thread_or_store_hangs_is_not_live_and_can_be_stopped() 
 
     // The store takes writes until its buffers are full.
     hang_writes(&server, "member/state");
-    let put = async |mut client: Client| client.put("large", vec![0; 1 << 20], None).await.ok();
+    let put = async |mut client: Client| client.put("large", noise(0, 1 << 20), None).await.ok();
     assert!((0..200).any(|_| attempt(&server, put).is_none() && livez(&server).contains("503")));
     await_livez(&server, "the member is stuck: the store has applied nothing");
     assert_eq!(server.terminate().signal(), Some(Signal::TERM.as_raw()));

@@ -33,7 +33,7 @@ pub fn write<W: Write>(
     fill: impl Fn(&mut Writer<'_>) -> io::Result<()>,
     begin: impl FnOnce(u64) -> W,
 ) -> io::Result<W> {
-    let layout = Writer::fill(&mut io::sink(), &|writer: &mut Writer<'_>| {
+    let layout = Writer::fill(&mut io::sink(), |writer: &mut Writer<'_>| {
         writer.is_measuring = true;
         fill(writer)
     })?;
