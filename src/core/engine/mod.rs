@@ -283,6 +283,12 @@ pub trait Frozen {
     /// Visits rows in ascending order from `from` up to, not including, `to`.
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
+    /// Does the same as [`Frozen::scan`] for a caller that will visit megabytes.
+    #[doc(hidden)]
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.scan(family, from, to, visit);
+    }
+
     /// Panics as for a damaged file, because of rows that make no sense.
     #[doc(hidden)]
     fn fail(&self, why: &str) -> ! {

@@ -10,13 +10,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::budget;
+
 /// A read that takes longer may have waited for the disk.
 const SLOW: Duration = Duration::from_micros(200);
 /// How long an engine is cold after such a wait, and how often a wait is confirmed.
 const COLD_FOR: Duration = Duration::from_secs(1);
 const CONFIRM_EVERY: Duration = Duration::from_millis(50);
-/// The reads of one caller at a time. A sync of the raft log may wait behind them.
-const READS_MAX: usize = 8;
+/// The reads of one caller at a time, and the least under a memory limit. They wait behind the
+/// writes of a compaction, and a sync of the raft log may wait behind them.
+const READS_MAX: usize = 32;
+const READS_LIMITED: usize = 8;
 /// If so many first rows are in memory, the others are not prefetched.
 const SAMPLE_ROWS: usize = 8;
 
@@ -79,7 +83,7 @@ impl Misses {
             }
         };
         thread::scope(|scope| {
-            for _ in 1..rest.len().min(READS_MAX) {
+            for _ in 1..rest.len().min(budget::scaled(READS_MAX).max(READS_LIMITED)) {
                 // The others do the work of a thread that cannot be started.
                 Builder::new().name("kat-prefetch".to_owned()).spawn_scoped(scope, work).ok();
             }

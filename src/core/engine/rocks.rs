@@ -385,9 +385,8 @@ impl Engine for Rocks {
     }
 
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let mut options = scan_options(to);
-        options.set_readahead_size(READAHEAD_BYTES);
-        self.walk(self.db.raw_iterator_cf_opt(self.family(family), options), from, visit);
+        let rows = self.db.raw_iterator_cf_opt(self.family(family), long_scan_options(to));
+        self.walk(rows, from, visit);
     }
 
     fn write(&self, batch: Batch) {
@@ -509,9 +508,7 @@ fn read_files(
     let db = DB::open_cf_descriptors_read_only(&tuning, path, descriptors(options, false), false)?;
     let mut bytes = 0;
     for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
-        let mut reads = scan_options(None);
-        reads.set_readahead_size(READAHEAD_BYTES);
-        let mut rows = db.raw_iterator_cf_opt(family, reads);
+        let mut rows = db.raw_iterator_cf_opt(family, long_scan_options(None));
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             bytes += key.len() + value.len();
@@ -532,6 +529,12 @@ pub(super) fn scan_options(to: Option<&[u8]>) -> ReadOptions {
     if let Some(to) = to {
         options.set_iterate_upper_bound(to);
     }
+    options
+}
+
+pub(super) fn long_scan_options(to: Option<&[u8]>) -> ReadOptions {
+    let mut options = scan_options(to);
+    options.set_readahead_size(READAHEAD_BYTES);
     options
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::Snapshot;
 
-use super::rocks::scan_options;
+use super::rocks::{long_scan_options, scan_options};
 use super::{Engine as _, Family, Frozen, Rocks, Visit};
 
 /// All families at one sequence number.
@@ -40,6 +40,12 @@ impl Frozen for Still<'_> {
         self.rocks.walk(rows, from, visit);
     }
 
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let family = self.rocks.family(family);
+        let rows = self.snapshot.raw_iterator_cf_opt(family, long_scan_options(to));
+        self.rocks.walk(rows, from, visit);
+    }
+
     fn fail(&self, why: &str) -> ! {
         self.rocks.fail(why)
     }
@@ -61,6 +67,10 @@ impl Frozen for Owned {
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.borrow_dependent().scan(family, from, to, visit);
+    }
+
+    fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        self.borrow_dependent().scan_long(family, from, to, visit);
     }
 
     fn fail(&self, why: &str) -> ! {

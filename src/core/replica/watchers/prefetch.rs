@@ -13,7 +13,7 @@ use super::stream::WatchStream;
 use crate::replica::fair::{Flow, Meter};
 
 /// The notes, and the most rows, that are read ahead at a time.
-const NOTES_MAX: usize = 64;
+const NOTES_MAX: usize = 256;
 const ROWS_MAX: usize = 4096;
 
 #[derive(Default)]

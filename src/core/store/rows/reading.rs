@@ -17,6 +17,8 @@ use crate::store::view::Shared;
 const JOINED_BYTES: usize = 32 << 10;
 /// The bytes of those values. A scan that its engine ends early still visits all of them.
 const JOINED_VALUE_BYTES: usize = 8 << 20;
+/// The number of stubs from which their values are read in large blocks.
+const LONG_SCAN_ROWS: usize = 128;
 
 /// The key of a row, and the length that the index has for it.
 pub(in crate::store) type Wanted = (RevisionKey, usize);
@@ -148,8 +150,10 @@ impl WholeRows<'_> {
                 packed => visit(key, row, packed),
             }
         };
+        let is_long = LONG_SCAN_ROWS <= rows.iter().filter(|(.., is_wanted)| *is_wanted).count();
+        let scan = if is_long { Self::scan_long_in } else { Self::scan_in };
         let (mut rows, mut flow) = (rows.into_iter().peekable(), Continue(()));
-        self.scan_in(VALUES, (first, Some(&end)), &mut |key, packed| {
+        scan(self, VALUES, (first, Some(&end)), &mut |key, packed| {
             let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.0 <= key));
             flow = reached.try_for_each(|row| take(row, (row.0 == key).then_some(packed)));
             flow
@@ -180,6 +184,13 @@ impl WholeRows<'_> {
         match self {
             WholeRows::Live(engine) => engine.scan(family, from, to, visit),
             WholeRows::Frozen(frozen) => frozen.scan(family, from, to, visit),
+        }
+    }
+
+    fn scan_long_in(self, family: Family, (from, to): Span<'_>, visit: &mut Visit<'_>) {
+        match self {
+            WholeRows::Live(engine) => engine.scan_long(family, from, to, visit),
+            WholeRows::Frozen(frozen) => frozen.scan_long(family, from, to, visit),
         }
     }
 }
