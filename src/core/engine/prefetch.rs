@@ -17,10 +17,12 @@ const SLOW: Duration = Duration::from_micros(200);
 /// How long an engine is cold after such a wait, and how often a wait is confirmed.
 const COLD_FOR: Duration = Duration::from_secs(1);
 const CONFIRM_EVERY: Duration = Duration::from_millis(50);
-/// The reads of one caller at a time, and the least under a memory limit. They wait behind the
-/// writes of a compaction, and a sync of the raft log may wait behind them.
+/// The reads of one caller at a time. They wait behind the writes of a compaction, and a sync of
+/// the raft log may wait behind them.
+const READS_MIN: usize = 8;
 const READS_MAX: usize = 32;
-const READS_LIMITED: usize = 8;
+/// The rows for which a further thread is worth its start.
+const ROWS_EACH: usize = 8;
 /// If so many first rows are in memory, the others are not prefetched.
 const SAMPLE_ROWS: usize = 8;
 
@@ -82,8 +84,9 @@ impl Misses {
                 self.timed(|| read(key));
             }
         };
+        let readers = (rest.len() / ROWS_EACH).min(budget::scaled(READS_MAX)).max(READS_MIN);
         thread::scope(|scope| {
-            for _ in 1..rest.len().min(budget::scaled(READS_MAX).max(READS_LIMITED)) {
+            for _ in 1..rest.len().min(readers) {
                 // The others do the work of a thread that cannot be started.
                 Builder::new().name("kat-prefetch".to_owned()).spawn_scoped(scope, work).ok();
             }
@@ -120,7 +123,7 @@ mod tests {
     #[test]
     fn the_rows_after_a_slow_one_are_read_at_the_same_time() {
         let (together, reads) = (Barrier::new(READS_MAX), AtomicUsize::new(0));
-        let mut keys = [&b"other"[..]; 1 + 2 * READS_MAX];
+        let mut keys = [&b"other"[..]; 1 + ROWS_EACH * READS_MAX];
         keys[0] = b"slow";
         Misses::default().prefetch(&keys, &|key| {
             let began = Instant::now();
