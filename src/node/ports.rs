@@ -139,7 +139,7 @@ async fn bind_all(places: &[(SocketAddr, bool)], config: &Config) -> Result<Vec<
 /// Binds an address that this machine may not have yet.
 fn bind_early(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.set_reuseaddr(true)?;
+    socket.set_reuseaddr(true).ok();
     // Without this option, an address that this machine lacks is refused below.
     set_ip_freebind(&socket, true).ok();
     socket.bind(address)?;

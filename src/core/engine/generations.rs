@@ -218,7 +218,8 @@ impl Generations for RocksGenerations {
     }
 
     fn scratch_file(&self) -> io::Result<File> {
-        tempfile::tempfile_in(&*pinned::inside(&self.parent)?)
+        let parent = pinned::inside(&self.parent)?;
+        tempfile::tempfile_in(&*parent).map_err(|why| parent.explain(why))
     }
 }
 

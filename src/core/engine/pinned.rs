@@ -26,7 +26,17 @@ pub type Pin = Arc<Directory>;
 /// A path that leads into the pinned directory for as long as this value lives.
 pub struct Resolved {
     path: PathBuf,
-    _pin: Option<Pin>,
+    pin: Option<Pin>,
+}
+
+impl Resolved {
+    /// Returns an error with the path that the operator knows. Those of `tempfile` name this one.
+    pub fn explain(&self, why: io::Error) -> io::Error {
+        match self.pin.as_ref().filter(|_| why.get_ref().is_some()) {
+            Some(pin) => io::Error::new(why.kind(), pin.shown(&why.to_string())),
+            None => why,
+        }
+    }
 }
 
 impl Deref for Resolved {
@@ -113,11 +123,11 @@ pub fn resolve(path: &Path) -> io::Result<Resolved> {
 /// Returns the path for work inside a directory.
 pub fn inside(directory: &Path) -> io::Result<Resolved> {
     let Some(pin) = find(directory) else {
-        return Ok(Resolved { path: directory.to_owned(), _pin: None });
+        return Ok(Resolved { path: directory.to_owned(), pin: None });
     };
     pin.check()?;
     let rest = directory.strip_prefix(&pin.path).expect("the pin is an ancestor");
-    Ok(Resolved { path: pin.stable.join(rest), _pin: Some(pin) })
+    Ok(Resolved { path: pin.stable.join(rest), pin: Some(pin) })
 }
 
 /// Creates a directory and its missing ancestors, with mode 0700.
@@ -169,6 +179,16 @@ fn find(path: &Path) -> Option<Pin> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_names_the_path_that_the_operator_knows() {
+        let folder = tempfile::tempdir().unwrap();
+        let _pin = pin(folder.path()).unwrap();
+        let missing = inside(&folder.path().join("missing")).unwrap();
+        let why = missing.explain(tempfile::NamedTempFile::new_in(&*missing).unwrap_err());
+        assert!(why.to_string().contains(folder.path().to_str().unwrap()), "{why}");
+        assert_eq!(why.kind(), io::ErrorKind::NotFound);
+    }
 
     #[test]
     fn a_change_between_the_check_and_the_write_does_not_redirect_it() {

@@ -6,7 +6,7 @@ use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
     LogLevel,
 };
-use rustix::fs::statfs;
+use rustix::fs::{FsWord, statfs};
 use rustix::process::{Resource, getrlimit};
 
 use super::Options;
@@ -52,6 +52,9 @@ const WRITEBACK_BYTES: u64 = 256 << 10;
 /// The same on other file systems than ext4 and XFS. On some, such as ZFS, RocksDB cannot write a
 /// range back, and syncs the whole file for each chunk.
 const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
+/// The magic numbers of 9p, tmpfs and overlayfs, the file systems of gVisor. A chunk does not wait
+/// for the previous one there: gVisor refuses that form of `sync_file_range`, and RocksDB stops.
+const OF_SANDBOXES: [FsWord; 3] = [0x0102_1997, 0x0102_1994, 0x794c_7630];
 /// The buffer of a table that is written. RocksDB's own grows to 1 MiB, in new pages for each file.
 const FILE_BUFFER_BYTES: u64 = 128 << 10;
 
@@ -72,7 +75,8 @@ pub(super) fn descriptors(
 pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
     // The crate has no setters for these. A compaction would allocate as much as it reads, even if
     // all those rows are deleted.
-    let text = format!("strict_bytes_per_sync=true;allow_fallocate={wal}");
+    let waits = statfs(directory).is_ok_and(|found| !OF_SANDBOXES.contains(&found.f_type));
+    let text = format!("strict_bytes_per_sync={waits};allow_fallocate={wal}");
     let mut options = rocksdb::Options::default().get_options_from_string(text)?;
     options.set_bytes_per_sync(if overwrites(statfs(directory)) {
         WRITEBACK_BYTES
@@ -147,9 +151,11 @@ mod tests {
             let files = folder.path().read_dir().unwrap().map(|it| it.unwrap().path());
             let saved = files.filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
             let saved = std::fs::read_to_string(saved.unwrap()).unwrap();
-            let bytes = if overwrites(statfs(parent)) { 262_144 } else { 1_048_576 };
+            let bytes = if overwrites(statfs(&parent)) { 262_144 } else { 1_048_576 };
             assert!(saved.contains(&format!(" bytes_per_sync={bytes}\n")), "{saved}");
-            assert!(saved.contains(" strict_bytes_per_sync=true\n"), "{saved}");
+            let waits = saved.contains(" strict_bytes_per_sync=true\n");
+            assert!(waits || !overwrites(statfs(&parent)), "{saved}");
+            assert!(!waits || parent != Path::new("/dev/shm"), "{saved}");
         }
     }
 }

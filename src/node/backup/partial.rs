@@ -107,7 +107,7 @@ pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
 
 /// Tells whether a file system lacks an operation, as network shares and FUSE mounts often do.
 fn is_unsupported(why: Errno) -> bool {
-    matches!(why, Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::NOLCK)
+    matches!(why, Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::NOLCK | Errno::PERM)
 }
 
 /// Renames a file or a directory, unless the new name exists.

@@ -56,7 +56,7 @@ impl Replacement {
         // From here on the new directory has the name that the old one gets.
         fs::rename(new, &old)?;
         let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
-            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM) => {
                 fs::rename(&old, new).and_then(|()| exchange_in_steps(new, data_dir, &old))
             }
             exchanged => exchanged.map_err(io::Error::from),

@@ -37,8 +37,11 @@ fn bind(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
     if address.is_ipv6() {
         set_ipv6_v6only(&socket, false)?;
     }
-    socket.set_reuseaddr(true)?;
-    socket.set_reuseport(reuses_port)?;
+    // Some sandboxes lack these options.
+    socket.set_reuseaddr(true).ok();
+    if reuses_port {
+        socket.set_reuseport(true)?;
+    }
     socket.bind(address)?;
     socket.listen(WAITING_MAX)
 }

@@ -57,8 +57,9 @@ impl Plan {
             return Ok(None);
         }
         let locked = open(&files.path(DATABASE))?;
-        // The locks are etcd's, so it cannot start either.
-        lock(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockExclusive))?;
+        // The locks are etcd's, so it cannot start either. NFS gives an exclusive one only for a
+        // file that is open for writing.
+        lock(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
         let log = read_log(&files)?;
         let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
         let (database, mut facts) = open_database(&files, newest.filter(|_| !is_restored))?;

@@ -317,7 +317,7 @@ impl Engine for RaftLog {
         match self.switch(copy) {
             Ok(replaced) => {
                 self.empty(&replaced);
-                tracing::info!(event = "log_upgraded", "moved the raft log to segment files");
+                tracing::info!(event = "log_upgraded", "the raft log is kept in segment files");
             }
             Err(error) => {
                 remove_copy(&self.path).ok();

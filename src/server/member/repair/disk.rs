@@ -103,7 +103,9 @@ impl Host for Disk {
         let others = [self.existing_dir().to_owned(), self.path(Place::Repairs).with_file_name("")];
         for directory in self.list(Files::Member).iter().chain(&others).filter(|it| it.is_dir()) {
             let write = || {
-                let mut file = tempfile::tempfile_in(&*pinned::inside(directory)?)?;
+                let inside = pinned::inside(directory)?;
+                let mut file =
+                    tempfile::tempfile_in(&*inside).map_err(|why| inside.explain(why))?;
                 file.write_all(&[0; 512]).and_then(|()| file.sync_data())
             };
             write().map_err(|why| disk("write into", directory, &why))?;
