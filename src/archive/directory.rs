@@ -48,10 +48,10 @@ struct Partial<'a> {
 }
 
 /// Lists a directory, which need not exist.
-fn children(path: &Path) -> io::Result<Vec<DirEntry>> {
+fn children(path: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
     match fs::read_dir(path) {
-        Err(why) if why.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.collect(),
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(None.into_iter().flatten()),
+        entries => Ok(Some(entries?).into_iter().flatten()),
     }
 }
 
@@ -73,16 +73,21 @@ impl Directory {
         self.bookmark.check(&self.path, || newest.is_some_and(|object| object.exists()))
     }
 
-    fn files(&self) -> io::Result<Vec<(String, DirEntry)>> {
-        let (_pin, mut files) = (self.enter()?, Vec::new());
-        for timeline in children(&self.path)? {
+    /// Visits the files of all timelines. There may be a million, so they are not collected.
+    fn visit(&self, mut visit: impl FnMut(&str, DirEntry) -> Result<()>) -> Result<()> {
+        let failed = |why| self.failed("list", &why);
+        let _pin = self.enter().map_err(failed)?;
+        for timeline in children(&self.path).map_err(failed)? {
+            let timeline = timeline.map_err(failed)?;
             let name = timeline.file_name().to_string_lossy().into_owned();
             if number_of(&name).is_some() {
-                let named = |it: DirEntry| (format!("{name}/{}", it.file_name().display()), it);
-                files.extend(children(&timeline.path())?.into_iter().map(named));
+                for file in children(&timeline.path()).map_err(failed)? {
+                    let file = file.map_err(failed)?;
+                    visit(&format!("{name}/{}", file.file_name().display()), file)?;
+                }
             }
         }
-        Ok(files)
+        Ok(())
     }
 
     fn begin(&self, name: &Name) -> io::Result<Partial<'_>> {
@@ -96,8 +101,8 @@ impl Directory {
         }
         let _pin = self.enter()?;
         let timeline = pinned::inside(&directory)?;
-        let (file, temporary) =
-            tempfile::Builder::new().prefix(PARTIAL).tempfile_in(&*timeline)?.into_parts();
+        let created = tempfile::Builder::new().prefix(PARTIAL).tempfile_in(&*timeline);
+        let (file, temporary) = created.map_err(|why| timeline.explain(why))?.into_parts();
         let file = Guarded::new(file, self.reserve.load(Ordering::Relaxed));
         let path = self.path.join(name.to_string());
         let (archive, is_shared) = (self, name.kind > Kind::State || name.is_damage);
@@ -116,25 +121,30 @@ impl Directory {
 
 impl Storage for Directory {
     fn list(&self, _: &mut Skip<'_>) -> Result<Vec<Entry>> {
-        let files = self.files().map_err(|why| self.failed("list", &why))?;
-        let entry = |(name, file): (String, DirEntry)| match (
-            Name::parse(&name)?,
-            fs::metadata(file.path()),
-        ) {
-            (name, Ok(metadata)) => Some(Ok(Entry { name, bytes: metadata.len() })),
-            // It has just been deleted. Without any other object, an older state would look newest.
-            (_, Err(why)) if why.kind() == ErrorKind::NotFound && !file.path().is_symlink() => None,
-            (name, Err(why)) => Some(Err(cannot_read(&name, &why))),
-        };
-        let entries: Vec<_> = files.into_iter().filter_map(entry).collect::<Result<_>>()?;
+        let mut entries = Vec::new();
+        self.visit(|name, file| {
+            let Some(name) = Name::parse(name) else { return Ok(()) };
+            match fs::metadata(file.path()) {
+                Ok(metadata) => Entry { name, bytes: metadata.len() }.add_to(&mut entries),
+                // It has just been deleted. Without any other object, an older state would look
+                // newest.
+                Err(why) if why.kind() == ErrorKind::NotFound && !file.path().is_symlink() => {}
+                Err(why) => return Err(cannot_read(&name, &why)),
+            }
+            Ok(())
+        })?;
         let newest = entries.iter().max_by_key(|it| (&it.name.timeline, it.name.index));
         *self.newest.lock() = newest.map(|it| self.path.join(it.name.to_string()));
         Ok(entries)
     }
 
     fn has_objects(&self) -> Result<bool> {
-        let files = self.files().map_err(|why| self.failed("list", &why))?;
-        Ok(files.iter().any(|(name, _)| Name::parse(name).is_some()))
+        let mut has_any = false;
+        self.visit(|name, _| {
+            has_any = has_any || Name::parse(name).is_some();
+            Ok(())
+        })?;
+        Ok(has_any)
     }
 
     fn open(&self, Entry { name, .. }: &Entry) -> Result<Box<dyn Read + '_>> {
@@ -159,19 +169,23 @@ impl Storage for Directory {
     fn delete(&self, names: &[Name]) -> Result<()> {
         let _pin = self.enter().map_err(|why| self.failed("delete from", &why))?;
         let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
-        let files = self.files().unwrap_or_default();
-        let partial = files.iter().filter(|(name, _)| name.contains(PARTIAL));
+        let mut partial = Vec::new();
+        let note = |name: &str, file| {
+            partial.extend(name.contains(PARTIAL).then_some(file));
+            Ok(())
+        };
+        self.visit(note).ok();
         // By the clock of the file system: that of this member may be another one.
         let now = || {
             let file = tempfile::tempfile_in(&*pinned::inside(&self.path).ok()?).ok()?;
             file.metadata().ok()?.modified().ok()
         };
-        let partial = partial.filter(|(_, file)| {
+        let partial = partial.iter().filter(|file| {
             let age = now().zip(modified(file)).and_then(|(now, it)| now.duration_since(it).ok());
             age.is_some_and(|age| age > ABANDONED_AFTER)
         });
         let paths = names.iter().map(|name| self.path.join(name.to_string()));
-        for path in paths.chain(partial.map(|(_, file)| file.path())) {
+        for path in paths.chain(partial.map(DirEntry::path)) {
             unless_missing(pinned::remove_file(path))
                 .map_err(|why| self.failed("delete from", &why))?;
         }

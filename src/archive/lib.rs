@@ -35,6 +35,7 @@ mod codec;
 mod credentials;
 pub mod damage;
 mod directory;
+mod entries;
 mod error;
 #[cfg(all(feature = "full", any(test, fuzzing)))]
 pub mod fuzz;

@@ -130,7 +130,7 @@ mod tests {
         let word =
             |at| if at % 50 == 0 { format!("{at}-{at} b{at}") } else { format!("{at}-{at}") };
         let whole = timeline(&(2..1000).map(word).collect::<Vec<_>>().join(" "));
-        let names = whole.entries.into_iter().map(|it| (it.name.to_string(), it));
+        let names = whole.entries.iter().map(|it| (it.name.to_string(), it.clone()));
         let pages = Arc::new(Pages(names.collect(), AtomicUsize::new(0)));
         let settings = Settings::parse(["./unused", "", "", ""]).unwrap().unwrap();
         let mut archive = Archive::open(&settings, <_>::default()).unwrap();

@@ -74,6 +74,16 @@ pub struct Entry {
     pub bytes: u64,
 }
 
+impl Entry {
+    /// Appends it to a listing, whose entries share the name of their timeline.
+    pub(crate) fn add_to(mut self, entries: &mut Vec<Entry>) {
+        if let Some(last) = entries.last().filter(|it| it.name.timeline == self.name.timeline) {
+            self.name.timeline = Arc::clone(&last.name.timeline);
+        }
+        entries.push(self);
+    }
+}
+
 impl Name {
     /// Reads a name; `None` for any other file.
     pub fn parse(text: &str) -> Option<Name> {

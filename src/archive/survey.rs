@@ -18,15 +18,13 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<Survey> {
-        let (host, archive, mut known) = (&*archive.host, archive.clone(), own.clone());
+        let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
         let work = move || {
             let mut all = archive.timelines()?;
             if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {
                 expire(&archive, own);
-                // Another member that shares the directory may have deleted those too.
-                known.remove(&expired(&archive, &known));
                 let marks = own.marks.clone();
-                own.marks.extend(vanished(&known, own));
+                own.marks.extend(vanished(&archive, &known, own));
                 damage::probe(&archive, own)?;
                 damage::record(&archive, &marks, own)?;
             }
@@ -53,7 +51,7 @@ impl Survey {
         let is_news =
             |it: &&Entry| known.listed_after.is_none() || Some(*it) > known.entries.last();
         let arrived = listed.entries.difference(&own.entries).filter(is_news).cloned().collect();
-        listed.entries.extend(own.entries.difference(&known.entries).cloned());
+        own.entries.difference(&known.entries).for_each(|it| listed.entries.insert(it.clone()));
         listed.marks.extend(own.marks.difference(&known.marks).cloned());
         *own = listed;
         (arrived, is_whole)
@@ -62,9 +60,12 @@ impl Survey {
 
 /// Marks the first changes after each base that are gone or have another size. The names do not
 /// show the loss of an object without revisions.
-fn vanished(known: &Timeline, listed: &Timeline) -> Vec<Name> {
+fn vanished(archive: &Archive, known: &Timeline, listed: &Timeline) -> Vec<Name> {
+    // Another member that shares the directory may have deleted those too.
+    let expired = BTreeSet::from_iter(expired(archive, known));
     let bases: Vec<_> = listed.bases().collect();
     let mut gone: Vec<_> = known.entries.difference(&listed.entries).collect();
+    gone.retain(|it| !expired.contains(&it.name));
     gone.retain(|it| it.name.kind == Kind::Changes && bases.first().is_some_and(|base| it > base));
     gone.dedup_by_key(|it| bases.partition_point(|base| base < it));
     gone.into_iter().map(|it| it.name.damage()).collect()

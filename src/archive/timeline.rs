@@ -2,11 +2,12 @@
 //!
 //! All of it follows from the names. Objects may overlap, because two members may write at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::entries::Entries;
 use crate::moment::TOLERANCE_MILLIS;
 use crate::names::{Entry, Kind, Name, number_of};
 
@@ -14,7 +15,7 @@ use crate::names::{Entry, Kind, Name, number_of};
 pub struct Timeline {
     pub name: Arc<str>,
     /// In the order of their last revisions.
-    pub(crate) entries: BTreeSet<Entry>,
+    pub(crate) entries: Entries,
     pub(crate) marks: BTreeSet<Name>,
     /// The first object, whose lineage tells the cluster before there is any other.
     pub(crate) origin: Option<Entry>,
@@ -73,14 +74,21 @@ pub struct Summary {
 
 impl Timeline {
     /// Sorts objects into their timelines, the oldest first.
-    pub(crate) fn of(entries: impl IntoIterator<Item = Entry>) -> Vec<Timeline> {
-        let mut all = BTreeMap::new();
-        for entry in entries {
-            let name = Arc::clone(&entry.name.timeline);
-            let timeline = all.entry((number_of(&name), Arc::clone(&name)));
-            timeline.or_insert_with(|| Timeline::new(name)).add(entry);
+    pub(crate) fn of(mut entries: Vec<Entry>) -> Vec<Timeline> {
+        entries.sort_unstable();
+        entries.dedup();
+        let mut all = Vec::new();
+        while let Some(name) = entries.last().map(|last| Arc::clone(&last.name.timeline)) {
+            let mut own = match entries.partition_point(|it| it.name.timeline < name) {
+                0 => std::mem::take(&mut entries),
+                at => entries.split_off(at),
+            };
+            let mut timeline = Timeline::new(name);
+            own.extract_if(.., |it| it.name.is_mark()).for_each(|mark| timeline.add(mark));
+            all.push(Timeline { entries: Entries::of_sorted(own), ..timeline });
         }
-        all.into_values().collect()
+        all.sort_by_key(|it| (number_of(&it.name), Arc::clone(&it.name)));
+        all
     }
 
     pub(crate) fn new(name: Arc<str>) -> Timeline {
@@ -102,10 +110,10 @@ impl Timeline {
             self.origin = Some(entry.clone());
         }
         if entry.name.is_mark() {
-            self.marks.insert(entry.name)
+            self.marks.insert(entry.name);
         } else {
-            self.entries.insert(entry)
-        };
+            self.entries.insert(entry);
+        }
     }
 
     pub(crate) fn remove(&mut self, names: &[Name]) {
@@ -136,7 +144,7 @@ impl Timeline {
 
     pub(crate) fn find(&self, name: &Name) -> Option<&Entry> {
         let first = Entry { name: name.clone(), bytes: 0 };
-        self.entries.range(first..).next().filter(|entry| entry.name == *name)
+        self.entries.first_from(&first).filter(|entry| entry.name == *name)
     }
 
     /// The bases that are complete.

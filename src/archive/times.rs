@@ -16,9 +16,13 @@ use crate::moment::{TOLERANCE_MILLIS, show_time};
 use crate::names::{Kind, Name};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
+use kat_proto::kat::archive::Revision;
 
 /// The places at which the sequence passes a time that are read and named, at either end.
 const CROSSINGS_MAX: usize = 3;
+
+/// The uploads with an old time that are read to find out who has written them.
+const READS_MAX: usize = 64;
 
 /// The time of a write, or one at which a revision was the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +79,20 @@ fn crossings(stamps: &[Stamp], time: i64) -> Vec<[Stamp; 2]> {
 
 /// Returns the times of all uploads, and the stamps of the writes near a time.
 pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Result<Vec<Stamp>> {
-    let mut stamps: Vec<_> = timeline.uploads().map(Stamp::of_upload).collect();
+    let (mut stamps, mut undated) = (Vec::new(), Vec::new());
+    let (mut before, mut reads) = (i64::MIN, 0..READS_MAX);
+    for name in timeline.uploads() {
+        // A machine may boot with an old clock, which matters only if clients write meanwhile. A
+        // step back that ends beside the time stays: the clock may have been ahead before it.
+        let is_old = name.time + TOLERANCE_MILLIS < before;
+        let mut has_none = || reads.next().is_some() && !has_client_writes(archive, timeline, name);
+        if is_old && (name.to < name.from || has_none()) {
+            undated.push(name);
+        } else {
+            stamps.push(Stamp::of_upload(name));
+            before = if name.time <= time { name.time } else { before };
+        }
+    }
     let first = stamps.first().filter(|first| first.millis > time).map(|first| first.revision);
     let near = crossings(&stamps, time).into_iter().map(|[before, _]| before.revision);
     let near: Vec<_> = near.chain(first).collect();
@@ -83,7 +100,8 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
         name.from <= name.to && (name.time - time).abs() <= 2 * TOLERANCE_MILLIS
             || near.iter().any(|revision| name.holds(*revision) || name.holds(revision + 1))
     };
-    for entry in timeline.all(Kind::Changes).filter(|it| is_near(&it.name)) {
+    let is_dated = |name: &Name| undated.binary_search(&name).is_err();
+    for entry in timeline.all(Kind::Changes).filter(|it| is_near(&it.name) && is_dated(&it.name)) {
         let read = archive.read_each(&[entry], &mut |_, object| {
             let stamped = object.revisions.iter().filter(|it| it.millis != 0);
             stamps.extend(stamped.map(|it| Stamp::of_write(it.revision, it.millis)));
@@ -93,6 +111,14 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
         read.or_else(|why| if timeline.is_intact(entry) { Err(why) } else { Ok(()) })?;
     }
     Ok(stamps)
+}
+
+/// Tells whether an upload may have other writes than those with which a node starts.
+fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> bool {
+    let read = || archive.read(timeline.find(name)?).ok();
+    let is_of_node =
+        |revision: &Revision| revision.keys.iter().all(|it| it.key.starts_with(b"/kat/"));
+    !read().is_some_and(|object| object.revisions.iter().all(is_of_node))
 }
 
 /// Places a time among stamps. `now` is the reader's time, which no right stamp exceeds.

@@ -91,7 +91,7 @@ pub(super) fn list(
         objects += page.contents.len();
         empty_pages += usize::from(page.contents.is_empty());
         let known = entries.len();
-        entries.extend(page.entries(prefix));
+        page.entries(prefix).into_iter().for_each(|entry| entry.add_to(&mut entries));
         let token = page.next_continuation_token.clone().filter(|token| !token.is_empty());
         let marker = page.next_marker.as_ref().filter(|marker| !marker.is_empty());
         let seems_truncated = token.is_some() || marker.is_some() || PAGE_KEYS <= keys().len();

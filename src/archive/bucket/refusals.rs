@@ -49,7 +49,9 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
                        out of lifecycle rules that move objects there";
             return Error::damaged(name, why);
         }
-        (404, Some(name), _) => return Error::damaged(name, "it is gone"),
+        (404, Some(name), _) if has("NoSuchKey") => return Error::damaged(name, "it is gone"),
+        // A proxy answers so while it has no route.
+        (404, Some(_), _) => (Fault::Unreachable, CHECK_SERVER),
         (416, Some(name), _) => return Error::damaged(name, "it is shorter than listed"),
         (_, _, Some(region)) if is_elsewhere => {
             let what = format!("the bucket is in the region {region}: {reason}");
@@ -74,6 +76,13 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
         _ => (Fault::Usage, "check the variables AWS_*, and the settings of the bucket"),
     };
     fault.error(reason, fix)
+}
+
+/// Tells whether a refusal lacks the code of S3, like those of a proxy. It may pass.
+pub(super) fn is_foreign(response: &Response<Bytes>) -> bool {
+    response.status().is_client_error()
+        && ![407, 408, 416, 429].contains(&response.status().as_u16())
+        && !response.body().windows(6).any(|it| it == b"<Code>")
 }
 
 /// Makes a server's text fit for a terminal and a log.

@@ -35,7 +35,7 @@ const DRAIN_TIMEOUTS: u32 = 6;
 const COMPLETION_TIMEOUTS: u32 = 14;
 /// The time for which a busy server is asked again, as a multiple of the timeout.
 const RETRY_TIMEOUTS: u32 = 6;
-/// The attempts that may time out, and that may lose their connection.
+/// The attempts that may time out, and that may lose their connection or be refused by a proxy.
 const TIMED_OUT_MAX: u32 = 3;
 const BROKEN_MAX: u32 = 5;
 
@@ -87,9 +87,9 @@ impl Http {
         loop {
             let signed = self.sign(request.clone()).await?;
             let sent = self.outside.send(signed, (self.timeout, self.timeout * timeouts));
-            let (error, asked) = match sent.await {
+            let (error, asked, is_foreign) = match sent.await {
                 Ok(response) => match refusal(request, &response) {
-                    Some(error) => (error, retry_after(&response)),
+                    Some(error) => (error, retry_after(&response), refusals::is_foreign(&response)),
                     None => return Ok(response),
                 },
                 Err(failure) => {
@@ -97,13 +97,15 @@ impl Http {
                     timed_out +=
                         timeouts.min(2) * u32::from(matches!(failure, Failure::TimedOut(_)));
                     broken += u32::from(matches!(failure, Failure::Broken(_)));
-                    (refusals::of_failure(failure), None)
+                    (refusals::of_failure(failure), None, false)
                 }
             };
+            broken += u32::from(is_foreign);
             let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
             let left = (self.timeout * RETRY_TIMEOUTS).saturating_sub(spent);
             let has_attempts = timed_out < TIMED_OUT_MAX && broken < BROKEN_MAX;
-            if error.fault != Fault::Unreachable || left.is_zero() || !has_attempts {
+            let may_pass = error.fault == Fault::Unreachable || is_foreign;
+            if !may_pass || left.is_zero() || !has_attempts {
                 return Err(error);
             }
             // Parallel requests must not return all at once.

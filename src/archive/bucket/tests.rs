@@ -179,6 +179,24 @@ fn a_refusal_names_its_cause_and_is_not_repeated() {
 }
 
 #[test]
+fn a_refusal_of_a_proxy_is_repeated_and_proves_no_damage() {
+    for status in ["404 No", "403 No", "400 Bad"] {
+        let (whole, refused) = (
+            response("206 Part\r\ncontent-range: bytes 0-1/2", "ab"),
+            response(status, "no route"),
+        );
+        let mut answers = vec![whole, refused.clone(), refused.clone()];
+        let passing = bucket(move |fields| {
+            assert!(fields["user-agent"].starts_with("kat-agent/"));
+            answers.pop().unwrap()
+        });
+        assert_eq!(passing.read_all(&[&entry(1)]).unwrap(), ["ab"]);
+        let error = bucket(move |_| refused.clone()).read_all(&[&entry(1)]).unwrap_err();
+        assert_ne!(error.fault, Fault::Damaged, "{error}");
+    }
+}
+
+#[test]
 fn a_busy_server_is_asked_again_for_a_limited_time() {
     let mut answers = vec![
         response("200 OK", ""),

@@ -192,6 +192,6 @@ fn an_object_of_very_many_empty_keys_is_refused_before_it_is_decoded() {
     let keys = [0x32, 0].repeat(crate::objects::OBJECT_FIELDS_MAX);
     let mut object = Vec::new();
     prost::encoding::bytes::encode(3, &keys, &mut object);
-    let name = Site::new().timeline().entries.pop_first().unwrap().name;
+    let name = Site::new().timeline().entries.first().unwrap().name.clone();
     assert!(crate::objects::parse(&name, object.into()).unwrap_err().what.contains("too large"));
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use super::site::Site;
+use super::site::{Site, instant};
 use crate::lineage::{self, Relation};
-use crate::names::Kind;
+use crate::names::{Kind, Name};
 use crate::undo::{Target, plan};
 use crate::{Fault, Moment, Timeline, Wanted, new_key};
 use kat_proto::kat::archive::Lineage;
@@ -128,4 +128,25 @@ fn neither_a_migrated_cluster_nor_a_recovered_clone_is_taken_for_the_own() {
     // A clone on which the others were removed.
     let clone = Lineage { cluster: 9, removed: own.voters.clone(), ..own };
     assert!(matches!(lineage::relation(&site.replica, &clone, 4), Relation::Diverged(_)));
+}
+
+#[test]
+fn a_boot_with_an_old_clock_makes_no_time_ambiguous_unless_clients_write() {
+    for (key, is_clear) in [(None, true), (Some("/kat/leader"), true), (Some("/a"), false)] {
+        let mut site = with_three_writes();
+        let time = instant();
+        site.put("/a", "later");
+        site.turn();
+        site.writer = site.another_writer(false);
+        key.inspect(|key| _ = site.put(key, "at the boot"));
+        site.turn();
+        let (timeline, mut turned) = (site.timeline(), site.timeline());
+        let boot = timeline.entries.last().unwrap();
+        // The same object, as the old clock would have named it.
+        let name = Name { time: boot.name.time - 200 * 86_400_000, ..boot.name.clone() };
+        turned.remove(std::slice::from_ref(&boot.name));
+        turned.add(site.archive.write(name, site.archive.read(boot).unwrap()).unwrap());
+        let point = crate::choice::at_time(&site.archive, &turned, time);
+        assert_eq!(point.map(|it| it.revision).ok(), is_clear.then_some(4), "{key:?}");
+    }
 }
