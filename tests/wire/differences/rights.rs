@@ -138,6 +138,28 @@ fn watching_after_permissions_are_revoked() {
     assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: invalid auth token"));
 }
 
+#[test]
+fn a_watch_goes_on_after_the_same_password_and_after_changes_for_others() {
+    let cheap = ["--bcrypt-cost=4"];
+    for server in [Server::etcd_with(&cheap), Server::kat_with(&cheap)] {
+        let heard = ask(&server, async |channel: Channel| {
+            let root = enforce(&channel).await.unwrap();
+            let mut bob = Watching::begin(&channel, "bob").await;
+            let (mut auth, name) = (AuthClient::new(channel.clone()), "bob".to_owned());
+            let password = "secret".to_owned();
+            let same = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+            auth.user_change_password(with(&root, same)).await.unwrap();
+            change_password(&channel, &root, "alice").await.unwrap();
+            let other = pb::AuthRoleDeleteRequest { role: "alice".to_owned() };
+            auth.role_delete(with(&root, other)).await.unwrap();
+            let put = pb::PutRequest { key: "bob".into(), ..Default::default() };
+            KvClient::new(channel).put(with(&root, put)).await.unwrap();
+            bob.next().await
+        });
+        assert_eq!(heard.unwrap().events.len(), 1);
+    }
+}
+
 /// Changes a password with a token of `root` from before its own password changed.
 async fn administers_with_an_old_token(channel: Channel) -> Result<(), Status> {
     let root = enforce(&channel).await.expect("accounts are enforced");

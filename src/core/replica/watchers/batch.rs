@@ -1,21 +1,25 @@
 //! [`Batch`]: the past events that a watcher gets in one response.
 //!
-//! As many revisions as in etcd go into one response, in however many slices of
-//! history they were read. That costs memory between the slices, and all streams share
-//! a bound: a batch that gets no memory is sent as it is, and the next response has the
-//! rest. The events of a large revision need a share of it too. Without one, they are read from
-//! the store while they are sent.
+//! As many revisions as in etcd go into one response, in however many slices of history they were
+//! read, unless gRPC's clients would refuse its size. That costs memory between the slices, and
+//! all streams share a bound: a batch that gets no memory is sent as it is, and the next response
+//! has the rest. The events of a large revision need a share of it too. Without one, they are read
+//! from the store while they are sent.
 
 use std::sync::Arc;
 
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::fragments::{FRAME_BYTES_MAX, event_len};
 use crate::budget;
 use kat_proto::mvccpb::Event;
 
 /// The revisions in one response, as in etcd.
 const REVISIONS_MAX: usize = 1000;
+/// The encoded events of a response with several revisions. With their defaults, gRPC's clients
+/// refuse a message above 4 MiB, and a watcher may lag here where it would not in etcd.
+const ENCODED_BYTES_MAX: usize = (4 << 20) - FRAME_BYTES_MAX;
 /// What a batch may take while there is memory left.
 const BYTES_MAX: usize = 16 << 20;
 /// Responses from this size on keep their memory until they are sent. The others are
@@ -104,14 +108,22 @@ pub(super) struct Batch {
     pub(super) share: Share,
     revisions: usize,
     bytes: usize,
+    encoded_bytes: usize,
 }
 
 impl Batch {
+    /// Whether a revision may be added without sending the batch first.
+    pub(super) fn has_room_for(&self, events: &[Event]) -> bool {
+        let more: usize = events.iter().map(event_len).sum();
+        self.is_empty() || self.encoded_bytes + more <= ENCODED_BYTES_MAX
+    }
+
     /// Adds what the watcher wants of a revision; nothing counts as a revision,
     /// too, if its range was concerned.
     pub(super) fn add(&mut self, events: Vec<Event>) {
         self.revisions += 1;
         self.bytes += events.iter().map(bytes_of).sum::<usize>();
+        self.encoded_bytes += events.iter().map(event_len).sum::<usize>();
         self.events.extend(events);
     }
 

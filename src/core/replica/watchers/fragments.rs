@@ -41,7 +41,7 @@ pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchRespo
 }
 
 /// What an event adds to a response: its field's tag and length, and itself.
-fn event_len(event: &Event) -> usize {
+pub(super) fn event_len(event: &Event) -> usize {
     let len = event.encoded_len();
     1 + length_delimiter_len(len) + len
 }

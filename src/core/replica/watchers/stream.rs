@@ -419,9 +419,9 @@ impl WatchStream {
     }
 
     /// The client as of now; `None` if there is nothing to check, because accounts are
-    /// not enforced or the client must log in again.
+    /// not enforced, there is no watcher, or the client must log in again.
     fn renewed(&mut self) -> Option<Caller> {
-        if !self.hub.reader().is_auth_on() {
+        if !self.hub.reader().is_auth_on() || self.watchers.is_empty() {
             return None;
         }
         let caller = self.holder.renewed(self.hub.reader());

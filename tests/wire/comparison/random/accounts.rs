@@ -32,7 +32,7 @@ impl Session {
     pub(super) async fn log_in_as_root(&mut self) -> Option<String> {
         let token = self.wire.token.clone();
         if self.has_accounts {
-            self.log_in("root", self.root_password).await;
+            self.log_in("root", self.passwords.get("root").copied().unwrap_or_default()).await;
         }
         token
     }
@@ -53,12 +53,13 @@ impl Session {
             options,
             ..Default::default()
         };
-        if self.wire.user_add(request).await.is_some() && name == "root" {
-            self.root_password = password;
+        if self.wire.user_add(request).await.is_some() {
+            self.passwords.insert(name, password);
         }
     }
 
-    async fn grant_role(&mut self, user: &str, role: &str) {
+    async fn grant_role(&mut self, user: &'static str, role: &'static str) {
+        self.grants.push((user, role));
         let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
         self.wire.user_grant_role(request).await;
     }
@@ -105,7 +106,7 @@ impl Session {
         match rng.below(100) {
             0..8 => self.add_user(user, password, user != "root" && rng.chance(15)).await,
             8..13 => {
-                self.end_streams().await;
+                self.end_streams_of(&[user]).await;
                 self.wire.user_delete(AuthUserDeleteRequest { name }).await;
             }
             13..20 => drop(self.wire.user_get(AuthUserGetRequest { name }).await),
@@ -113,7 +114,7 @@ impl Session {
             23..30 => self.change_password(user, password).await,
             30..39 => self.grant_role(user, role).await,
             39..44 => {
-                self.end_streams().await;
+                self.end_streams_of(&[user]).await;
                 let role = role.into();
                 let request = AuthUserRevokeRoleRequest { name, role };
                 self.wire.user_revoke_role(request).await;
@@ -134,10 +135,11 @@ impl Session {
 
     async fn change_roles(&mut self, rng: &mut Rng, role: &str) {
         let name = role.to_owned();
+        let holders = Vec::from_iter(self.grants.iter().filter(|it| it.1 == role).map(|it| it.0));
         match rng.below(30) {
             0..5 => drop(self.wire.role_add(AuthRoleAddRequest { name }).await),
             5..8 => {
-                self.end_streams().await;
+                self.end_streams_of(&holders).await;
                 let request = AuthRoleDeleteRequest { role: name };
                 self.wire.role_delete(request).await;
             }
@@ -145,7 +147,7 @@ impl Session {
             13..15 => drop(self.wire.role_list(Default::default()).await),
             15..25 => self.permit(role, permission(rng)).await,
             _ => {
-                self.end_streams().await;
+                self.end_streams_of(&holders).await;
                 let Permission { key, range_end, .. } = permission(rng);
                 let request = AuthRoleRevokePermissionRequest { role: name, key, range_end };
                 self.wire.role_revoke_permission(request).await;
@@ -155,12 +157,14 @@ impl Session {
 
     /// The session must know the password of `root`, which must not be empty.
     async fn change_password(&mut self, user: &'static str, password: &'static str) {
-        self.end_streams().await;
         let password = if user == "root" && password.is_empty() { "2" } else { password };
+        if password.is_empty() || self.passwords.get(user) != Some(&password) {
+            self.end_streams_of(&[user]).await;
+        }
         let (name, word) = (user.to_owned(), password.to_owned());
         let request = AuthUserChangePasswordRequest { name, password: word, ..Default::default() };
-        if self.wire.user_change_password(request).await.is_some() && user == "root" {
-            self.root_password = password;
+        if self.wire.user_change_password(request).await.is_some() {
+            self.passwords.insert(user, password);
         }
     }
 

@@ -66,7 +66,9 @@ fn members_agree_after_random_requests(stock: Program) {
         assert!(!has_ended && !cluster[0].has_ended(), "{report}\na member has exited");
         assert!(!report.contains(TIMED_OUT), "{report}");
         let members = [&asked.wire.server, &other.wire.server, &cluster[0]];
-        if let Some(difference) = difference(members, asked.root_password) {
+        if let Some(difference) =
+            difference(members, asked.passwords.get("root").copied().unwrap_or_default())
+        {
             panic!("{report}\n{difference}");
         }
         runtime.block_on(asked.tidy_up(&sequence));

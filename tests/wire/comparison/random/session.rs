@@ -65,7 +65,9 @@ pub(super) struct Session {
     pub(super) has_accounts: bool,
     /// The tokens of users that logged in.
     pub(super) tokens: BTreeMap<&'static str, Option<String>>,
-    pub(super) root_password: &'static str,
+    /// The passwords of users, and the roles that they may have got.
+    pub(super) passwords: BTreeMap<&'static str, &'static str>,
+    pub(super) grants: Vec<(&'static str, &'static str)>,
 }
 
 impl Session {
@@ -88,7 +90,8 @@ impl Session {
             draws_leases: false,
             has_accounts: false,
             tokens: BTreeMap::new(),
-            root_password: "",
+            passwords: BTreeMap::new(),
+            grants: Vec::new(),
         }
     }
 
@@ -280,7 +283,9 @@ impl Session {
         if self.streams.is_empty() || self.streams.len() < STREAMS_MAX && rng.chance(10) {
             self.opened += 1;
             let opened = Stream::open(&mut self.wire, self.opened).await;
-            self.streams.extend(opened);
+            let token = &self.wire.token;
+            let user = self.tokens.iter().find(|(_, it)| *it == token).map(|(user, _)| *user);
+            self.streams.extend(opened.map(|stream| stream.of(user)));
         }
         if self.streams.is_empty() {
             return;
@@ -387,6 +392,15 @@ impl Session {
     pub(super) async fn end_streams(&mut self) {
         self.synchronize().await;
         self.close_streams();
+    }
+
+    /// Closes those of these users, and of unknown ones. All others must go on, as in etcd.
+    pub(super) async fn end_streams_of(&mut self, users: &[&str]) {
+        self.synchronize().await;
+        let ends = |stream: &mut Stream| stream.user.is_none_or(|user| users.contains(&user));
+        for stream in self.streams.extract_if(.., ends) {
+            stream.close(&mut self.wire);
+        }
     }
 
     fn close_streams(&mut self) {

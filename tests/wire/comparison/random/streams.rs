@@ -30,6 +30,7 @@ const ASKED_MAX: u32 = 300;
 pub(super) struct Stream {
     watching: Watching,
     number: usize,
+    pub(super) user: Option<&'static str>,
     answers: Vec<String>,
     responses: BTreeMap<i64, Vec<String>>,
     known: BTreeSet<i64>,
@@ -54,6 +55,7 @@ impl Stream {
         let mut stream = Stream {
             watching: wire.watching(),
             number,
+            user: None,
             answers: Vec::new(),
             responses: BTreeMap::new(),
             known: BTreeSet::new(),
@@ -69,6 +71,10 @@ impl Stream {
         }
         stream.close(wire);
         None
+    }
+
+    pub(super) fn of(self, user: Option<&'static str>) -> Stream {
+        Stream { user, ..self }
     }
 
     /// The watchers that still exist, without the first.

@@ -1,6 +1,7 @@
 //! Revisions that get no memory, and are read from the store while they are sent.
 
 use futures::executor::block_on;
+use prost::Message as _;
 
 use super::world::{World, create, delete, on, poll, put, since};
 use kat_proto::etcdserverpb::WatchCreateRequest;
@@ -42,4 +43,16 @@ fn a_revision_that_is_being_sent_survives_a_compaction() {
     assert_eq!(world.reader().purged_revision(), later);
     while rows.read(&mut after, 100_000).unwrap() {}
     assert!(before == after);
+}
+
+#[test]
+fn only_a_single_revision_makes_a_response_that_clients_refuse_by_default() {
+    let (mut world, value) = (World::new(), "v".repeat(900_000));
+    let first = world.put("k", &value);
+    (0..11).for_each(|_| _ = world.put("k", &value));
+    let mut stream = world.stream();
+    create(&mut stream, WatchCreateRequest { prev_kv: true, ..since(first, "k", "l") });
+    let responses: Vec<_> = std::iter::from_fn(|| poll(&mut stream)).collect();
+    assert!(responses.iter().all(|it| it.encoded_len() <= 4 << 20));
+    assert_eq!(responses.iter().map(|it| it.events.len()).sum::<usize>(), 12);
 }

@@ -113,6 +113,15 @@ fn what_reduces_no_right_of_a_user_is_not_noticed() {
 }
 
 #[test]
+fn a_stream_without_a_watcher_has_no_permission_to_lose() {
+    let mut world = settled();
+    let mut stream = world.stream();
+    world.write(vec![enforce(), forbid("a"), change_password("alice")]);
+    assert_eq!(received(&mut stream), NOTHING);
+    assert!(!stream.is_logged_out());
+}
+
+#[test]
 fn who_must_log_in_again_loses_the_stream_at_once() {
     let request = pb::AuthUserDeleteRequest { name: "alice".into() };
     for reduced in [change_password("alice"), change(Change::UserDelete(request))] {
