@@ -26,6 +26,23 @@ pub fn limit() -> Option<u64> {
     Some(LIMIT.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
 }
 
+/// Returns the memory of the process that the kernel cannot drop.
+pub fn used_bytes() -> u64 {
+    // Some sandboxes report only the resident size.
+    status_bytes("RssAnon:").unwrap_or_else(resident_bytes)
+}
+
+/// Returns that memory and the pages of the program.
+pub fn resident_bytes() -> u64 {
+    status_bytes("VmRSS:").unwrap_or(0)
+}
+
+fn status_bytes(name: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
+
 /// Returns the size of a cache, or of a budget for which callers wait, that has `bytes` without a
 /// limit.
 pub fn scaled(bytes: usize) -> usize {

@@ -116,7 +116,8 @@ pub const NO_LINKS: Refusal = Refusal(
 );
 pub const AGENT_KEYS: Refusal = Refusal(
     Code::PermissionDenied,
-    "only the agent writes this key; it may be deleted: `kat-agent token create` makes a new one",
+    "only the agent writes this key; it may be deleted: `kat-agent token create` makes a new one. \
+     To copy keys between nodes, leave out /kat/ with --prefix",
 );
 pub const DEADLINE_EXCEEDED: Refusal = Refusal(Code::DeadlineExceeded, "context deadline exceeded");
 

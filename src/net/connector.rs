@@ -88,7 +88,7 @@ impl Connector {
                 let no_port = || io::Error::other(format!("dial tcp {host}: missing port"));
                 let (host, port) = host_and_port(&uri).ok_or_else(no_port)?;
                 let stream = dial(&host, port, self.local).await?;
-                watch(&stream)?;
+                watch(&stream);
                 // A certificate has an address without its interface.
                 let name = host.split('%').next().filter(|name| !name.is_empty());
                 (Box::new(stream), name.unwrap_or("localhost").to_owned())
@@ -111,14 +111,14 @@ impl Connector {
     }
 }
 
-/// Lets the kernel end a connection whose other end is gone.
-pub fn watch(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+/// Lets the kernel end a connection whose other end is gone. Some sandboxes lack these options.
+pub fn watch(stream: &TcpStream) {
+    stream.set_nodelay(true).ok();
     let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
-    sockopt::set_tcp_user_timeout(stream, patience)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    Ok(sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?)
+    sockopt::set_tcp_user_timeout(stream, patience).ok();
+    sockopt::set_socket_keepalive(stream, true).ok();
+    sockopt::set_tcp_keepidle(stream, PROBE_AFTER).ok();
+    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY).ok();
 }
 
 impl tower::Service<Uri> for Connector {

@@ -9,6 +9,7 @@ mod descriptors;
 mod fairness;
 mod frames;
 mod limit;
+mod ordinary;
 mod peak;
 mod readers;
 mod unauthorized;

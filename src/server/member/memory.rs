@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::status::{Health, Notes, Observer};
 use crate::config::MemoryLimit;
 use crate::process::Cgroups;
-use kat_core::budget;
+use kat_core::budget::{self, used_bytes};
 use kat_core::replica::Replica;
 use kat_proto::units::size;
 use kat_wire::api::Api;
@@ -83,26 +83,13 @@ fn watch_pressure(notify: fn(bool)) {
     let mut was_high = false;
     loop {
         let threshold = budget::limit().unwrap_or(u64::MAX) / 3 * 2;
-        let left = threshold.saturating_sub(status_bytes("VmRSS:").unwrap_or(0));
+        let left = threshold.saturating_sub(budget::resident_bytes());
         if std::mem::replace(&mut was_high, left == 0) || left == 0 {
             notify(left == 0);
         }
         let millis = if left == 0 { 1000 } else { (left / GROWTH_BYTES_MAX).clamp(10, 1000) };
         std::thread::sleep(Duration::from_millis(millis));
     }
-}
-
-/// Returns a size of this process.
-fn status_bytes(name: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
-}
-
-/// Returns the memory in use, as the status shows it.
-pub(super) fn used_bytes() -> u64 {
-    // Some sandboxes report only the resident size.
-    status_bytes("RssAnon:").or_else(|| status_bytes("VmRSS:")).unwrap_or(0)
 }
 
 /// Adds the memory and its warnings to the status and the metrics.

@@ -43,8 +43,7 @@ pub(crate) enum Source {
     /// A client outside this process.
     #[default]
     Client,
-    /// The JSON gateway. It calls with the rights of its own clients, and reserves the
-    /// memory of large responses itself.
+    /// The JSON gateway. It calls with the rights of its own clients.
     Gateway,
     /// The agent of this member.
     Agent,
@@ -94,6 +93,10 @@ impl VerifiedUser {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ByAgent;
 
+/// Marks a call of a client that has connected without TLS.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plaintext;
+
 /// The user that a client certificate names.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CommonName(pub(crate) Arc<str>);
@@ -116,7 +119,7 @@ impl ClientInfo {
     /// it is; a certificate gives no permissions through the gateway.
     pub(crate) fn through_gateway(&self) -> ClientInfo {
         let (common_name, remote) = (self.common_name.clone(), self.remote);
-        ClientInfo { common_name, remote, ..Source::Gateway.into() }
+        ClientInfo { common_name, remote, is_secured: self.is_secured, ..Source::Gateway.into() }
     }
 
     /// Adds the user of the connection's certificate, or the agent's mark, to a call.

@@ -1,11 +1,12 @@
 //! [`Member`]: what all services share: the replica, response headers, and the checks of
 //! who the caller is and what it may do.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use crate::api::blocking::run_blocking;
 use crate::api::client::{Audience, Credentials};
+use crate::api::load::slow_lines::SlowLines;
 use crate::api::memory::budget::{Budget, Share};
 use crate::api::memory::pool::Pool;
 use crate::api::metrics::registry::Metrics;
@@ -41,6 +42,10 @@ pub(crate) struct Member {
     pub(crate) pool: Option<Arc<Pool>>,
     /// The widest audience among the listeners for clients.
     pub(crate) audience: Mutex<Audience>,
+    /// The URL that a node lists to its clients without TLS.
+    pub(crate) plaintext_url: OnceLock<String>,
+    /// The warnings about slow calls.
+    pub(crate) slow_lines: SlowLines,
 }
 
 impl Member {

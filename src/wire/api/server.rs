@@ -17,10 +17,10 @@ use crate::api::certificates::ClientCertificate;
 use crate::api::client::Source;
 use crate::api::grpc::services::Services;
 use crate::api::http::router;
+use crate::api::listen::clients::ClientLimit;
 use crate::api::listen::connection::{self, Shared};
 use crate::api::listen::handshake;
 use crate::api::listen::http_server::serve_pages;
-use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::Listener;
 use crate::api::listen::peer_server::serve_peers;
 use crate::api::listen::workers::Workers;
@@ -37,7 +37,7 @@ use kat_core::replica::{Part, Replica};
 pub struct Api {
     shared: Arc<Shared>,
     /// How many connections clients may have open.
-    connections: Arc<ConnectionLimit>,
+    connections: Arc<ClientLimit>,
 }
 
 impl Api {
@@ -45,7 +45,7 @@ impl Api {
     /// and name are read from the store.
     pub fn new(replica: Replica, peers: Transport, options: Options) -> Api {
         let services = Arc::new(Services::new(replica, peers, options));
-        let connections = Arc::new(ConnectionLimit::of_clients());
+        let connections = ClientLimit::new();
         let limit = Arc::clone(&connections);
         let api = Api { shared: Arc::new(Shared::new(services)), connections };
         api.add_gauges(move || limit.gauges());
@@ -66,11 +66,12 @@ impl Api {
             let (shared, config) = (&self.shared, listener.config.clone());
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
                 let (shared, config) = (Arc::clone(shared), config.clone());
+                let slot = self.connections.add(slot, &stop);
                 workers.spawn(connections, accepted, |accepted| {
-                    handshake::serve(shared, accepted, slot, config, stop)
+                    handshake::serve(shared, accepted, slot, config)
                 })
             };
-            listener.accept_all(stop, &self.connections, spawn).await;
+            listener.accept_all(stop, || self.connections.acquire(), spawn).await;
         })
     }
 
@@ -103,6 +104,13 @@ impl Api {
         })
     }
 
+    /// Lists only URLs without TLS to clients without TLS, and this one for this member. A node's
+    /// other URLs need a certificate, and many clients move to the listed URLs.
+    #[doc(hidden)]
+    pub fn list_to_plaintext_clients(&self, url: String) {
+        self.shared.services.member.plaintext_url.get_or_init(|| url);
+    }
+
     /// Enables authentication with this password of root, unless that is so already.
     ///
     /// # Errors
@@ -130,7 +138,7 @@ impl Api {
     /// Whether further clients have to wait for a connection.
     #[doc(hidden)]
     pub fn is_at_connection_limit(&self) -> bool {
-        self.connections.is_full()
+        self.connections.free() == 0
     }
 
     /// Returns the certificates that clients use.

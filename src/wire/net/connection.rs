@@ -142,6 +142,9 @@ impl Connection {
 
 fn request<Q>(message: Q, token: Option<String>) -> Request<Q> {
     let mut request = Request::new(message);
+    request
+        .metadata_mut()
+        .insert("kat-command", tonic::metadata::MetadataValue::from_static("true"));
     if let Some(token) = token.and_then(|token| token.parse().ok()) {
         request.metadata_mut().insert("token", token);
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::header::{HOST, PROXY_AUTHORIZATION};
+use http::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{Method, Request, Response, Uri};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -37,6 +37,9 @@ const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// The time for which a connection may stand still while parallel ones fill the link.
 const STARVED_MAX: Duration = Duration::from_secs(60);
+
+/// The `User-Agent`. Firewalls refuse requests without one.
+const AGENT: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
 
 /// A client for absolute URLs.
 pub struct Outside {
@@ -138,11 +141,11 @@ impl Outside {
         progress: &Progress,
     ) -> Result<Connection, Failure> {
         let next = proxy.map_or(server, |proxy| &proxy.origin);
-        let dialled = dial(&next.host, next.port, None).await.and_then(|stream| {
-            watch(&stream)?;
+        let dialled = dial(&next.host, next.port, None).await.map(|stream| {
+            watch(&stream);
             // Some sandboxes lack the option.
             socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX).ok();
-            Ok(Filtered { io: stream, filter: progress.clone() })
+            Filtered { io: stream, filter: progress.clone() }
         });
         let stream = dialled.map_err(|why| {
             let text = format!("{}{why}", if proxy.is_some() { "the proxy: " } else { "" });
@@ -183,7 +186,8 @@ impl Connection {
         Ok(Connection { sender, _task: AbortOnDropHandle::new(tokio::spawn(task.with_upgrades())) })
     }
 
-    async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, Failure> {
+    async fn send(&mut self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+        request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
         self.sender.ready().await.map_err(|why| failure(&why))?;
         Ok(self.sender.send_request(request).await.map_err(|why| failure(&why))?.map(Body::new))
     }

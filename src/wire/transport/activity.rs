@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::codec::Channel;
 use super::identity::OTHER_CLUSTER;
 use super::metrics::Metrics;
+use super::outgoing::SILENCE_MAX;
 use kat_proto::ids::MemberId;
 
 /// How often the reason is logged for which a member cannot be reached.
@@ -22,6 +23,8 @@ pub(super) struct Activity {
     /// The ids of this member and of the other one.
     ids: [String; 2],
     state: Mutex<State>,
+    /// When the member last opened its stream to this one.
+    called: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -39,12 +42,25 @@ impl Activity {
     pub(super) fn new(metrics: Arc<Metrics>, local: MemberId, member: MemberId) -> Activity {
         let ids = [local.to_string(), member.to_string()];
         metrics.active.with_label_values(&ids).set(0);
-        Activity { metrics, ids, state: Mutex::default() }
+        Activity { metrics, ids, state: Mutex::default(), called: Mutex::default() }
     }
 
     /// Since when the member is connected.
     pub(super) fn since(&self) -> Option<Instant> {
         self.state.lock().since
+    }
+
+    /// The same, counted from the member's own call if that came shortly before, as in etcd. A new
+    /// member can be ready before this one has repeated its attempt to connect.
+    pub(super) fn since_either(&self) -> Option<Instant> {
+        let since = self.since()?;
+        let called = self.called.lock().filter(|called| since < *called + SILENCE_MAX);
+        Some(called.map_or(since, |called| called.min(since)))
+    }
+
+    /// The member has opened its stream to this one.
+    pub(super) fn on_called(&self) {
+        *self.called.lock() = Some(Instant::now());
     }
 
     /// Since when the member is no longer connected; `None` if it is, or never was.
@@ -118,5 +134,23 @@ impl Drop for Activity {
     fn drop(&mut self) {
         // The member has left the cluster.
         self.metrics.active.remove_label_values(&self.ids).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_counts_from_the_call_of_the_other_member_shortly_before() {
+        let activity = Activity::new(Arc::new(Metrics::new()), MemberId(1), MemberId(2));
+        activity.on_called();
+        assert_eq!(activity.since_either(), None);
+        activity.connected();
+        let since = activity.since().unwrap();
+        for (called, expected) in [(since - SILENCE_MAX / 2, true), (since - SILENCE_MAX, false)] {
+            *activity.called.lock() = Some(called);
+            assert_eq!(activity.since_either(), Some(if expected { called } else { since }));
+        }
     }
 }

@@ -132,7 +132,10 @@ impl Peer {
     pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> Outgoing {
         self.activity.log_stream("writer", channel);
         let queue = match channel {
-            Channel::Messages => &self.messages,
+            Channel::Messages => {
+                self.activity.on_called();
+                &self.messages
+            }
             Channel::Appends => &self.appends,
         };
         Outgoing::new(Arc::clone(&self.local), self.id, channel, is_stock, queue.connect())

@@ -19,6 +19,9 @@ pub(crate) const UNDER_REPAIR: &str = "the member is being repaired";
 /// How often refused requests are logged: their senders repeat them ten times a second.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
+/// How long such requests may come from members that are not in the list, without a warning.
+const UNKNOWN_MAX: Duration = Duration::from_secs(5);
+
 /// etcd's refusal of a stream for a member that is not in the list.
 pub(super) const UNKNOWN_SENDER: &str = "error sender not found";
 
@@ -52,18 +55,29 @@ pub(super) struct RefusalLog(Mutex<State>);
 struct State {
     last: Option<Instant>,
     unlogged: u64,
+    /// The first and the last request of a series from unknown members.
+    unknown: Option<(Instant, Instant)>,
 }
 
 impl RefusalLog {
     /// Logs a refused request, unless another one was logged just before.
     pub(super) fn add(&self, refused: &Refused, headers: &HeaderMap) {
         let mut state = self.0.lock();
+        // A new member calls before all others have learnt of it, and the other way round.
+        if refused.1 == UNKNOWN_SENDER {
+            let now = Instant::now();
+            let ongoing = state.unknown.filter(|(_, last)| now < *last + LOG_EVERY);
+            let (first, _) = *state.unknown.insert((ongoing.map_or(now, |it| it.0), now));
+            if now < first + UNKNOWN_MAX {
+                return;
+            }
+        }
         if state.last.is_some_and(|last| last.elapsed() < LOG_EVERY) {
             state.unlogged += 1;
             return;
         }
-        let State { unlogged, .. } =
-            std::mem::replace(&mut *state, State { last: Some(Instant::now()), unlogged: 0 });
+        state.last = Some(Instant::now());
+        let unlogged = std::mem::take(&mut state.unlogged);
         drop(state);
         let header = |name| identity::text(headers, name).unwrap_or_default().to_owned();
         let text = match &*refused.1 {

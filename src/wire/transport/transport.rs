@@ -353,6 +353,11 @@ impl Transport {
         self.with_peer(member, |peer| peer.activity.since())?
     }
 
+    /// The same, from the first connection in either direction.
+    pub(crate) fn connected_since(&self, member: MemberId) -> Option<Instant> {
+        self.with_peer(member, |peer| peer.activity.since_either())?
+    }
+
     /// Since when a member is no longer connected; `None` if it is, or never was.
     pub fn lost_since(&self, member: MemberId) -> Option<Instant> {
         self.with_peer(member, |peer| peer.activity.lost())?

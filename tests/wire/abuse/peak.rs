@@ -50,11 +50,15 @@ async fn fill(server: &Server, prefix: usize) {
 
 /// The pages of the program are left out, because a test build has more. 24 MiB stand for them.
 fn assert_below_the_limit(server: &Server, load: &str) {
+    assert_below(128, server, load);
+}
+
+pub(super) fn assert_below(limit_mib: u64, server: &Server, load: &str) {
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssFile:")).unwrap();
     let program: u64 = line.split_whitespace().next().unwrap().parse().unwrap();
     let peak = (server.memory_peak() - (program << 10)) / MIB + 24;
-    assert!(peak <= 128, "{peak} MiB: {load}");
+    assert!(peak <= limit_mib, "{peak} MiB: {load}");
 }
 
 struct Dice(u64);

@@ -109,10 +109,11 @@ impl Endpoints {
 
     async fn forward(&self, mut client: TcpStream, backends: &Backends) -> io::Result<()> {
         let (mut member, left) = self.connect(backends).await?;
-        client.set_nodelay(true)?;
-        member.set_nodelay(true)?;
-        probe(&client)?;
-        probe(&member)?;
+        for stream in [&client, &member] {
+            // Some sandboxes lack these options.
+            stream.set_nodelay(true).ok();
+            probe(stream).ok();
+        }
         let copied = left.run_until_cancelled(copy_bidirectional(&mut client, &mut member)).await;
         copied.transpose().map(drop)
     }

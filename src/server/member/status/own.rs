@@ -75,7 +75,7 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     if observer.api.is_at_connection_limit() {
         let text = format!("{} accepts no more connections of clients", notes.name());
         let fix = "close idle clients, or raise the limit of open files (LimitNOFILE=) or of \
-                   memory (128KiB for each connection), and restart it";
+                   memory, and restart it";
         notes.problem(Health::Degraded, text, fix);
     }
     notes.certificates = observer.api.client_certificates();

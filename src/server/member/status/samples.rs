@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::histogram::{Times, percentile, since};
-use crate::member::memory::used_bytes;
+use kat_core::budget::used_bytes;
 use kat_core::replica::Replica;
 use kat_wire::api::Api;
 

@@ -7,40 +7,33 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use bytes::{Buf, BufMut, Bytes};
-use futures::{StreamExt, stream};
-use http::Extensions;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
 use http::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::lines::Lines;
+use super::responses::Responses;
 use super::{json, requests, routes};
 use crate::api::blocking::run_blocking;
-use crate::api::client::Credentials;
-use crate::api::grpc::metadata::parse_timeout;
-use crate::api::grpc::request;
+use crate::api::client::ClientInfo;
+use crate::api::grpc::dispatch::Dispatcher;
+use crate::api::grpc::metadata::{drop_unread, parse_timeout};
 use crate::api::grpc::services::Services;
-use crate::api::memory::budget::{Encoding, LargeBody, Share};
-use crate::api::memory::intake::{Held, Intake, Kept};
-use crate::api::methods::{Direct, Kind, Method};
-use crate::api::services::kv_call::KvCall;
+use crate::api::memory::intake::{Held, Kept};
+use crate::api::memory::unsent::Unsent;
+use crate::api::methods::{Kind, Method};
 use crate::api::services::txn_size;
 use crate::api::status;
 use crate::net::respond::{JSON, respond};
-use kat_proto::etcdserverpb::request_op::Request as Op;
 
 /// How much larger JSON may be than the largest message. Base64 takes four bytes for three;
 /// the rest is for names and numbers.
 const JSON_BYTES_PER_BYTE: usize = 4;
 
-/// Longer JSON is read and written on another thread.
+/// Longer JSON is read on another thread.
 const AT_ONCE_BYTES: usize = 64 << 10;
 
 /// The prefix of HTTP headers that become metadata of the call, without the prefix.
@@ -52,32 +45,24 @@ pub(crate) struct Gateway(Arc<GatewayState>);
 
 struct GatewayState {
     services: Arc<Services>,
-    /// The memory of requests, under a memory limit.
-    intake: Option<Arc<Intake>>,
+    client: ClientInfo,
+    /// The memory of the client's connection.
+    unsent: Arc<Unsent>,
     stop: CancellationToken,
-    connect: Connect,
-    /// The channel to the gRPC services, made for the first call.
-    channel: OnceLock<Channel>,
+    /// Made for the first call.
+    dispatcher: OnceLock<Box<Dispatcher>>,
 }
-
-/// Makes a channel to the gRPC services of this server.
-type Connect = Box<dyn Fn() -> Channel + Send + Sync>;
 
 impl Gateway {
     /// A gateway whose calls end with `stop`.
     pub(crate) fn new(
         services: Arc<Services>,
-        intake: Option<Arc<Intake>>,
-        connect: Connect,
+        client: &ClientInfo,
+        unsent: Arc<Unsent>,
         stop: CancellationToken,
     ) -> Gateway {
-        Gateway(Arc::new(GatewayState {
-            intake,
-            services,
-            stop,
-            connect,
-            channel: OnceLock::new(),
-        }))
+        let (client, dispatcher) = (client.through_gateway(), OnceLock::new());
+        Gateway(Arc::new(GatewayState { services, client, unsent, stop, dispatcher }))
     }
 
     /// Makes the call of a request, and returns its response.
@@ -102,55 +87,42 @@ impl Gateway {
         response.unwrap_or_else(|status| refuse(&status))
     }
 
+    /// Makes a call with one response. An error after the first part of a long one breaks the
+    /// connection off.
     async fn unary(
         &self,
-        method: &Method,
-        metadata: MetadataMap,
+        method: &'static Method,
+        metadata: HeaderMap,
         body: Body,
     ) -> Result<Body, Status> {
         let (message, _held) = self.admitted_message(method, body).await?;
-        let credentials = Credentials::read(metadata.as_ref(), &Extensions::new());
-        let share = self.reserve(method, &credentials, &message).await?;
-        let open = self.open_call().await?;
-        let mut client = self.client().await?;
-        let request = tonic::Request::from_parts(metadata, Extensions::new(), message);
-        let response = client.unary(request, method.path.clone(), Raw).await?.into_inner();
-        drop(open);
-        // A response that was not weighed before is in memory while it waits for its share.
-        let is_unweighed =
-            share.is_none() && method.direct.is_none() && response.len() > AT_ONCE_BYTES;
-        let intake = self.0.intake.as_ref().filter(|_| is_unweighed);
-        let _unweighed = intake.map(|intake| intake.hold(8 * response.len())).transpose()?;
-        let is_short = response.len() <= AT_ONCE_BYTES;
-        let kind = method.output.clone();
-        let encode = move || (json::encode(&kind, response), share);
-        let (json, share) = if is_short { encode() } else { run_blocking(encode).await? };
-        let json = json?;
-        let share = self.0.services.member.budget.reserve_unless_held(share, json.len()).await;
-        Ok(match share {
-            Some(share) => Body::new(LargeBody::new(json.into(), share)),
-            None => Body::from(json),
-        })
+        let _open = self.open_call().await?;
+        let mut responses = self.call(method, metadata, stream::iter([message])).await?;
+        let first = responses.next_part().await?;
+        if !responses.has_rest() {
+            return Ok(Body::from(first));
+        }
+        let rest = stream::try_unfold(responses, |mut responses| async move {
+            match responses.has_rest() {
+                true => responses.next_part().await.map(|part| Some((part, responses))),
+                false => Ok(None),
+            }
+        });
+        Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
     }
 
-    /// Waits for a share of the budget for a response that may be large.
-    async fn reserve(
+    async fn call(
         &self,
-        method: &Method,
-        credentials: &Credentials,
-        message: &Bytes,
-    ) -> Result<Option<Share>, Status> {
-        let (member, message) = (&self.0.services.member, message.clone());
-        let op = match method.direct {
-            Some(Direct::Range) => Op::RequestRange(request::decode(message)?),
-            Some(Direct::Put) => Op::RequestPut(request::decode(message)?),
-            Some(Direct::Txn) => Op::RequestTxn(request::decode(message)?),
-            Some(Direct::DeleteRange) => Op::RequestDeleteRange(request::decode(message)?),
-            None => return Ok(None),
-        };
-        let (mut call, operation) = (KvCall::new(credentials, Encoding::Json), (&op).into());
-        call.reserve(member, operation, member.reader().estimate(operation)).await?;
-        Ok(call.share)
+        method: &'static Method,
+        metadata: HeaderMap,
+        messages: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<Responses, Status> {
+        let GatewayState { services, client, unsent, stop, dispatcher } = &*self.0;
+        let dispatcher = dispatcher.get_or_init(|| {
+            let (services, unsent) = (Arc::clone(services), Arc::clone(unsent));
+            Box::new(Dispatcher::new(services, client.clone(), unsent, stop.clone()))
+        });
+        Responses::open((&services.member, dispatcher), method, metadata, messages).await
     }
 
     /// Makes a call whose response is a stream. It waits for the first message, because an
@@ -158,7 +130,7 @@ impl Gateway {
     async fn stream(
         &self,
         method: &'static Method,
-        metadata: MetadataMap,
+        metadata: HeaderMap,
         body: Body,
         deadline: Deadline,
     ) -> Result<Response, Status> {
@@ -169,10 +141,9 @@ impl Gateway {
         } else {
             stream::iter([deadline.within(self.message(method, body)).await?]).right_stream()
         };
-        let via = (Arc::clone(&self.0.services.member), self.channel());
         let first = async {
-            let mut lines = Lines::open(via, method, metadata.into_headers(), messages).await?;
-            Ok((lines.next().await?, lines))
+            let mut lines = Box::pin(self.call(method, metadata, messages)).await?;
+            Ok((lines.next_line().await?, lines))
         };
         let (first, lines) = match deadline.within(first).await {
             Ok((Some(first), lines)) => (first, lines),
@@ -184,7 +155,7 @@ impl Gateway {
         let missing = |chunk: &Bytes| if chunk.ends_with(b"\n") { &b""[..] } else { b"\n" };
         let rest = stream::unfold(Some((missing(&first), lines, open)), move |rest| async move {
             let (end, mut lines, open) = rest?;
-            Some(match deadline.within(lines.next()).await.transpose()? {
+            Some(match deadline.within(lines.next_line()).await.transpose()? {
                 Ok(chunk) => (chunk.clone(), Some((missing(&chunk), lines, open))),
                 Err(status) => ([end, &json::error_line(&status)].concat().into(), None),
             })
@@ -200,7 +171,7 @@ impl Gateway {
     ) -> Result<(Bytes, Option<Held>), Status> {
         // The JSON and the message are in memory together, then the message and its copy.
         const COPIES: usize = 2;
-        let Some(intake) = &self.0.intake else {
+        let Some(intake) = &self.0.unsent.intake else {
             return Ok((self.message(method, body).await?, None));
         };
         let length = hyper::body::Body::size_hint(&body).exact();
@@ -245,18 +216,7 @@ impl Gateway {
 
     /// Counts memory that lasts as long as a stream.
     pub(crate) fn kept(&self) -> Kept {
-        Kept::new(self.0.intake.as_ref())
-    }
-
-    fn channel(&self) -> Channel {
-        self.0.channel.get_or_init(&self.0.connect).clone()
-    }
-
-    async fn client(&self) -> Result<Grpc<Channel>, Status> {
-        let mut client = Grpc::new(self.channel()).max_decoding_message_size(usize::MAX);
-        let ready = client.ready().await;
-        ready.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(client)
+        Kept::new(self.0.unsent.intake.as_ref())
     }
 }
 
@@ -284,7 +244,7 @@ impl Deadline {
 }
 
 /// The metadata of the call, from the headers of the request.
-fn metadata(headers: &HeaderMap) -> MetadataMap {
+fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name {
@@ -303,7 +263,8 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
         };
         metadata.append(name, value.clone());
     }
-    MetadataMap::from_headers(metadata)
+    drop_unread(&mut metadata);
+    metadata
 }
 
 fn succeed(body: Body) -> Response {
@@ -325,44 +286,6 @@ fn refuse(status: &Status) -> Response {
 
 fn refuse_stream(status: &Status) -> Response {
     respond(json::http_status(status.code()), JSON, json::error_line(status))
-}
-
-/// A codec that leaves messages encoded.
-#[derive(Clone, Copy)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }
 
 #[cfg(test)]
@@ -388,7 +311,7 @@ mod tests {
             ("content-length", "5"),
             ("cookie", "a=b"),
         ]));
-        let mut kept: Vec<_> = metadata.into_headers().into_iter().collect();
+        let mut kept: Vec<_> = metadata.into_iter().collect();
         kept.sort_by_key(|(name, _)| name.as_ref().map(ToString::to_string));
         let kept: Vec<_> = kept
             .iter()

@@ -1,11 +1,10 @@
 //! The JSON gateway: etcd's gRPC API for clients that speak HTTP/1.1 and JSON.
 //!
 //! Each path belongs to a gRPC method (`routes.rs`). The JSON of the request becomes the
-//! method's message (`json.rs`), or a stream of messages (`requests.rs`). The gateway makes
-//! the call over gRPC, and its response becomes JSON (`call.rs`). As in etcd, the gateway
-//! is a client of its own server, so tokens, deadlines, metrics and the stop of the server
-//! apply to its calls too. Each client connection that needs the gateway has its own
-//! in-memory connection to the gRPC services.
+//! method's message (`json.rs`), or a stream of messages (`requests.rs`). The gateway passes
+//! the call to the dispatcher of gRPC (`call.rs`), and converts the response while it is sent
+//! (`responses.rs`). So tokens, deadlines, metrics, the memory limit and the stop of the server
+//! apply to its calls too.
 //!
 //! - No code here is for a certain message: all fields come from the descriptors of
 //!   `proto/`.
@@ -16,8 +15,8 @@ mod call;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 mod json;
-mod lines;
 mod requests;
+mod responses;
 mod routes;
 pub(super) mod websocket;
 

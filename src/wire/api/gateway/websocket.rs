@@ -19,6 +19,7 @@ use http::request::Parts;
 use http::{Method, Uri};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use super::call::Gateway;
 use kat_core::replica::{Flow, Meter};
@@ -86,12 +87,18 @@ async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) 
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
         let (mut lines, mut kept) = (Lines::default(), gateway.kept());
-        while let Some(Ok(piece)) = body.next().await {
+        while let Some(piece) = body.next().await {
+            let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
             // A line is sent as a whole, and the socket keeps a buffer for the longest.
-            if let Err(status) = kept.grow_to(3 * (lines.0.len() + piece.len())) {
-                lines.0 = super::json::error_line(&status).trim_ascii_end().to_vec();
-                break;
-            }
+            let grow =
+                |piece: Bytes| kept.grow_to(3 * (lines.0.len() + piece.len())).map(|()| piece);
+            let piece = match piece.and_then(grow) {
+                Ok(piece) => piece,
+                Err(status) => {
+                    lines.0 = super::json::error_line(&status).trim_ascii_end().to_vec();
+                    break;
+                }
+            };
             for line in lines.take(&piece) {
                 sink.send(Message::text(line)).await?;
             }

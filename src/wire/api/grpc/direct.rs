@@ -22,12 +22,13 @@ use crate::api::services::kv_call::{KvCall, Reserved};
 use crate::api::services::listing::Listing;
 use crate::api::services::txn_size;
 use kat_core::store::RangeRows;
+use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// One call, once its message has arrived.
 struct DirectCall<'a> {
     services: &'a Services,
     caller: &'a Credentials,
-    /// The budget for large responses; none for calls of the gateway and the agent.
+    /// The budget for large responses; none for calls of the agent without a memory limit.
     budget: Option<&'a Budget>,
     /// The unsent bytes and the load of the connection.
     unsent: &'a Arc<Unsent>,
@@ -82,7 +83,8 @@ impl Services {
         };
         let outcome = async {
             let (body, bytes_max) = (request.into_body(), member.message_bytes_max());
-            let intake = unsent.intake.as_ref().filter(|_| has_budget);
+            // The gateway has reserved the memory of its request.
+            let intake = unsent.intake.as_ref().filter(|_| !matches!(body, Inbound::Gateway(_)));
             let (message, _held) = request::receive(body, bytes_max, intake).await?;
             member.metrics.received_bytes.inc_by(message.len() as u64);
             (call.tally.bytes_in, call.message) = (message.len(), message);
@@ -109,14 +111,15 @@ impl DirectCall<'_> {
     async fn put(&mut self) -> Result<GrpcResponse, Status> {
         let response = serve!(self, put, Whole);
         self.finish(response.encoded_len()).put(&response);
-        Ok(self.respond(&response).await)
+        Ok(self.respond(response, Reply::ResponsePut).await)
     }
 
     async fn range(&mut self) -> Result<GrpcResponse, Status> {
         let (response, rows) = serve!(self, range, Pieces);
         let Some(rows) = rows else {
             self.finish(response.encoded_len()).range(&response);
-            return Ok(response::respond_range(response, self.budget, self.share.take()).await);
+            let (kind, share) = (Reply::ResponseRange, self.share.take());
+            return Ok(response::respond_in_pieces(response, kind, self.budget, share).await);
         };
         let (bytes, longest) = (rows.bytes(), rows.longest());
         self.finish(response.encoded_len() + bytes).rows(&response, &rows);
@@ -135,15 +138,15 @@ impl DirectCall<'_> {
         let decoded = txn_size::txn(&self.message, self.services.member.options.txn_ops_max)?;
         let intake = self.unsent.intake.as_ref().filter(|_| decoded > 4 << 10);
         let _held = intake.map(|intake| intake.hold(decoded)).transpose()?;
-        let response = serve!(self, txn, Whole);
+        let response = serve!(self, txn, Pieces);
         self.finish(response.encoded_len()).txn(&response);
-        Ok(self.respond(&response).await)
+        Ok(self.respond(response, Reply::ResponseTxn).await)
     }
 
     async fn delete_range(&mut self) -> Result<GrpcResponse, Status> {
-        let response = serve!(self, delete_range, Whole);
+        let response = serve!(self, delete_range, Pieces);
         self.finish(response.encoded_len()).delete_range(&response);
-        Ok(self.respond(&response).await)
+        Ok(self.respond(response, Reply::ResponseDeleteRange).await)
     }
 
     /// Counts the call with a response of this size, and returns its log.
@@ -154,8 +157,12 @@ impl DirectCall<'_> {
     }
 
     /// Encodes a response once the client has read enough of the earlier ones.
-    async fn respond(&mut self, response: &impl prost::Message) -> GrpcResponse {
+    async fn respond<M: prost::Message>(
+        &mut self,
+        response: M,
+        kind: fn(M) -> Reply,
+    ) -> GrpcResponse {
         unsent::wait_unless_reserved(Some(self.unsent), &self.share).await;
-        response::respond_counted(response, self.budget, self.share.take()).await
+        response::respond_in_pieces(response, kind, self.budget, self.share.take()).await
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::api::blocking::run_blocking;
-use crate::api::client::{ClientInfo, ConnectionNumber, Source, VerifiedUser};
+use crate::api::client::{ClientInfo, ConnectionNumber, Plaintext, Source, VerifiedUser};
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::metadata::{self, Metadata};
@@ -175,6 +175,9 @@ impl Dispatcher {
         kind: Kind,
     ) -> http::Request<RequestBody> {
         request.extensions_mut().insert(self.number);
+        if !self.client.is_secured && self.client.source != Source::Agent {
+            request.extensions_mut().insert(Plaintext);
+        }
         request.extensions_mut().insert(Arc::clone(&self.unsent));
         let bytes_max = self.services.member.message_bytes_max();
         let counter = ByteCounter::new(&self.services.member.metrics.received_bytes);
@@ -183,10 +186,9 @@ impl Dispatcher {
         request.map(|body| RequestBody::new(body, kind, bytes_max, counter).counted(intake))
     }
 
-    /// The gateway reserves memory itself. A host program is exempt unless memory is limited.
+    /// A host program is exempt unless memory is limited.
     fn has_budget(&self) -> bool {
-        let is_limited = self.client.source == Source::Agent && self.unsent.intake.is_some();
-        self.client.source == Source::Client || is_limited
+        self.client.source != Source::Agent || self.unsent.intake.is_some()
     }
 
     /// Refuses calls that a learner does not serve. Ranges are checked once they are decoded.
@@ -249,9 +251,7 @@ impl Dispatcher {
         }
         let (mut kept, held) =
             (Kept::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
-        // The gateway also has the client's side of the stream.
-        let copies = if self.client.source == Source::Gateway { 2 } else { 1 };
-        if let Err(refusal) = kept.grow_to(copies * STREAM_BYTES) {
+        if let Err(refusal) = kept.grow_to(STREAM_BYTES) {
             // At this code clients try again, and keep their watchers and leases.
             open.end(Code::Unavailable);
             return Status::unavailable(refusal.message()).into_http();

@@ -33,6 +33,8 @@ const CHUNK_BYTES: usize = 2 << 10;
 pub(crate) enum Inbound {
     /// The call reads it from the connection.
     Direct(Incoming),
+    /// The gateway makes it of JSON.
+    Gateway(axum::body::Body),
     /// A task reads it ahead.
     Ahead {
         chunks: mpsc::Receiver<Bytes>,
@@ -116,6 +118,7 @@ impl Body for Inbound {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let (chunks, task) = match self.get_mut() {
             Inbound::Direct(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Inbound::Gateway(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             Inbound::Ahead { chunks, task } => (chunks, task),
         };
         if let Some(chunk) = ready!(chunks.poll_next_unpin(cx)) {
@@ -130,6 +133,7 @@ impl Body for Inbound {
     fn is_end_stream(&self) -> bool {
         match self {
             Inbound::Direct(body) => body.is_end_stream(),
+            Inbound::Gateway(body) => body.is_end_stream(),
             Inbound::Ahead { task, .. } => task.is_none(),
         }
     }
@@ -137,7 +141,7 @@ impl Body for Inbound {
     fn size_hint(&self) -> SizeHint {
         match self {
             Inbound::Direct(body) => body.size_hint(),
-            Inbound::Ahead { .. } => SizeHint::default(),
+            Inbound::Gateway(_) | Inbound::Ahead { .. } => SizeHint::default(),
         }
     }
 }

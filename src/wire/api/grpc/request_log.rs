@@ -96,7 +96,7 @@ impl CallStart {
         // As in etcd: if debug lines are on, slow calls are logged at that level too.
         if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
             line!(debug,);
-        } else {
+        } else if let Some(unlogged) = member.slow_lines.admit(Instant::now()) {
             let Names { prefix, client, busiest } = names();
             line!(
                 warn,
@@ -104,6 +104,7 @@ impl CallStart {
                 client,
                 "busiest-prefix" = busiest.prefix,
                 "busiest-client" = busiest.client,
+                unlogged = (unlogged > 0).then_some(unlogged),
             );
         }
     }
@@ -220,6 +221,8 @@ impl RequestLog<'_> {
         if took <= expected {
             return;
         }
+        self.member.replica.counters().slow_applies.inc();
+        let Some(unlogged) = self.member.slow_lines.admit(Instant::now()) else { return };
         let Names { prefix: key_prefix, client, busiest } = self.tally.names();
         tracing::warn!(
             took = format!("{took:?}"),
@@ -231,9 +234,9 @@ impl RequestLog<'_> {
             client,
             "busiest-prefix" = busiest.prefix,
             "busiest-client" = busiest.client,
+            unlogged = (unlogged > 0).then_some(unlogged),
             "apply request took too long"
         );
-        self.member.replica.counters().slow_applies.inc();
     }
 }
 

@@ -21,6 +21,7 @@ use crate::api::services::listing::Listing;
 use crate::api::status;
 use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
+use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// Takes the response of a tonic service.
 pub(crate) fn of_tonic(mut response: http::Response<tonic::body::Body>) -> http::Response<Body> {
@@ -108,7 +109,7 @@ pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
 
 /// Makes the response with this message. A large one takes a share of the budget, if there
 /// is a budget.
-pub(crate) async fn respond_counted(
+async fn respond_counted(
     message: &impl Message,
     budget: Option<&Budget>,
     share: Option<Share>,
@@ -118,10 +119,11 @@ pub(crate) async fn respond_counted(
     send_with_share(respond(message), share)
 }
 
-/// Makes the response with a range. A large range is encoded piece by piece, so that its
+/// Makes a response with lists of keys. A large one is encoded piece by piece, so that its
 /// values are not in memory twice, and other requests are not delayed by its encoding.
-pub(crate) async fn respond_range(
-    message: RangeResponse,
+pub(crate) async fn respond_in_pieces<M: Message>(
+    message: M,
+    kind: fn(M) -> Reply,
     budget: Option<&Budget>,
     share: Option<Share>,
 ) -> http::Response<Body> {
@@ -129,7 +131,7 @@ pub(crate) async fn respond_range(
     if bytes <= PIECE_BYTES {
         return respond_counted(&message, budget, share).await;
     }
-    let mut pieces = match Pieces::new(message, bytes) {
+    let mut pieces = match Pieces::new(kind(message), bytes) {
         Ok(pieces) => Box::new(pieces),
         Err(status) => return status.into_http(),
     };
@@ -247,7 +249,9 @@ mod tests {
         ] {
             let kvs = (0..keys).map(kv).collect();
             let whole = RangeResponse { header, kvs, more, count: 77 };
-            let mut body = respond_range(whole.clone(), budget, None).await.into_body();
+            let mut body = respond_in_pieces(whole.clone(), Reply::ResponseRange, budget, None)
+                .await
+                .into_body();
             let mut bytes = BytesMut::new();
             let mut frames = 0;
             let trailers = loop {

@@ -90,8 +90,19 @@ impl Services {
         let metrics = Metrics::new(&options);
         let budget = Budget::new(kat_core::budget::scaled(options.answers_bytes_max));
         let unsent = Arc::<Total>::default();
-        let (pool, audience) = (unsent.pool.clone(), <_>::default());
-        let member = Arc::new(Member { replica, peers, metrics, budget, options, pool, audience });
+        let pool = unsent.pool.clone();
+        let (audience, plaintext_url, slow_lines) = Default::default();
+        let member = Arc::new(Member {
+            replica,
+            peers,
+            metrics,
+            budget,
+            options,
+            pool,
+            audience,
+            plaintext_url,
+            slow_lines,
+        });
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);
         let shared = || Arc::clone(&member);
         let keys = Arc::new(KvService::new(shared()));

@@ -18,28 +18,32 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::{self, Builder};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::api::client::{ClientInfo, Source};
+use crate::api::client::ClientInfo;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, count};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::inbound::Inbound;
 use crate::api::grpc::metadata::drop_unread;
+use crate::api::grpc::response::Body;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::Routes;
 use crate::api::listen::authority::AuthorityRewriter;
+use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::Responses;
-use crate::api::listen::limit::ConnectionSlot;
 use crate::api::listen::listener::Protocols;
+use crate::api::listen::usage::{Holding, OpenRequest};
 use crate::api::memory::chunks::CHUNK_BYTES;
-use crate::api::memory::intake::{CONNECTION_WINDOW_BYTES, stream_window_bytes};
+use crate::api::memory::intake::{self, CONNECTION_WINDOW_BYTES, stream_window_bytes};
 use crate::api::memory::unsent::Unsent;
 use crate::api::options::Options;
 use crate::net::channel::WINDOW_BYTES;
 use crate::net::filter::{Filter, Filtered};
+use crate::net::respond::refuse;
 use kat_core::budget;
 use kat_core::replica::{Flow, Meter};
 
@@ -177,21 +181,14 @@ impl Connection {
         stop: CancellationToken,
     ) -> Connection {
         let services = &shared.services;
-        let new = if client.source == Source::Gateway { Unsent::of_gateway } else { Unsent::new };
-        let unsent = new(Arc::clone(&services.unsent));
+        let unsent = Unsent::new(Arc::clone(&services.unsent));
         let dispatcher = Dispatcher::new(
             Arc::clone(services),
             client.clone(),
             Arc::clone(&unsent),
             stop.clone(),
         );
-        let connect = {
-            let (shared, stop) = (Arc::clone(&shared), stop.clone());
-            let client = client.through_gateway();
-            move || channel(Arc::clone(&shared), client.clone(), stop.clone())
-        };
-        let gateway =
-            Gateway::new(Arc::clone(services), unsent.intake.clone(), Box::new(connect), stop);
+        let gateway = Gateway::new(Arc::clone(services), &client, Arc::clone(&unsent), stop);
         Connection { shared, client, protocols, dispatcher, gateway, unsent }
     }
 
@@ -232,6 +229,17 @@ impl Connection {
         response
     }
 
+    /// Refuses the request of a connection that has got no memory, with a code for a retry.
+    fn refuse(&self, request: &http::Request<Inbound>) -> http::Response<CountedBody> {
+        let text = intake::refusal().message().to_owned();
+        let response = match self.is_call(request) {
+            true => Status::unavailable(text).into_http(),
+            false => refuse(http::StatusCode::SERVICE_UNAVAILABLE, &text)
+                .map(|body| Body::Other(tonic::body::Body::new(body))),
+        };
+        count(&self.unsent, response)
+    }
+
     /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
     fn is_call(&self, request: &http::Request<Inbound>) -> bool {
         if request.version() != http::Version::HTTP_2 {
@@ -254,7 +262,7 @@ impl Connection {
 pub(crate) async fn serve<I>(
     shared: Arc<Shared>,
     io: I,
-    slot: Option<ConnectionSlot>,
+    slot: Option<Arc<ClientSlot>>,
     client: ClientInfo,
     protocols: Protocols,
     stop: CancellationToken,
@@ -266,15 +274,29 @@ pub(crate) async fn serve<I>(
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);
     let received_bytes = Arc::new(AtomicU64::new(0));
-    let filter =
-        Metered { received_bytes: Arc::clone(&received_bytes), has_sent: false, _slot: slot };
+    let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
+    let (_slot, counted) = (slot.clone(), Arc::clone(&received_bytes));
+    let filter = Metered { received_bytes: counted, has_sent: false, _slot };
     let responses = Responses::default();
     let io = responses.connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
         let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
         // In a box, or each future on its way would hold two copies.
         let request = Box::new(request.map(Inbound::Direct));
-        async move { Ok::<_, Infallible>(due.with(connection.respond(request).await)) }
+        let slot = slot.clone();
+        async move {
+            let waiting = slot.as_ref().filter(|slot| slot.must_wait(request.uri().path()));
+            let is_admitted = match waiting {
+                Some(slot) => Box::pin(slot.wait()).await,
+                None => true,
+            };
+            let open = slot.map(|slot| OpenRequest::new(&slot.usage));
+            let response = match is_admitted {
+                true => connection.respond(request).await,
+                false => connection.refuse(&request),
+            };
+            Ok::<_, Infallible>(due.with(response.map(|body| Holding::new(body, open))))
+        }
     });
     let io = Filtered { io, filter: AuthorityRewriter::default() };
     let io = TokioIo::new(Filtered { io, filter: FrameMerger::default() });
@@ -299,6 +321,8 @@ pub(crate) async fn serve<I>(
         }
     })
     .await;
+    // It may continue as a WebSocket.
+    usage.inspect(|usage| usage.keep());
 }
 
 /// Runs a connection until it closes, until its client has sent nothing for
@@ -346,9 +370,6 @@ pub(crate) fn channel_to(
     find: impl Fn() -> Option<(Arc<Shared>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
 ) -> Channel {
-    // The work of the gateway is that of its client.
-    let outer = (client.source == Source::Gateway).then(Meter::current);
-    let is_gateway = outer.is_some();
     let connector = tower::service_fn(move |_uri: http::Uri| {
         let Some((shared, stop)) = find() else {
             let stopped =
@@ -357,20 +378,13 @@ pub(crate) fn channel_to(
         };
         let (ours, theirs) = tokio::io::duplex(MEMORY_BYTES);
         let connection = serve(shared, ours, None, client.clone(), Protocols::All, stop);
-        tokio::spawn(outer.clone().unwrap_or_default().scope(connection));
+        tokio::spawn(Meter::default().scope(connection));
         std::future::ready(Ok(TokioIo::new(theirs)))
     });
-    let mut endpoint = Endpoint::from_static("http://in-memory");
-    if is_gateway {
-        let window = budget::limit().and(CHUNK_BYTES.try_into().ok());
-        endpoint = endpoint.executor(Inheriting).initial_stream_window_size(window);
-        // Streams that are not read must not use up the window of the others.
-        endpoint = endpoint.initial_connection_window_size(window.and(Some(WINDOW_BYTES)));
-    } else {
-        endpoint = endpoint.initial_connection_window_size(WINDOW_BYTES);
-        endpoint = endpoint.http2_max_local_error_reset_streams(None);
-    }
-    endpoint.connect_with_connector_lazy(connector)
+    Endpoint::from_static("http://in-memory")
+        .initial_connection_window_size(WINDOW_BYTES)
+        .http2_max_local_error_reset_streams(None)
+        .connect_with_connector_lazy(connector)
 }
 
 /// Counts the bytes that a connection receives, and notes whether it has sent any.
@@ -380,7 +394,7 @@ struct Metered {
     /// Whether anything was sent yet.
     has_sent: bool,
     /// Held until the connection closes, even if it becomes a WebSocket.
-    _slot: Option<ConnectionSlot>,
+    _slot: Option<Arc<ClientSlot>>,
 }
 
 impl Filter for Metered {

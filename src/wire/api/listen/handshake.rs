@@ -4,12 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio_util::sync::CancellationToken;
-
 use crate::api::certificates::ClientCertificate;
 use crate::api::client::ClientInfo;
+use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::connection::{self, Shared};
-use crate::api::listen::limit::ConnectionSlot;
 use crate::api::listen::listener::{Accepted, ListenerConfig};
 use crate::net::io::AnyIo;
 use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
@@ -17,15 +15,15 @@ use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 /// How long a handshake may take. Other clients do not wait for it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves a connection until it closes, or until one second after `stop`.
+/// Serves a connection until it closes, or until one second after its slot has ended.
 pub(crate) async fn serve(
     shared: Arc<Shared>,
     accepted: Accepted,
-    slot: ConnectionSlot,
+    slot: ClientSlot,
     config: ListenerConfig,
-    stop: CancellationToken,
 ) {
-    let slot = Some(slot);
+    let stop = slot.usage.end.clone();
+    let slot = Some(Arc::new(slot));
     let client = plain(&accepted);
     let protocols = config.protocols;
     match (accepted, &config.tls) {

@@ -82,7 +82,7 @@ async fn serve(
             unused.make_room(open);
         }
         let unsent = Unsent::new(Arc::clone(&total));
-        let held = Held { unsent, usage: Usage::new(&unused) };
+        let held = Held { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
         let serving =
             serve_connection(routes.clone(), accepted, config.clone(), stop, limits, held);
         connections.spawn(async move {
@@ -91,7 +91,7 @@ async fn serve(
         });
         Ok(())
     };
-    listener.accept_all(stop, open, spawn).await;
+    listener.accept_all(stop, || open.acquire(), spawn).await;
 }
 
 /// Serves routes on one connection.

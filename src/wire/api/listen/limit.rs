@@ -2,7 +2,7 @@
 //! file descriptors left for its own files.
 //!
 //! At the limit, further clients wait in the listener's queue until a connection closes, as
-//! with etcd. Clients that are connected are not affected.
+//! with etcd.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::api::metrics::registry::Gauge;
-
 /// File descriptors that no connection may take; etcd reserves as many. A further eighth of the
 /// limit is for the tables of the storage engines (`engine/rocks.rs`), probes and other members.
 const RESERVED: u64 = 150;
-
-/// The part of a memory limit for each client connection.
-const BYTES_EACH: u64 = 128 << 10;
 
 /// The fewest connections with which a member can work.
 const CONNECTIONS_MIN: u64 = 8;
@@ -43,8 +38,7 @@ impl ConnectionLimit {
     /// The limit for all clients together.
     pub(crate) fn of_clients() -> ConnectionLimit {
         let limit = limit();
-        let by_memory = kat_core::budget::limit().map_or(u64::MAX, |bytes| bytes / BYTES_EACH);
-        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED).min(by_memory))
+        ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED))
     }
 
     /// The limit for a listener that serves only HTTP. Its connections use reserved file
@@ -60,19 +54,14 @@ impl ConnectionLimit {
         ConnectionLimit::new((limit() / 32).max(MEMBERS_MIN))
     }
 
-    /// The gauges of the limit for clients, which is reached before that of open files.
-    pub(crate) fn gauges(&self) -> Vec<Gauge> {
-        let [free, max] =
-            [self.free.available_permits(), self.max].map(|it| it.cast_signed() as i64);
-        vec![
-            ("kat_client_connections_free", "Further clients that may connect.", free),
-            ("kat_client_connections_max", "Limit of connections of clients.", max),
-        ]
+    /// Returns how many further connections may be open.
+    pub(super) fn free(&self) -> usize {
+        self.free.available_permits()
     }
 
     /// Whether all connections are taken.
     pub(crate) fn is_full(&self) -> bool {
-        self.free.available_permits() == 0
+        self.free() == 0
     }
 
     /// A limit of so many connections, but not of fewer than a member needs.
@@ -88,18 +77,26 @@ impl ConnectionLimit {
 
     /// Waits until another connection may be open.
     pub(crate) async fn acquire(&self) -> ConnectionSlot {
-        let free = self.free.available_permits();
+        self.warn_if_none(self.free(), self.max);
+        self.take().await
+    }
+
+    /// Does the same without a warning.
+    pub(super) async fn take(&self) -> ConnectionSlot {
+        let permit = Arc::clone(&self.free).acquire_owned().await;
+        ConnectionSlot { _permit: permit.expect("the semaphore is never closed") }
+    }
+
+    /// Warns if no connection is free, and again only after an eighth of them was.
+    pub(super) fn warn_if_none(&self, free: usize, max: usize) {
         if free == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
-            let (event, max) = ("connections_full", self.max);
+            let event = "connections_full";
             let hint =
                 "close idle clients, or raise the limit of open files (LimitNOFILE=) or memory";
             tracing::warn!(event, max, hint, "connection limit reached: new clients wait");
-        } else if free > self.max / 8 {
-            // Warns again only after an eighth of the connections was free.
+        } else if free > max / 8 {
             self.is_full.store(false, Ordering::Relaxed);
         }
-        let permit = Arc::clone(&self.free).acquire_owned().await;
-        ConnectionSlot { _permit: permit.expect("the semaphore is never closed") }
     }
 }
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::client::Audience;
-use crate::api::listen::limit::{ConnectionLimit, ConnectionSlot};
+use crate::api::listen::limit::ConnectionSlot;
 use crate::net::io::AnyIo;
 use crate::net::tls::Tls;
 use kat_proto::paths::unless_missing;
@@ -183,8 +183,9 @@ impl Listener {
             Socket::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
                 // Otherwise small responses wait for the acknowledgement of earlier ones.
-                stream.set_nodelay(true)?;
-                probe(&stream)?;
+                // Some sandboxes lack these options.
+                stream.set_nodelay(true).ok();
+                probe(&stream).ok();
                 if kat_core::budget::limit().is_some() {
                     // A cgroup counts the buffers of sockets, which grow to megabytes each. Bytes
                     // in flight are not limited by this. Not every kernel has the option.
@@ -197,17 +198,17 @@ impl Listener {
     }
 
     /// Accepts connections until `stop`, then waits until those that are open have ended.
-    /// `open` limits how many there are.
-    pub(crate) async fn accept_all(
+    /// `acquire` limits how many there are.
+    pub(crate) async fn accept_all<F: Future<Output = ConnectionSlot>>(
         self,
         stop: CancellationToken,
-        open: &ConnectionLimit,
+        acquire: impl Fn() -> F,
         spawn: impl Fn(&TaskTracker, Accepted, ConnectionSlot, CancellationToken) -> io::Result<()>,
     ) {
         let connections = TaskTracker::new();
         let mut pause = ACCEPT_PAUSE;
         loop {
-            let next = async { (open.acquire().await, self.accept().await) };
+            let next = async { (acquire().await, self.accept().await) };
             // After the stop, a connection belongs to any other listener on the same socket.
             let (slot, accepted) = tokio::select! {
                 biased;
@@ -271,11 +272,10 @@ impl Accepted {
 
     /// Lets the kernel end the connection when the other end does not acknowledge what was
     /// sent, or reads nothing, for so long.
-    pub(crate) fn expect_acknowledgements(&self, patience: Duration) -> io::Result<()> {
+    pub(crate) fn expect_acknowledgements(&self, patience: Duration) {
         let milliseconds = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
-        match self {
-            Accepted::Tcp(stream) => Ok(sockopt::set_tcp_user_timeout(stream, milliseconds)?),
-            Accepted::Unix(_) => Ok(()),
+        if let Accepted::Tcp(stream) = self {
+            sockopt::set_tcp_user_timeout(stream, milliseconds).ok();
         }
     }
 

@@ -1,15 +1,16 @@
 //! From a socket to a request: listeners, the TLS handshake, and connections.
 //!
-//! A listener (`listener.rs`) accepts connections up to a limit (`limit.rs`) and gives each to
-//! a worker thread (`workers.rs`). After the handshake (`handshake.rs`) the connection reads
-//! requests and hands them to the gRPC dispatcher or to the HTTP routes (`connection.rs`).
+//! A listener (`listener.rs`) accepts connections up to a limit (`limit.rs`, `clients.rs`) and
+//! gives each to a worker thread (`workers.rs`). After the handshake (`handshake.rs`) the
+//! connection hands its requests to the gRPC dispatcher or to the HTTP routes (`connection.rs`).
 //! Two filters lie between the socket and the HTTP/2 library, because clients of etcd send
 //! what the library refuses: `authority.rs` with `hpack.rs`, and `frames.rs`; `net/filter.rs` is
 //! what they have in common. Listeners that serve only HTTP are in `http_server.rs` and
-//! `peer_server.rs`; their unused connections make room for new ones (`usage.rs`). All listeners
+//! `peer_server.rs`. Unused connections make room for new ones (`usage.rs`). All listeners
 //! answer a client that has closed its sending side (`half_close.rs`).
 
 pub(super) mod authority;
+pub(super) mod clients;
 pub(super) mod connection;
 pub(super) mod frames;
 mod half_close;

@@ -61,14 +61,15 @@ async fn serve_some(
     let (config, unused) = (listener.config.clone(), Arc::<Unused>::default());
     let spawn = |connections: &TaskTracker, accepted: Accepted, slot, stop: CancellationToken| {
         unused.make_room(limit);
-        accepted.expect_acknowledgements(UNACKNOWLEDGED_MAX)?;
+        accepted.expect_acknowledgements(UNACKNOWLEDGED_MAX);
         let attach = accepted.detach()?;
         let accepted = {
             // `runtime` wakes the connection from now on, during the handshake too.
             let _entered = runtime.enter();
             attach()?
         };
-        let (routes, config, usage) = (routes.clone(), config.clone(), Usage::new(&unused));
+        let (routes, config, usage) =
+            (routes.clone(), config.clone(), Usage::new(&unused, CancellationToken::new()));
         let (runtime, served) = (runtime.clone(), connections.clone());
         connections.spawn(async move {
             let identified = tokio::select! {
@@ -85,7 +86,7 @@ async fn serve_some(
         });
         Ok(())
     };
-    listener.accept_all(stop, limit, spawn).await;
+    listener.accept_all(stop, || limit.acquire(), spawn).await;
 }
 
 async fn serve_connection(

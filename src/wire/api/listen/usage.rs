@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -15,43 +16,45 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::listen::limit::ConnectionLimit;
 
-/// Connections without an open request, the one that is unused for longest first.
+/// The connections of a listener. They are searched only at the limit, so that a request takes no
+/// lock that connections share.
 #[derive(Default)]
-pub(super) struct Unused(Mutex<Places>);
-
-#[derive(Default)]
-struct Places {
-    last: u64,
-    connections: BTreeMap<u64, CancellationToken>,
+pub(super) struct Unused {
+    last: AtomicU64,
+    connections: Mutex<BTreeMap<u64, Weak<Usage>>>,
 }
 
 impl Unused {
-    fn add(&self, end: &CancellationToken) -> u64 {
-        let mut places = self.0.lock();
-        places.last += 1;
-        let place = places.last;
-        places.connections.insert(place, end.clone());
-        place
-    }
-
-    fn remove(&self, place: u64) {
-        self.0.lock().connections.remove(&place);
-    }
-
     /// Ends the connection that is unused for longest, if all are taken.
     pub(super) fn make_room(&self, limit: &ConnectionLimit) {
-        if limit.is_full()
-            && let Some((_, end)) = self.0.lock().connections.pop_first()
-        {
-            end.cancel();
+        if limit.is_full() {
+            self.end_one(Duration::ZERO, |_| true);
         }
+    }
+
+    /// Ends the chosen connection that is unused for longest, and for at least so long. Returns
+    /// whether there was one.
+    pub(super) fn end_one(&self, unused_min: Duration, is_chosen: impl Fn(&Usage) -> bool) -> bool {
+        let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
+        let chosen = all.iter().filter(|it| is_chosen(it) && !it.end.is_cancelled());
+        let oldest = chosen.filter_map(|it| Some((it.since()?, it))).min_by_key(|(at, _)| *at);
+        let oldest = oldest.filter(|(since, _)| unused_min <= since.elapsed());
+        oldest.inspect(|(_, usage)| usage.end.cancel()).is_some()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.connections.lock().len()
     }
 }
 
 /// The open requests of a connection.
-pub(super) struct Usage {
+pub(crate) struct Usage {
     unused: Arc<Unused>,
-    end: CancellationToken,
+    number: u64,
+    /// Cancelled when the connection must end.
+    pub(super) end: CancellationToken,
+    /// Whether it has got its memory (`clients.rs`).
+    pub(super) is_admitted: AtomicBool,
     state: Mutex<Requests>,
 }
 
@@ -59,17 +62,31 @@ struct Requests {
     open: usize,
     /// When the last one ended.
     since: Instant,
-    /// The place among the unused connections.
-    place: u64,
 }
 
 impl Usage {
     /// A new connection, which is unused until its first request.
-    pub(super) fn new(unused: &Arc<Unused>) -> Arc<Usage> {
-        let end = CancellationToken::new();
-        let place = unused.add(&end);
-        let state = Mutex::new(Requests { open: 0, since: Instant::now(), place });
-        Arc::new(Usage { unused: Arc::clone(unused), end, state })
+    pub(super) fn new(unused: &Arc<Unused>, end: CancellationToken) -> Arc<Usage> {
+        let usage = Arc::new(Usage {
+            unused: Arc::clone(unused),
+            number: unused.last.fetch_add(1, Ordering::Relaxed),
+            end,
+            is_admitted: AtomicBool::new(false),
+            state: Mutex::new(Requests { open: 0, since: Instant::now() }),
+        });
+        unused.connections.lock().insert(usage.number, Arc::downgrade(&usage));
+        usage
+    }
+
+    /// Returns since when it is unused, if it is.
+    fn since(&self) -> Option<Instant> {
+        let state = self.state.lock();
+        (state.open == 0).then_some(state.since)
+    }
+
+    /// Counts it as used from now on.
+    pub(super) fn keep(&self) {
+        self.state.lock().open += 1;
     }
 
     /// Returns when the connection must make room for another one.
@@ -80,10 +97,7 @@ impl Usage {
     /// Returns when the connection has had no request for so long, or must make room.
     pub(super) async fn ended(&self, unused_max: Duration) {
         loop {
-            let unused = {
-                let state = self.state.lock();
-                if state.open > 0 { Duration::ZERO } else { state.since.elapsed() }
-            };
+            let unused = self.since().map_or(Duration::ZERO, |since| since.elapsed());
             let Some(left) = unused_max.checked_sub(unused).filter(|left| !left.is_zero()) else {
                 return;
             };
@@ -97,7 +111,7 @@ impl Usage {
 
 impl Drop for Usage {
     fn drop(&mut self) {
-        self.unused.remove(self.state.get_mut().place);
+        self.unused.connections.lock().remove(&self.number);
     }
 }
 
@@ -106,10 +120,7 @@ pub(super) struct OpenRequest(Arc<Usage>);
 
 impl OpenRequest {
     pub(super) fn new(usage: &Arc<Usage>) -> OpenRequest {
-        let mut state = usage.state.lock();
-        state.open += 1;
-        usage.unused.remove(state.place);
-        drop(state);
+        usage.keep();
         OpenRequest(Arc::clone(usage))
     }
 }
@@ -120,7 +131,6 @@ impl Drop for OpenRequest {
         state.open -= 1;
         if state.open == 0 {
             state.since = Instant::now();
-            state.place = self.0.unused.add(&self.0.end);
         }
     }
 }

@@ -16,6 +16,7 @@
 //! - No value is kept, and at most the first 256 bytes of a key.
 
 pub(super) mod counts;
+pub(super) mod slow_lines;
 pub(super) mod subject;
 pub(super) mod tables;
 pub(super) mod tally;

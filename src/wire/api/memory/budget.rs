@@ -1,7 +1,7 @@
 //! [`Budget`]: limits the memory that large responses take together.
 //!
-//! A list is encoded while it is sent. But a response that is sorted, found by a txn,
-//! compressed or written as JSON is in memory as a whole before it is sent. Its size is
+//! A list is encoded while it is sent. But a response that is sorted, found by a txn
+//! or compressed is in memory as a whole before it is sent. Its size is
 //! estimated before it is made, and the call waits until the budget has a share of that
 //! size; a response that is larger than the budget waits for all of it. The share is given
 //! back while the client reads the response.
@@ -15,15 +15,11 @@
 //! - Under a memory limit, the chunks of lists and events have a third queue. They can be read
 //!   again, so a slow client loses their memory soon, and nothing else.
 
-use std::io;
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{Stream, stream};
-use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
@@ -58,8 +54,6 @@ const CHUNK_GRACE: Duration = Duration::from_millis(100);
 
 /// Memory of a key besides its row, while it is found, sorted and decoded.
 const KEY_BYTES: usize = 320;
-/// Memory of a key as JSON, whose fields are looked up one by one.
-const JSON_KEY_BYTES: usize = 1024;
 
 /// How a response is encoded, which decides how often it is in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,25 +64,17 @@ pub(crate) enum Encoding {
     Whole,
     /// Encoded as a whole, and compressed.
     Compressed,
-    /// Encoded, decoded by the gateway, and written as JSON, which is longer.
-    Json,
 }
 
 impl Encoding {
-    /// How often each byte is in memory, and the bytes that each key takes besides.
-    fn costs(self) -> (usize, usize) {
-        match self {
-            Encoding::Pieces => (1, KEY_BYTES),
-            Encoding::Whole => (2, KEY_BYTES),
-            Encoding::Compressed => (3, KEY_BYTES),
-            Encoding::Json => (6, JSON_KEY_BYTES),
-        }
-    }
-
     /// The memory of the response to a request of this cost.
     pub(crate) fn bytes(self, cost: Cost) -> usize {
-        let (copies, key_bytes) = self.costs();
-        cost.held_bytes.saturating_mul(copies).saturating_add(cost.held.saturating_mul(key_bytes))
+        let copies = match self {
+            Encoding::Pieces => 1,
+            Encoding::Whole => 2,
+            Encoding::Compressed => 3,
+        };
+        cost.held_bytes.saturating_mul(copies).saturating_add(cost.held.saturating_mul(KEY_BYTES))
     }
 }
 
@@ -145,7 +131,7 @@ struct SendState {
 /// The rest of a response.
 pub(crate) struct Content {
     encoded: Bytes,
-    /// The keys of a range that are encoded after those bytes.
+    /// The keys that are encoded after those bytes.
     rest: Option<Box<Pieces>>,
 }
 
@@ -310,49 +296,6 @@ impl LargeResponse {
     }
 }
 
-/// The body of an HTTP response with a share of the budget.
-pub(crate) struct LargeBody {
-    response: LargeResponse,
-    bytes_left: u64,
-}
-
-impl LargeBody {
-    /// The body of a response that is encoded already.
-    pub(crate) fn new(message: Bytes, share: Share) -> LargeBody {
-        let bytes_left = message.len() as u64;
-        LargeBody { response: share.send(message), bytes_left }
-    }
-}
-
-impl HttpBody for LargeBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if self.is_end_stream() {
-            return Poll::Ready(None);
-        }
-        let (Next::Piece(piece) | Next::Last(piece)) = self.response.next() else {
-            let lost =
-                io::Error::new(io::ErrorKind::TimedOut, "the client read the response too slowly");
-            return Poll::Ready(Some(Err(lost)));
-        };
-        self.bytes_left -= piece.len() as u64;
-        Poll::Ready(Some(Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.bytes_left == 0
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.bytes_left)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
@@ -460,9 +403,9 @@ mod tests {
     #[test]
     fn a_response_costs_its_size_as_often_as_it_is_in_memory() {
         let weight = Cost { held: 10, held_bytes: 1000, ..Cost::default() };
-        let encodings = [Encoding::Pieces, Encoding::Whole, Encoding::Compressed, Encoding::Json];
-        assert_eq!(encodings.map(|encoding| encoding.bytes(weight)), [4200, 5200, 6200, 16_240]);
+        let encodings = [Encoding::Pieces, Encoding::Whole, Encoding::Compressed];
+        assert_eq!(encodings.map(|encoding| encoding.bytes(weight)), [4200, 5200, 6200]);
         let heavy = Cost { held: usize::MAX, ..weight };
-        assert_eq!(Encoding::Json.bytes(heavy), usize::MAX);
+        assert_eq!(Encoding::Whole.bytes(heavy), usize::MAX);
     }
 }

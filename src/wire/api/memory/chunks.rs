@@ -1,16 +1,20 @@
-//! Encodes responses as gRPC messages, with their prefix. Large ranges are encoded chunk by
+//! Encodes responses as gRPC messages, with their prefix. Large ones are encoded chunk by
 //! chunk, so that their values are not in memory twice.
 
+use std::collections::VecDeque;
 use std::io::Write as _;
+use std::mem::take;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::Status;
 
 use kat_core::budget;
 use kat_proto::etcdserverpb::RangeResponse;
+use kat_proto::etcdserverpb::response_op::Response as Reply;
 use kat_proto::mvccpb::KeyValue;
 
 /// The prefix of every message: whether it is compressed, and its length.
@@ -19,7 +23,7 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 /// The largest message that etcd sends.
 const SENT_BYTES_MAX: u32 = i32::MAX.cast_unsigned();
 
-/// The size of the pieces of a large range.
+/// The size of the pieces of a large response.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
 /// Under a memory limit, a connection gets chunks of one HTTP/2 frame, and buffers one for each
@@ -62,35 +66,91 @@ pub(crate) fn begin(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
     Ok(buffer)
 }
 
-/// The rest of a range response that is being sent. Its fields are encoded in the order of
-/// their numbers, so that the pieces together are the encoded message.
+/// Begins a field that has a length.
+pub(crate) fn begin_field(number: u32, len: usize, buffer: &mut BytesMut) {
+    encode_key(number, WireType::LengthDelimited, buffer);
+    encode_varint(len as u64, buffer);
+}
+
+/// The rest of a response of the service `KV` that is being sent. Its fields are encoded in the
+/// order of their numbers, so that the pieces together are the encoded message.
 pub(crate) struct Pieces {
-    /// The prefix and the header, until the first piece.
-    buffer: BytesMut,
-    kvs: std::vec::IntoIter<KeyValue>,
-    tail: RangeResponse,
-    /// Bytes that are not encoded yet.
+    lists: VecDeque<List>,
+    /// The encoded bytes after the last list.
+    end: BytesMut,
+    /// Bytes that are not returned yet.
     left: usize,
-    /// The memory of the list of keys, which is freed only at the end.
+    /// The memory of the lists without their keys, which is freed only at the end.
     list_bytes: usize,
-    is_done: bool,
+}
+
+/// At least one key, the number of its field, and the encoded bytes before it.
+struct List {
+    before: BytesMut,
+    number: u32,
+    kvs: std::vec::IntoIter<KeyValue>,
 }
 
 impl Pieces {
-    /// Begins a range response whose message has this size.
-    pub(crate) fn new(message: RangeResponse, bytes: usize) -> Result<Pieces, Status> {
-        let mut buffer = begin(bytes, 0)?;
-        let RangeResponse { header, kvs, more, count } = message;
-        let head = RangeResponse { header, ..RangeResponse::default() };
-        head.encode(&mut buffer).expect("the buffer grows");
-        let tail = RangeResponse { more, count, ..RangeResponse::default() };
-        let list_bytes = kvs.capacity() * size_of::<KeyValue>();
-        Ok(Pieces { list_bytes, buffer, kvs: kvs.into_iter(), tail, left: bytes, is_done: false })
+    /// Begins a response whose message has this size.
+    pub(crate) fn new(message: Reply, bytes: usize) -> Result<Pieces, Status> {
+        let (lists, end) = (VecDeque::new(), begin(bytes, 0)?);
+        let mut pieces = Pieces { lists, end, left: PREFIX_BYTES + bytes, list_bytes: 0 };
+        pieces.add(message);
+        Ok(pieces)
+    }
+
+    /// The numbers are those of the fields of the four responses, and of `ResponseOp`.
+    fn add(&mut self, message: Reply) {
+        match message {
+            Reply::ResponseRange(RangeResponse { header, kvs, more, count }) => {
+                RangeResponse { header, ..RangeResponse::default() }.encode_raw(&mut self.end);
+                self.add_list(2, kvs);
+                RangeResponse { more, count, ..RangeResponse::default() }.encode_raw(&mut self.end);
+            }
+            Reply::ResponsePut(mut put) => {
+                let kvs = Vec::from_iter(put.prev_kv.take());
+                put.encode_raw(&mut self.end);
+                self.add_list(2, kvs);
+            }
+            Reply::ResponseDeleteRange(mut deletion) => {
+                let kvs = take(&mut deletion.prev_kvs);
+                deletion.encode_raw(&mut self.end);
+                self.add_list(3, kvs);
+            }
+            Reply::ResponseTxn(mut txn) => {
+                let operations = take(&mut txn.responses);
+                txn.encode_raw(&mut self.end);
+                for operation in operations {
+                    begin_field(3, operation.encoded_len(), &mut self.end);
+                    let Some(inner) = operation.response else { continue };
+                    let (number, len) = match &inner {
+                        Reply::ResponseRange(it) => (1, it.encoded_len()),
+                        Reply::ResponsePut(it) => (2, it.encoded_len()),
+                        Reply::ResponseDeleteRange(it) => (3, it.encoded_len()),
+                        Reply::ResponseTxn(it) => (4, it.encoded_len()),
+                    };
+                    begin_field(number, len, &mut self.end);
+                    self.add(inner);
+                }
+            }
+        }
+    }
+
+    fn add_list(&mut self, number: u32, kvs: Vec<KeyValue>) {
+        if !kvs.is_empty() {
+            self.list_bytes += kvs.capacity() * size_of::<KeyValue>();
+            self.lists.push_back(List {
+                before: take(&mut self.end),
+                number,
+                kvs: kvs.into_iter(),
+            });
+        }
     }
 
     /// Whether all pieces are encoded.
     pub(crate) fn is_done(&self) -> bool {
-        self.is_done
+        self.lists.is_empty() && self.end.is_empty()
     }
 
     /// The memory of the keys that are not encoded yet.
@@ -100,23 +160,65 @@ impl Pieces {
 
     /// Encodes the next keys.
     pub(crate) fn next_piece(&mut self) -> Bytes {
-        let mut buffer = std::mem::take(&mut self.buffer);
-        let mut bytes = buffer.len();
-        let mut kvs = Vec::new();
-        while bytes < PIECE_BYTES
-            && let Some(kv) = self.kvs.next()
+        let mut buffer = BytesMut::with_capacity(self.left.min(PIECE_BYTES + CHUNK_BYTES));
+        while buffer.len() < PIECE_BYTES
+            && let Some(List { before, number, kvs }) = self.lists.front_mut()
         {
-            bytes += kv.encoded_len();
-            kvs.push(kv);
+            let kv = kvs.next().expect("no list is empty");
+            buffer.extend_from_slice(&take(before));
+            begin_field(*number, kv.encoded_len(), &mut buffer);
+            kv.encode_raw(&mut buffer);
+            if kvs.len() == 0 {
+                self.lists.pop_front();
+            }
         }
-        let piece = RangeResponse { kvs, ..RangeResponse::default() };
-        buffer.reserve(piece.encoded_len());
-        piece.encode(&mut buffer).expect("the buffer grows");
-        if self.kvs.len() == 0 {
-            self.tail.encode(&mut buffer).expect("the buffer grows");
-            self.is_done = true;
+        if self.lists.is_empty() {
+            buffer.extend_from_slice(&take(&mut self.end));
         }
         self.left = self.left.saturating_sub(buffer.len());
         buffer.freeze()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kat_proto::etcdserverpb as pb;
+
+    #[test]
+    fn the_pieces_of_a_txn_are_its_encoded_message() {
+        let header = Some(pb::ResponseHeader { revision: 7, ..Default::default() });
+        let kv = KeyValue { key: "k".into(), value: vec![7; 100_000].into(), ..Default::default() };
+        let txn = |all: Vec<Option<Reply>>| {
+            let responses = all.into_iter().map(|response| pb::ResponseOp { response }).collect();
+            pb::TxnResponse { header, succeeded: true, responses }
+        };
+        let kvs = vec![kv.clone(); 4];
+        let mut all = vec![
+            Some(Reply::ResponsePut(pb::PutResponse { header, prev_kv: Some(kv) })),
+            Some(Reply::ResponseRange(RangeResponse::default())),
+            None,
+            Some(Reply::ResponseRange(RangeResponse {
+                header,
+                kvs: kvs.clone(),
+                more: true,
+                count: 9,
+            })),
+            Some(Reply::ResponseDeleteRange(pb::DeleteRangeResponse {
+                header,
+                deleted: 4,
+                prev_kvs: kvs,
+            })),
+        ];
+        all.insert(1, Some(Reply::ResponseTxn(txn(all.clone()))));
+        let (whole, mut joined) = (txn(all), Vec::new());
+        let mut pieces =
+            Pieces::new(Reply::ResponseTxn(whole.clone()), whole.encoded_len()).unwrap();
+        while !pieces.is_done() {
+            let piece = pieces.next_piece();
+            assert!((1..2 * PIECE_BYTES).contains(&piece.len()));
+            joined.extend(piece);
+        }
+        assert!(joined == encode(&whole, false).unwrap());
     }
 }

@@ -37,7 +37,7 @@ const FREE_BYTES: usize = 128 << 10;
 /// The lists that a connection sends at a time.
 const LISTS_MAX: usize = 64;
 /// The buffers of a connection.
-const CONNECTION_BYTES: usize = 32 << 10;
+pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
 
 /// How long a stream pauses, and how long a message may take to arrive while memory is short.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -186,7 +186,8 @@ impl Kept {
         let own = intake.kept_bytes.load(Relaxed) + more;
         let max = if own > FREE_BYTES { max - max / 8 } else { max };
         // Every connection may renew its leases and watch a few keys.
-        if own > CONNECTION_BYTES && intake.pool.used(Use::Lasting) + more > max {
+        let is_short = own > CONNECTION_BYTES && intake.pool.used(Use::Lasting) + more > max;
+        if is_short && !intake.pool.is_half_empty(more) {
             return Err(refusal());
         }
         self.resize(bytes);

@@ -5,11 +5,12 @@
 //!
 //! Under a memory limit, `pool.rs` adds up what all clients hold. Requests wait before they are
 //! read (`intake.rs`), and one that is too large is refused (`services/fit.rs`). Connections take
-//! turns at every wait (`turns.rs`).
+//! turns at every wait (`turns.rs`). Long lines of JSON wait in `lines.rs`.
 
 pub(super) mod budget;
 pub(super) mod chunks;
 pub(super) mod intake;
+pub(super) mod lines;
 pub(super) mod pool;
 pub(super) mod turns;
 pub(super) mod unsent;

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use tokio::sync::Semaphore;
+use tokio::sync::Mutex;
 
 use super::turns::Turns;
+use kat_core::budget;
 
 /// The program's code, its threads, and the least sizes of its buffers.
 const PROGRAM_BYTES: usize = 48 << 20;
@@ -23,7 +24,7 @@ pub(crate) enum Use {
     Calls,
     /// Connections, open streams and watchers.
     Lasting,
-    /// Responses and writes that have a share of the budget.
+    /// Responses and writes that have a share of the budget, and long lines of JSON.
     Large,
 }
 
@@ -33,8 +34,9 @@ pub(crate) struct Pool {
     used: [AtomicUsize; 3],
     /// The shares of large requests that are read.
     pub(crate) shares: Turns,
-    /// The bytes of long lines of JSON that are sent as one chunk.
-    pub(crate) lines: Arc<Semaphore>,
+    /// The large bytes for which a line of JSON has waited in vain. The line whose turn it is holds
+    /// the lock.
+    pub(super) stuck_bytes: Mutex<usize>,
 }
 
 /// Bytes of the pool, until this is dropped.
@@ -48,10 +50,9 @@ impl Pool {
     /// The pool under a limit.
     pub(crate) fn new(limit: u64) -> Arc<Pool> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let lines = Arc::new(Semaphore::new(limit / 32));
         Arc::new(Pool {
             limit,
-            lines,
+            stuck_bytes: Mutex::default(),
             used: <_>::default(),
             shares: Turns::new(limit / 16 / UNIT_BYTES),
         })
@@ -81,6 +82,12 @@ impl Pool {
     pub(crate) fn lasting_max(&self) -> usize {
         let alone = (self.bytes() - self.least()).max(self.limit / 8 * 3);
         alone.saturating_sub(self.used(Use::Large)).max(alone / 2)
+    }
+
+    /// Whether the process would use at most half of the limit with so many more bytes. Idle
+    /// connections take less than they count.
+    pub(crate) fn is_half_empty(&self, more: usize) -> bool {
+        budget::used_bytes().saturating_add(more as u64) <= self.limit as u64 / 2
     }
 
     /// The most that one request may take beside an index of so many bytes.

@@ -80,18 +80,8 @@ pub(crate) struct Unsent {
 impl Unsent {
     /// For a new connection.
     pub(crate) fn new(total: Arc<Total>) -> Arc<Unsent> {
-        Unsent::with(total, LIMITED_FREE_BYTES)
-    }
-
-    /// For the gateway's connection in memory, which never waits under a memory limit: a call
-    /// of the gateway may hold a share meanwhile. Its client's connection waits instead.
-    pub(crate) fn of_gateway(total: Arc<Total>) -> Arc<Unsent> {
-        Unsent::with(total, usize::MAX)
-    }
-
-    fn with(total: Arc<Total>, limited_free_bytes: usize) -> Arc<Unsent> {
         Arc::new(Unsent {
-            free_bytes: if total.pool.is_some() { limited_free_bytes } else { FREE_BYTES },
+            free_bytes: if total.pool.is_some() { LIMITED_FREE_BYTES } else { FREE_BYTES },
             intake: total.pool.as_ref().map(Intake::new),
             total,
             bytes: AtomicUsize::new(0),

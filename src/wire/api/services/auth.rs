@@ -83,12 +83,13 @@ impl AuthService {
     }
 
     /// Hashes the new password of a user, if the caller may set it. The permission is
-    /// checked again when the change is applied.
+    /// checked again when the change is applied. The same password keeps its hash, so that the
+    /// user's watches go on.
     async fn hash(
         &self,
         credentials: &Credentials,
         connection: ConnectionNumber,
-        password: String,
+        (user, password): (&str, String),
     ) -> Result<String, Status> {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(status::PASSWORD_TOO_LONG.into());
@@ -96,7 +97,13 @@ impl AuthService {
         let caller = self.reader(credentials).await?;
         self.member.reader().may_administer(&caller)?;
         let cost = self.member.options.bcrypt_cost;
-        let work = move || bcrypt::hash(password, cost);
+        let stored = self.member.reader().password_mark(user).unwrap_or_default();
+        let stored = String::from_utf8_lossy(&stored).into_owned();
+        let has_cost = stored.parse().is_ok_and(|it: bcrypt::HashParts| it.get_cost() == cost);
+        let work = move || match has_cost && bcrypt::verify(&password, &stored).unwrap_or(false) {
+            true => Ok(stored),
+            false => bcrypt::hash(password, cost),
+        };
         let hashed = self.turns.work(&caller.user, connection, work).await?;
         hashed
             .map(|hash| STANDARD.encode(hash))
@@ -259,7 +266,7 @@ serve! {
             let has_none = request.options.is_some_and(|options| options.no_password);
             request.hashed_password = match has_none {
                 true => String::new(),
-                false => self.hash(&credentials, connection, password).await?,
+                false => self.hash(&credentials, connection, (&request.name, password)).await?,
             };
             let header = self.change(&credentials, Change::UserAdd(request)).await?;
             Ok(Response::new(pb::AuthUserAddResponse { header }))
@@ -274,7 +281,8 @@ serve! {
             let password = std::mem::take(&mut request.password);
             // Without a password, the hash in the request is used, as in etcd.
             if !password.is_empty() {
-                request.hashed_password = self.hash(&credentials, connection, password).await?;
+                let login = (request.name.as_str(), password);
+                request.hashed_password = self.hash(&credentials, connection, login).await?;
             }
             let header = self.change(&credentials, Change::UserChangePassword(request)).await?;
             Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tonic::{Request, Response, Status};
 
-use crate::api::client::Credentials;
+use crate::api::client::{Credentials, Plaintext};
 use crate::api::member::{Member, expect_reply};
 use crate::api::services::quorum::{Connection, Quorum};
 use crate::api::services::{leader, validate};
@@ -47,7 +47,7 @@ impl ClusterService {
             return Ok(());
         }
         let members = self.member.reader().members();
-        let connection = |id| match self.member.peers.active_since(MemberId(id)) {
+        let connection = |id| match self.member.peers.connected_since(MemberId(id)) {
             _ if id == self.me() => Connection::Stable,
             None => Connection::Down,
             Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
@@ -185,10 +185,21 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.member.identified(&Credentials::of(&request)).await?;
-        if request.into_inner().linearizable {
+        if request.get_ref().linearizable {
             self.member.replica.linearize().await?;
         }
-        let members = self.member.reader().members();
+        let mut members = self.member.reader().members();
+        // kat's own commands show the members as they are.
+        let is_plain = request.extensions().get::<Plaintext>().is_some()
+            && !request.metadata().contains_key("kat-command");
+        if let Some(own) = self.member.plaintext_url.get().filter(|_| is_plain) {
+            for member in &mut members {
+                member.client_ur_ls.retain(|url| !url.starts_with("https://"));
+                if member.id == self.me() && member.client_ur_ls.is_empty() {
+                    member.client_ur_ls.push(own.clone());
+                }
+            }
+        }
         Ok(Response::new(pb::MemberListResponse { header: self.header(), members }))
     }
 

@@ -11,7 +11,6 @@ use std::task::{Poll, ready};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::Status;
 
 use crate::api::member::Member;
@@ -151,8 +150,7 @@ impl Events {
     }
 
     fn begin_field(&mut self, number: u32, len: usize) {
-        encode_key(number, WireType::LengthDelimited, &mut self.buffer);
-        encode_varint(len as u64, &mut self.buffer);
+        chunks::begin_field(number, len, &mut self.buffer);
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct KvCall<'a> {
     pub(crate) credentials: &'a Credentials,
     /// How its response is encoded.
     pub(crate) encoding: Encoding,
-    /// Whether it reserves memory. The gateway has done that for its calls.
+    /// Whether it reserves memory.
     pub(crate) has_budget: bool,
     /// The unsent bytes of its connection.
     pub(crate) unsent: Option<&'a Unsent>,

@@ -84,6 +84,7 @@ impl Snapshots {
         let (out, pieces) = mpsc::channel(PIECES_WAITING_MAX);
         let queue = PieceQueue { pieces: Some(pieces), until: Instant::now() + GRACE };
         let queue = Arc::new(Mutex::new(queue));
+        self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
         let (held, meter) = (hold(), Meter::current());
         tokio::task::spawn_blocking(move || {
@@ -95,8 +96,7 @@ impl Snapshots {
 
     /// Ends the snapshot of the slowest client, if it is too slow.
     fn reclaim(&self, now: Instant) {
-        let mut running = self.running.lock();
-        running.retain(|queue| queue.strong_count() > 0);
+        let running = self.running.lock();
         let queues = running.iter().filter_map(Weak::upgrade);
         let slowest = queues.filter(|queue| queue.lock().is_late(now));
         if let Some(slowest) = slowest.min_by_key(|queue| queue.lock().until) {

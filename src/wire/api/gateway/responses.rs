@@ -1,7 +1,8 @@
-//! [`Lines`]: makes a streaming gRPC call, and returns a line of JSON for each of its messages.
+//! [`Responses`]: makes a gRPC call, and returns its messages as JSON.
 //!
-//! A long message is converted field by field while it is read. Some clients expect a line in one
-//! HTTP chunk, so it is split only if a memory limit leaves no room for it.
+//! A long message is converted field by field while it is read, so a list is never in memory as a
+//! whole. Some clients expect a line of a stream in one HTTP chunk, so that is split only if a
+//! memory limit leaves no room for it (`memory/lines.rs`).
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -11,28 +12,34 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use futures::{Stream, StreamExt as _};
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, TE};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::body::Body as _;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-use tokio::sync::OwnedSemaphorePermit;
-use tonic::body::Body;
-use tonic::transport::Channel;
+use tokio::task::coop::consume_budget;
 use tonic::{Code, Status};
-use tower::ServiceExt as _;
 
 use super::json;
+use crate::api::grpc::byte_counter::ByteCounter;
+use crate::api::grpc::dispatch::Dispatcher;
+use crate::api::grpc::inbound::Inbound;
+use crate::api::grpc::response::Body;
 use crate::api::member::Member;
 use crate::api::memory::chunks::{PREFIX_BYTES, begin};
+use crate::api::memory::lines;
+use crate::api::memory::pool::{Counted, Pool};
 use crate::api::methods::Method;
 
 /// Messages up to this length are converted at once. Base64 of so many bytes has no padding.
 const STEP_BYTES: usize = 12 << 10;
+/// A part of a long response, without a memory limit.
+const PART_BYTES: usize = 128 << 10;
 
 /// The responses of an open call.
-pub(super) struct Lines {
-    member: Arc<Member>,
+pub(super) struct Responses {
+    pool: Option<Arc<Pool>>,
     method: &'static Method,
     body: Body,
+    counter: ByteCounter,
     unread: Bytes,
     /// The bytes that were read.
     position: usize,
@@ -51,7 +58,7 @@ struct OpenMessage {
 /// A line, and its part of the memory limit.
 struct Line {
     json: Vec<u8>,
-    _memory: Option<OwnedSemaphorePermit>,
+    _memory: Option<Counted>,
 }
 
 impl AsRef<[u8]> for Line {
@@ -60,31 +67,29 @@ impl AsRef<[u8]> for Line {
     }
 }
 
-impl Lines {
+impl Responses {
     /// Makes the call.
     pub(super) async fn open(
-        (member, channel): (Arc<Member>, Channel),
+        (member, dispatcher): (&Member, &Dispatcher),
         method: &'static Method,
         mut headers: HeaderMap,
         messages: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Lines, Status> {
+    ) -> Result<Responses, Status> {
         let framed = |message: Bytes| {
             let prefix = begin(message.len(), 0).unwrap_or_default();
             Ok::<_, Infallible>([&prefix[..], &message].concat())
         };
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert(TE, HeaderValue::from_static("trailers"));
-        let body = Body::new(axum::body::Body::from_stream(messages.map(framed)));
-        let (mut parts, body) = http::Request::new(body).into_parts();
-        (parts.method, parts.version) = (http::Method::POST, http::Version::HTTP_2);
-        (parts.uri, parts.headers) = (method.path.clone().into(), headers);
-        let response = channel.oneshot(http::Request::from_parts(parts, body)).await;
-        let (parts, body) = response.map_err(|it| Status::from_error(it.into()))?.into_parts();
+        let body = Inbound::Gateway(axum::body::Body::from_stream(messages.map(framed)));
+        let mut request = Box::new(http::Request::new(body));
+        (*request.uri_mut(), *request.headers_mut()) = (method.path.clone().into(), headers);
+        let (parts, body) = dispatcher.respond(request).await.into_parts();
         check(&parts.headers)?;
-        Ok(Lines {
-            member,
+        Ok(Responses {
+            pool: member.pool.clone(),
             method,
             body,
+            counter: ByteCounter::new(&member.metrics.sent_bytes),
             unread: Bytes::new(),
             position: 0,
             open: Vec::new(),
@@ -92,29 +97,64 @@ impl Lines {
         })
     }
 
-    /// Returns the next line, or the next part of one.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let (mut json, mut memory) = (Vec::new(), None);
-        if self.open.is_empty() {
-            let Some(prefix) = self.try_read(PREFIX_BYTES).await? else { return Ok(None) };
-            let (len, kind) = ((&prefix[1..]).get_u32(), &self.method.output);
-            if len as usize <= STEP_BYTES {
-                return Ok(Some(json::line(kind, self.read(len as usize).await?)?.into()));
+    /// Tells whether a message has begun and not ended.
+    pub(super) fn has_rest(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// Returns the response of a unary call, or the next part of it.
+    pub(super) async fn next_part(&mut self) -> Result<Bytes, Status> {
+        let (mut json, kind) = (Vec::new(), &self.method.output);
+        if !self.has_rest() {
+            let len = self.next_len().await?.ok_or_else(broken)?;
+            if len <= STEP_BYTES {
+                return Ok(json::encode(kind, self.read(len).await?)?.into());
             }
-            // The JSON of short keys is several times as long as their message.
-            let lines = self.member.pool.as_ref().map(|pool| Arc::clone(&pool.lines));
-            memory = lines.and_then(|it| it.try_acquire_many_owned(len.saturating_mul(3)).ok());
+            self.begin_message(kind.clone(), len, &mut json);
+        }
+        self.convert(&mut json, if self.pool.is_some() { STEP_BYTES } else { PART_BYTES }).await?;
+        Ok(json.into())
+    }
+
+    /// Returns the next line of a stream, or the next part of one.
+    pub(super) async fn next_line(&mut self) -> Result<Option<Bytes>, Status> {
+        let (mut json, mut memory, kind) = (Vec::new(), None, &self.method.output);
+        if !self.has_rest() {
+            let Some(len) = self.next_len().await? else { return Ok(None) };
+            if len <= STEP_BYTES {
+                return Ok(Some(json::line(kind, self.read(len).await?)?.into()));
+            }
+            if let Some(pool) = &self.pool {
+                memory = lines::reserve(Arc::clone(pool), len.saturating_mul(2)).await;
+            }
             json.extend_from_slice(br#"{"result":"#);
-            self.begin_message(kind.clone(), len as usize, &mut json);
+            self.begin_message(kind.clone(), len, &mut json);
         }
-        let is_whole = self.member.pool.is_none() || memory.is_some();
-        while !self.open.is_empty() && (is_whole || json.len() < STEP_BYTES) {
-            self.step(&mut json).await?;
-        }
-        if self.open.is_empty() {
+        let is_whole = self.pool.is_none() || memory.is_some();
+        self.convert(&mut json, if is_whole { usize::MAX } else { STEP_BYTES }).await?;
+        if !self.has_rest() {
             json.extend_from_slice(b"}\n");
         }
+        if let Some(memory) = &mut memory {
+            // The JSON of short keys is several times as long as their message.
+            json.shrink_to_fit();
+            memory.resize(json.len());
+        }
         Ok(Some(Bytes::from_owner(Line { json, _memory: memory })))
+    }
+
+    async fn next_len(&mut self) -> Result<Option<usize>, Status> {
+        Ok(self.try_read(PREFIX_BYTES).await?.map(|prefix| (&prefix[1..]).get_u32() as usize))
+    }
+
+    /// Converts the open message, until the JSON has about so many bytes.
+    async fn convert(&mut self, json: &mut Vec<u8>, bytes: usize) -> Result<(), Status> {
+        while self.has_rest() && json.len() < bytes {
+            // Other connections need the thread.
+            consume_budget().await;
+            self.step(json).await?;
+        }
+        Ok(())
     }
 
     fn begin_message(&mut self, kind: MessageDescriptor, len: usize, json: &mut Vec<u8>) {
@@ -122,8 +162,8 @@ impl Lines {
         self.open.push(OpenMessage { kind, end: self.position + len, last: None });
     }
 
-    /// Converts a part of a value, or a field, or the end of a message. The messages of streams
-    /// have no fields of a fixed length, and lists only of messages.
+    /// Converts a part of a value, or a field, or the end of a message. No response has a field
+    /// of a fixed length, a map, or a list of numbers.
     async fn step(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
         if self.position < self.value_end {
             let part = self.read(STEP_BYTES.min(self.value_end - self.position)).await?;
@@ -154,13 +194,17 @@ impl Lines {
         match field.kind() {
             Kind::Message(inner) if len > STEP_BYTES => self.begin_message(inner, len, json),
             Kind::Message(inner) => json.extend(json::encode(&inner, self.read(len).await?)?),
-            Kind::Bytes if len > 0 => {
+            Kind::String => {
+                let text = String::from_utf8_lossy(&self.read(len).await?).into_owned();
+                json.extend(serde_json::Value::from(text).to_string().bytes());
+            }
+            Kind::Bytes if len == 0 => json.extend_from_slice(br#""""#),
+            Kind::Bytes => {
                 json.push(b'"');
                 self.value_end = self.position + len;
             }
             _ => {
                 // The value of `{"name":value}`.
-                encoded.extend_from_slice(&self.read(len).await?);
                 let alone = json::encode(&kind, encoded.into())?;
                 json.extend(alone.get(field.name().len() + 4..alone.len() - 1).ok_or_else(broken)?);
             }
@@ -183,6 +227,9 @@ impl Lines {
     /// Reads so many bytes; `None` at the end of a call that has succeeded.
     async fn try_read(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
         self.position += len;
+        if len <= self.unread.len() {
+            return Ok(Some(self.unread.split_to(len)));
+        }
         let mut bytes = Vec::with_capacity(len);
         loop {
             bytes
@@ -192,7 +239,10 @@ impl Lines {
             }
             let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await;
             match frame.transpose()?.map(hyper::body::Frame::into_data) {
-                Some(Ok(data)) => self.unread = data,
+                Some(Ok(data)) => {
+                    self.counter.count(&data);
+                    self.unread = data;
+                }
                 Some(Err(frame)) => frame.trailers_ref().map_or(Ok(()), check)?,
                 None => return Ok(None),
             }

@@ -1,0 +1,155 @@
+//! [`ClientLimit`]: decides how many connections of clients are served.
+//!
+//! Open files limit how many are accepted (`limit.rs`). Under a memory limit, the first request of
+//! a connection also waits until the process has memory for it. That is measured and not estimated:
+//! an idle connection takes a fraction of what a busy one can. A probe never waits for memory.
+//!
+//! At either limit, the connection that has had no request for longest is closed for the new one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::limit::{ConnectionLimit, ConnectionSlot};
+use super::usage::{Unused, Usage};
+use crate::api::memory::intake::CONNECTION_BYTES;
+use crate::api::metrics::registry::Gauge;
+use kat_core::budget;
+
+/// One connection for so many bytes of a memory limit is served, whatever else takes memory.
+const ASSURED_BYTES_EACH: u64 = 128 << 10;
+/// The connections that may wait for memory. Then the oldest is refused: the next may be a probe.
+const WAITING_MAX: usize = 256;
+/// A connection makes room only after so long without a request.
+const UNUSED_MIN: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// The beginnings of the paths that are served without a wait.
+const PROBES: [&str; 5] =
+    ["/health", "/livez", "/readyz", "/metrics", "/grpc.health.v1.Health/Check"];
+
+/// The connections of all clients of a member.
+pub(crate) struct ClientLimit {
+    files: ConnectionLimit,
+    unused: Arc<Unused>,
+    /// The connections that have got their memory.
+    admitted: AtomicUsize,
+    /// The others wait here, in turn.
+    queue: Mutex<()>,
+}
+
+/// Counts a connection, until it is dropped.
+pub(crate) struct ClientSlot {
+    limit: Arc<ClientLimit>,
+    pub(super) usage: Arc<Usage>,
+    _file: ConnectionSlot,
+}
+
+impl ClientLimit {
+    pub(crate) fn new() -> Arc<ClientLimit> {
+        let (unused, admitted, queue) = Default::default();
+        Arc::new(ClientLimit { files: ConnectionLimit::of_clients(), unused, admitted, queue })
+    }
+
+    /// Returns how many further clients would be served without a wait.
+    pub(crate) fn free(&self) -> usize {
+        self.files.free().min(self.free_by_memory(usize::MAX))
+    }
+
+    /// Returns how many further connections fit into the memory limit, or at least `enough`.
+    fn free_by_memory(&self, enough: usize) -> usize {
+        let Some(limit) = budget::limit() else { return usize::MAX };
+        let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let admitted = self.admitted.load(Ordering::Relaxed);
+        let assured = number(limit / ASSURED_BYTES_EACH).saturating_sub(admitted);
+        if enough <= assured {
+            return assured;
+        }
+        assured.max(number((limit / 4 * 3).saturating_sub(budget::used_bytes())) / CONNECTION_BYTES)
+    }
+
+    pub(crate) fn gauges(&self) -> Vec<Gauge> {
+        let free = self.free();
+        let [free, max] = [free, free + self.unused.count()].map(|it| it.cast_signed() as i64);
+        vec![
+            ("kat_client_connections_free", "Further clients that may connect.", free),
+            ("kat_client_connections_max", "Limit of connections of clients.", max),
+        ]
+    }
+
+    /// Waits until another connection may be accepted.
+    pub(crate) async fn acquire(&self) -> ConnectionSlot {
+        let waiting = || self.unused.count().saturating_sub(self.admitted.load(Ordering::Relaxed));
+        while WAITING_MAX <= waiting()
+            && self.free_by_memory(1) == 0
+            && !self.unused.end_one(UNUSED_MIN, |it| !it.is_admitted.load(Ordering::Relaxed))
+        {
+            sleep(LOOK_EVERY).await;
+        }
+        loop {
+            let open = self.unused.count();
+            self.files.warn_if_none(self.files.free().min(self.free_by_memory(open / 7 + 2)), open);
+            if self.files.is_full() {
+                self.unused.end_one(UNUSED_MIN, |_| true);
+            }
+            if let Ok(slot) = timeout(5 * LOOK_EVERY, self.files.take()).await {
+                return slot;
+            }
+        }
+    }
+
+    /// Counts an accepted connection, which ends with `stop` or to make room.
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        file: ConnectionSlot,
+        stop: &CancellationToken,
+    ) -> ClientSlot {
+        let usage = Usage::new(&self.unused, stop.child_token());
+        ClientSlot { limit: Arc::clone(self), usage, _file: file }
+    }
+}
+
+impl ClientSlot {
+    /// Tells whether a request needs [`ClientSlot::wait`].
+    pub(super) fn must_wait(&self, path: &str) -> bool {
+        budget::limit().is_some()
+            && !self.usage.is_admitted.load(Ordering::Relaxed)
+            && !PROBES.iter().any(|probe| path.starts_with(probe))
+    }
+
+    /// Waits until the connection has its memory. Returns false if it must end first.
+    pub(super) async fn wait(&self) -> bool {
+        tokio::select! {
+            biased;
+            () = self.admit() => true,
+            () = self.usage.displaced() => false,
+        }
+    }
+
+    async fn admit(&self) {
+        let (limit, is_admitted) =
+            (&*self.limit, |it: &Usage| it.is_admitted.load(Ordering::Relaxed));
+        let _turn = limit.queue.lock().await;
+        // Another request of the connection may have been first.
+        if is_admitted(&self.usage) {
+            return;
+        }
+        while limit.free_by_memory(1) == 0 && !limit.unused.end_one(UNUSED_MIN, is_admitted) {
+            limit.files.warn_if_none(0, limit.admitted.load(Ordering::Relaxed));
+            sleep(LOOK_EVERY).await;
+        }
+        self.usage.is_admitted.store(true, Ordering::Relaxed);
+        limit.admitted.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for ClientSlot {
+    fn drop(&mut self) {
+        let was_admitted = self.usage.is_admitted.load(Ordering::Relaxed);
+        self.limit.admitted.fetch_sub(was_admitted.into(), Ordering::Relaxed);
+    }
+}

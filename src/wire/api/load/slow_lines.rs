@@ -1,0 +1,47 @@
+//! [`SlowLines`]: limits the warnings about slow calls.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// The most warnings in a second. On an overloaded machine, every call is slow.
+const LINES_MAX: u32 = 20;
+
+/// The warnings of the present second.
+#[derive(Default)]
+pub(crate) struct SlowLines(Mutex<Second>);
+
+#[derive(Default)]
+struct Second {
+    began: Option<Instant>,
+    lines: u32,
+    unlogged: u64,
+}
+
+impl SlowLines {
+    /// Returns how many lines were left out before this one, unless this one is left out too.
+    pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
+        let mut second = self.0.lock();
+        if second.began.is_none_or(|began| began + Duration::from_secs(1) <= now) {
+            (second.began, second.lines) = (Some(now), 0);
+        }
+        if second.lines == LINES_MAX {
+            second.unlogged += 1;
+            return None;
+        }
+        second.lines += 1;
+        Some(std::mem::take(&mut second.unlogged))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_slow_calls_is_counted_and_not_logged() {
+        let (lines, now) = (SlowLines::default(), Instant::now());
+        assert_eq!((0..1000).filter_map(|_| lines.admit(now)).count(), 20);
+        assert_eq!(lines.admit(now + Duration::from_secs(1)), Some(980));
+    }
+}

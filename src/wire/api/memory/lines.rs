@@ -1,0 +1,67 @@
+//! Reserves the memory of a long line of the JSON gateway, under a memory limit.
+//!
+//! Some clients decode each HTTP chunk by itself, so a line is built whole, and waits until the
+//! lines of other clients are sent. If those clients do not read, one line waits in vain. Lines
+//! that do not fit beside that memory are then sent in parts, without a wait.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::pool::{Counted, Pool, Use};
+
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(2);
+
+/// Returns the memory of a whole line, if it can get that.
+pub(crate) async fn reserve(pool: Arc<Pool>, bytes: usize) -> Option<Counted> {
+    // In a task: a response is not polled while its client does not read, and would keep its turn.
+    AbortOnDropHandle::new(tokio::spawn(wait(pool, bytes, WAIT_MAX))).await.ok()?
+}
+
+async fn wait(pool: Arc<Pool>, bytes: usize, timeout: Duration) -> Option<Counted> {
+    let mut stuck = pool.stuck_bytes.lock().await;
+    let deadline = Instant::now() + timeout;
+    loop {
+        let (used, max) = (pool.used(Use::Large), pool.large_max(0));
+        // Half remains for a large response.
+        let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
+        *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
+        if fits_beside(used) {
+            return Some(pool.count(Use::Large, bytes));
+        }
+        if !fits_beside(*stuck) {
+            return None;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn a_line_waits_for_others_but_only_once_for_clients_that_do_not_read() {
+        let pool = Pool::new(128 << 20);
+        let line = |mib: usize| Box::pin(wait(Arc::clone(&pool), mib * MIB, 1000 * WAIT_MAX));
+        let at_once = |mib| line(mib).now_or_never().unwrap();
+        let unread = at_once(15).unwrap();
+        assert!(at_once(100).is_none() && line(10).now_or_never().is_none());
+        assert!(wait(Arc::clone(&pool), 10 * MIB, Duration::ZERO).await.is_none());
+        assert!(at_once(10).is_none() && at_once(1).is_some());
+        let sent = at_once(4).unwrap();
+        assert!(line(4).now_or_never().is_none());
+        drop((unread, sent));
+        let (sent, mut next) = (at_once(30).unwrap(), line(10));
+        assert!((&mut next).now_or_never().is_none());
+        drop(sent);
+        assert!(next.await.is_some());
+    }
+}
