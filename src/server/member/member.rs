@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::data_dir::{LOG, MEMBER, STATE, pin_existing};
 use super::guard::Guard;
 use super::origin::Origin;
+use super::overwritten::explain;
 use super::status::Observer;
 use super::threads::Threads;
 use super::{kept, marker, staging, stock, versions};
@@ -165,7 +166,8 @@ impl Member {
     /// about as long. The caller holds the lock of the directory.
     pub fn check(data_dir: &Path) -> Result<(), Report> {
         let place = data_dir.join(MEMBER);
-        check_engines(&inspect_engines(&place)?).map_err(|why| why.report(&place))
+        let check = |engines| check_engines(&engines).map_err(|why| why.report(&place));
+        inspect_engines(&place).and_then(check).map_err(|why| explain(&place, why))
     }
 
     /// Opens the member of a data directory and starts its threads. It has no connections to
@@ -179,11 +181,11 @@ impl Member {
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
         let directories = pin_existing(&[data_dir, &place, &place.join(LOG)])?;
-        let (log, states) = inspect(&place)?;
+        let (log, states) = inspect(&place).map_err(|why| explain(&place, why))?;
         let engines = Engines { log: log.clone(), states: states.clone() };
         let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
-            .map_err(|why| why.report(&place))?;
+            .map_err(|why| explain(&place, why.report(&place)))?;
         marker::ensure(&place);
         let replica = running.replica();
         let guard = Guard::start(log, states, replica.clone(), directories);

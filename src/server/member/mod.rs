@@ -15,6 +15,7 @@
 //! - `staging.rs`: creates a new member atomically, so that it is crash-safe.
 //! - `marker.rs`: prevents stock etcd from starting on the directory.
 //! - `stock.rs`: refuses data of stock etcd that is not taken over.
+//! - `overwritten.rs`: explains a directory over which a backup was copied.
 //! - `lifecycle.rs`: serves the listeners, runs the tasks, hands over and stops.
 //! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
 //!   written.
@@ -48,6 +49,7 @@ mod member;
 mod memory;
 mod monitor;
 mod origin;
+mod overwritten;
 mod queries;
 pub mod repair;
 mod salvage;

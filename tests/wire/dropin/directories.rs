@@ -127,3 +127,22 @@ fn a_restore_with_a_wal_directory_is_imported() {
     assert_eq!(get(&server), "v again");
     assert!(builder.path("data/member/snap/.touch").is_dir() && builder.path("wal").is_dir());
 }
+
+#[test]
+fn a_backup_that_was_copied_over_the_directory_gets_its_cause_and_a_remedy() {
+    let builder = kat(&[]);
+    let shell = |line| run(Command::new("sh").args(["-c", line]).current_dir(builder.path("")));
+    let mut server = builder.start();
+    put(&server, "old");
+    server.terminate();
+    shell("cp -r data backup");
+    server.start_again();
+    (0..12).for_each(|_| put(&server, &"v".repeat(1 << 20)));
+    server.terminate();
+    shell("cp -r backup/. data");
+    let (_, said) = builder.refused();
+    assert!(said.contains("a backup was copied over it"), "{said}");
+    shell("mv data/member aside && cp -r backup/member data");
+    server.start_again();
+    assert_eq!(get(&server), "old");
+}

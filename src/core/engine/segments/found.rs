@@ -48,6 +48,7 @@ impl Found {
     ) -> Result<Found, Damage> {
         let (rows, state) = match recover(directory, position) {
             Ok(Recovered { rows, last, bytes, unsealed }) => {
+                names::check_unique(directory, last.marks.oldest)?;
                 (rows, State::Whole { last, bytes, unsealed })
             }
             Err(damage) => {

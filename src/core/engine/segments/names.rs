@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::engine::pinned;
+use crate::engine::{Damage, pinned};
 
 /// The extension of a segment that is never written again.
 pub const SEALED: &str = "sealed";
@@ -31,6 +31,16 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     }
     found.sort();
     Ok(found)
+}
+
+/// Refuses a segment from `oldest` on that exists under both names. No member leaves that: an older
+/// copy of the directory was mixed with it.
+pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> {
+    let files = list(directory).unwrap_or_default();
+    let twins = files.windows(2).find(|pair| pair[0].0 == pair[1].0 && oldest <= pair[0].0);
+    twins.map_or(Ok(()), |pair| {
+        Err(Damage::Corrupt(format!("{}: the segment exists twice", pair[0].1.display())))
+    })
 }
 
 /// Tells whether a file has the name of the last segment.
