@@ -111,6 +111,19 @@ enum Command {
     Version(VersionArgs),
 }
 
+/// Returns the command for words that other programs use.
+fn meant(words: &[String]) -> Option<&'static str> {
+    match (words.get(1)?.as_str(), words.get(2).map(String::as_str)) {
+        ("restore", _) => Some("kat-agent snapshot restore, or kat-agent archive restore"),
+        ("backup", _) => Some("kat-agent snapshot save"),
+        ("health" | "members" | "endpoint", _) | ("member", Some("list" | "ls")) => {
+            Some("kat-agent status")
+        }
+        ("member", Some("add")) => Some("kat-agent token create"),
+        _ => None,
+    }
+}
+
 /// Runs the command line of this process, and returns its exit code.
 pub fn main() -> ExitCode {
     exit_on_panic();
@@ -132,6 +145,9 @@ pub fn main() -> ExitCode {
         Err(help) => {
             // An error means that the terminal is closed.
             help.print().ok();
+            if let Some(command) = meant(&words).filter(|_| help.use_stderr()) {
+                print_error(format!("\ntip: the command for that is: {command}"));
+            }
             return ExitCode::from(u8::try_from(help.exit_code()).unwrap_or(2));
         }
     };

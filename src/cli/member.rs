@@ -87,7 +87,10 @@ fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
         lines.extend(removal.pending.iter().map(|it| format!("Pending   {it}")));
     }
     let (key, advice) = match removal.deletes_key {
-        true => ("deletes its copy of the CA's key", "if the machine or a copy may be misused"),
+        true => (
+            "sets its copy of the CA's key aside: delete pki/ there when the removal is final",
+            "if the machine or a copy may be misused",
+        ),
         false => {
             ("is down or runs an older version, and keeps the key of the CA", "to lock it out")
         }

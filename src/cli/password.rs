@@ -5,6 +5,7 @@ use std::path::Path;
 
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use crate::global::print_error;
 use kat_node::read_secret;
 use kat_server::errors::{Kind, Report};
 
@@ -20,6 +21,12 @@ pub(crate) fn read(file: &Path) -> Result<String, Report> {
         let what = format!("cannot read the password from {}: {why}", file.display());
         Report::usage(what, "correct --password-file")
     })?;
+    if text.contains('\u{a0}') {
+        let file = file.display();
+        print_error(format!(
+            "warning: {file} has a no-break space (U+00A0), as part of a password"
+        ));
+    }
     Ok(text.trim_end_matches('\n').to_owned())
 }
 

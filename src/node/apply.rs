@@ -5,11 +5,14 @@
 //! that key. The agent's own writes are accepted while the alarm `NOSPACE` is active, so the
 //! quota can be raised then.
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::extract::{Json, State};
 use axum::routing::post;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 
 use crate::admin::Refusal;
 use crate::context::node::NodeContext;
@@ -23,6 +26,10 @@ use kat_server::errors::{Failure, Kind as Reason, store};
 
 /// The route of the admin socket.
 const PAGE: &str = "/config";
+
+/// How long the command waits for this node to take the new configuration.
+const RECORDED_WITHIN: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// What the command sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,11 +86,17 @@ async fn apply(
             found.unwrap_or_else(|| (record.cluster_config.clone(), Revision(0)));
         let refuse = |field: &str, to: &Value| refuse(&local, field, to);
         let (changes, spec) = wanted.compare(&cluster_json, &local.config, refuse)?;
-        let is_done = changes.changed.is_empty() || is_dry_run || {
-            let json = spec.cluster_json();
-            keys::replace_config(&*local.state, &json, version).await.map_err(failed)?
-        };
-        if is_done {
+        if changes.changed.is_empty() || is_dry_run {
+            return Ok(Json(changes));
+        }
+        let json = spec.cluster_json();
+        let value = keys::with_uid(&json, &record.uid);
+        if keys::replace_config(&*local.state, &value, version).await.map_err(failed)? {
+            // `config print` reads the record.
+            let deadline = Instant::now() + RECORDED_WITHIN;
+            while local.record()?.newest_config() != json && Instant::now() < deadline {
+                sleep(LOOK_EVERY).await;
+            }
             return Ok(Json(changes));
         }
     }

@@ -5,10 +5,14 @@
 //! has changed are restored by the KAT Leader alone: if every node did that, two nodes with
 //! different copies would overwrite each other's values without end. Deliberately not here: the
 //! keys of the election.
+//!
+//! The stored configuration names its cluster, because `etcdctl make-mirror` copies it like any
+//! other key. One that names another cluster is never applied.
 
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use serde_json::{Map, Value};
 use tokio::time::sleep;
 
 use kat_proto::ids::Revision;
@@ -21,6 +25,11 @@ const PREFIX: &str = "/kat/config/";
 pub(super) const CLUSTER_UID: &str = "/kat/config/cluster_uid";
 pub(super) const CLUSTER_NAME: &str = "/kat/config/cluster_name";
 pub(super) const CLUSTER_CONFIG: &str = "/kat/config/cluster_config";
+
+/// The field of the stored configuration with the UID. Releases up to 0.4.0 ignore it.
+const UID_FIELD: &str = "clusterUID";
+/// How long a configuration without that field waits for the other keys of a copy.
+const COPIED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often a transaction is tried whose response may have been lost.
 const ATTEMPTS_MAX: u32 = 5;
@@ -40,9 +49,27 @@ pub(super) async fn read(store: &dyn StateStore) -> Result<Option<Cluster>, Erro
     let ([uid, name, config], _) = get_all(store).await?;
     let stored = Stored {
         name: name.as_ref().map(text).unwrap_or_default(),
-        cluster_json: config.as_ref().map_or_else(|| "{}".to_owned(), text),
+        cluster_json: config.map_or_else(|| "{}".to_owned(), |it| without_uid(&text(&it)).0),
     };
     Ok(uid.map(|uid| Cluster { uid: text(&uid), stored }))
+}
+
+/// Returns a configuration as it is stored.
+pub(super) fn with_uid(json: &str, uid: &str) -> String {
+    let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(json) else {
+        return json.to_owned();
+    };
+    fields.insert(UID_FIELD.to_owned(), uid.into());
+    Value::Object(fields).to_string()
+}
+
+/// Returns the configuration in a stored value, and the UID that the value names.
+pub(super) fn without_uid(value: &str) -> (String, Option<Value>) {
+    let mut fields = serde_json::from_str::<Map<String, Value>>(value).unwrap_or_default();
+    match fields.remove(UID_FIELD) {
+        Some(uid) => (Value::Object(fields).to_string(), Some(uid)),
+        None => (value.to_owned(), None),
+    }
 }
 
 fn text(kv: &KV) -> String {
@@ -66,46 +93,62 @@ pub(super) async fn read_config(
     store: &dyn StateStore,
 ) -> Result<Option<(String, Revision)>, Error> {
     let ([_, _, config], _) = get_all(store).await?;
-    Ok(config.map(|config| (text(&config), config.version)))
+    Ok(config.map(|config| (without_uid(&text(&config)).0, config.version)))
 }
 
 /// Replaces the configuration unless its key has another version; tells whether it did.
 pub(super) async fn replace_config(
     store: &dyn StateStore,
-    cluster_json: &str,
+    value: &str,
     expected_version: Revision,
 ) -> Result<bool, Error> {
     let checks = [Compare { key: CLUSTER_CONFIG.to_owned(), expected_version }];
-    let puts = [Op::put(CLUSTER_CONFIG, cluster_json)];
+    let puts = [Op::put(CLUSTER_CONFIG, value)];
     Ok(store.do_transaction(&checks, &puts, &[]).await?.committed)
 }
 
 /// Restores deleted keys from the copy of a node, and if it leads, changed values of the UID and
-/// the name. Returns the configuration in the store, and the revision at which it was read.
+/// the name. `newest` takes the place of another cluster's configuration. Returns the configuration
+/// in the store, and the revision at which it was read.
 pub(super) async fn restore(
     store: &dyn StateStore,
     copy: &Cluster,
+    newest: &str,
     is_leader: bool,
 ) -> Result<(String, Revision), Error> {
     let Cluster { uid, stored: Stored { name, cluster_json } } = copy;
-    let wanted = [(CLUSTER_UID, uid), (CLUSTER_NAME, name), (CLUSTER_CONFIG, cluster_json)];
+    let mut has_waited = false;
     loop {
         let (found, revision) = get_all(store).await?;
+        let (mut config, named) =
+            found[2].as_ref().map_or((cluster_json.clone(), None), |it| without_uid(&text(it)));
+        let is_new = found[2].is_some() && named.is_none() && config != newest;
+        if is_new && !std::mem::replace(&mut has_waited, true) {
+            sleep(COPIED_WITHIN).await;
+            continue;
+        }
+        let has_other_uid = found[0].as_ref().is_some_and(|it| it.value != uid.as_bytes());
+        if named.map_or(is_new && has_other_uid, |named| named != *uid) {
+            newest.clone_into(&mut config);
+        }
+        let stored = with_uid(&config, uid);
+        let wanted = [(CLUSTER_UID, uid), (CLUSTER_NAME, name), (CLUSTER_CONFIG, &stored)];
         let (mut checks, mut puts) = (Vec::new(), Vec::new());
         for ((key, value), found) in wanted.into_iter().zip(&found) {
-            let may_differ = !is_leader || key == CLUSTER_CONFIG;
-            let is_right = |kv: &KV| may_differ || kv.value == value.as_bytes();
-            if !found.as_ref().is_some_and(is_right) {
+            if !found.as_ref().is_some_and(|kv| !is_leader || kv.value == value.as_bytes()) {
                 let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);
                 checks.push(Compare { key: key.to_owned(), expected_version });
                 puts.push(Op::put(key, value.as_str()));
             }
         }
-        if let ([], [_, _, Some(config)]) = (&*puts, found) {
-            return Ok((text(&config), revision));
+        if puts.is_empty() {
+            return Ok((config, revision));
         }
         // If the keys have changed meanwhile, the transaction fails, and they are read again.
-        if store.do_transaction(&checks, &puts, &[]).await?.committed {
+        let only_adds_uid = puts.len() == 1
+            && puts[0].key == CLUSTER_CONFIG
+            && found[2].as_ref().is_some_and(|it| with_uid(&text(it), uid) == stored);
+        if store.do_transaction(&checks, &puts, &[]).await?.committed && !only_adds_uid {
             let keys = puts.iter().map(|put| put.key.as_str()).collect::<Vec<_>>().join(", ");
             let event = "keys_restored";
             tracing::warn!(event, keys, "restored keys that every agent needs: leave them alone");
@@ -134,7 +177,7 @@ pub(super) async fn create(store: &dyn StateStore, cluster: &Cluster) -> Result<
     let puts = [
         Op::put(CLUSTER_UID, uid.as_str()),
         Op::put(CLUSTER_NAME, stored.name.as_str()),
-        Op::put(CLUSTER_CONFIG, stored.cluster_json.as_str()),
+        Op::put(CLUSTER_CONFIG, with_uid(&stored.cluster_json, uid)),
     ];
     let mut attempt = 1;
     loop {

@@ -20,6 +20,8 @@ pub(super) fn api_options(config: &Config) -> api::Options {
     api::Options {
         lease_ttl_min: lease_ttl_min(election),
         election_timeout: election,
+        txn_ops_max: config.spec.max_txn_ops,
+        request_bytes_max: config.spec.max_request_bytes,
         adds_members: false,
         agent_keys: Some(join::KEYS),
         is_extensive: config.spec.metrics == "extensive",

@@ -52,7 +52,7 @@ async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, Ca
     }
 }
 
-/// Whether a member answers, and runs a version that deletes its keys when it is removed.
+/// Whether a member answers, and runs a version that sets its keys aside when it is removed.
 pub(crate) async fn is_current(local: &NodeContext, member: u64) -> bool {
     ask(local, member).await.is_ok()
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, with_uid};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
 
@@ -65,10 +65,11 @@ impl Keys {
 
     /// The changes with which the restored store begins, so that it belongs to this cluster.
     pub(crate) fn changes(&self, cluster: &Cluster) -> Vec<KeyValue> {
+        let config = with_uid(&cluster.stored.cluster_json, &cluster.uid);
         let wanted = [
             (CLUSTER_UID, &cluster.uid),
             (CLUSTER_NAME, &cluster.stored.name),
-            (CLUSTER_CONFIG, &cluster.stored.cluster_json),
+            (CLUSTER_CONFIG, &config),
         ];
         let is_wanted = |kv: &KeyValue| wanted.iter().any(|(key, _)| key.as_bytes() == kv.key);
         let leased = self.kat.values().filter(|kv| !is_wanted(kv));

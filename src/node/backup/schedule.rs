@@ -28,6 +28,7 @@ use super::retention::Retention;
 use super::revision::REVISIONS_SKIPPED;
 use super::write::{in_background, write_backup};
 use super::{claims, directory};
+use crate::context::memory::TAKE_OVER;
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
 use crate::space::{are_on_one_disk, measure};
@@ -37,6 +38,7 @@ use kat_core::store::Postponed;
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
 use kat_server::member::MEMBER;
+use kat_server::process::Due;
 
 /// The pause before another attempt after a failure. No interval is shorter.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -85,17 +87,17 @@ pub(crate) async fn run(local: NodeContext) {
     let restored_since = local.replica.reader().revision() - REVISIONS_SKIPPED;
     let newest = local.memory.findings().backup;
     let newest = newest.filter(|it| it.revision > Some(restored_since)).map(|it| it.made);
-    let first = Instant::now() + first_pause(newest, Timestamp::now(), interval);
+    let first = Due::after(first_pause(newest, Timestamp::now(), interval));
     let mut due = Some(first).filter(|_| !interval.is_zero());
     if due.is_none() {
         tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
     }
     loop {
-        let pause = due.map(|due| due.saturating_duration_since(Instant::now()));
+        let pause = due.map(Due::left);
         tokio::time::sleep(pause.map_or(LOOK_EVERY, |pause| pause.min(LOOK_EVERY))).await;
-        if due.is_some_and(|due| due <= Instant::now()) {
+        if due.is_some_and(|due| due.left().is_zero()) {
             let pause = if attempt(&local, &mut earlier).await { interval } else { RETRY_AFTER };
-            due = Some(Instant::now() + pause);
+            due = Some(Due::after(pause));
         }
         look(&local, earlier.bookmark.clone()).await;
     }
@@ -153,8 +155,11 @@ async fn attempt(local: &NodeContext, earlier: &mut Earlier) -> bool {
 async fn look(local: &NodeContext, bookmark: Bookmark) {
     let Ok(record) = local.record() else { return };
     let paths = Paths::clone(&local.paths);
+    let memory = local.memory.clone();
     let find = move || {
         let (owner, directory) = (Owner::of(&record), directory::own(&paths));
+        let elsewhere = (directory != paths.backup_path).then(|| directory.clone());
+        memory.note(|findings| findings.backups_elsewhere = elsewhere);
         if let Ok(Some(_pin)) = enter(&bookmark, &paths, &directory, &owner) {
             claim(&paths, &directory, &owner);
         }
@@ -295,8 +300,7 @@ impl Attempt {
             let (taken, own) = (self.directory.display(), directory.display());
             tracing::warn!(
                 event = "backups_elsewhere",
-                hint =
-                    "if this node replaces that one, delete that one, and the .owner files there",
+                hint = TAKE_OVER,
                 "{taken} has the backups of another data directory: this node saves to {own}"
             );
         }

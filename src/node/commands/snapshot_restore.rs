@@ -33,7 +33,7 @@ use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{etcd_store, foreign_files, joining};
 use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{Contents, Record, State, Step};
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster};
+use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, without_uid};
 use crate::pki::{copy_certificates, from_archive};
 use crate::space::{measure, remove_reserve};
 use kat_core::store::ImportAs;
@@ -247,7 +247,7 @@ fn new_node(inputs: &Inputs, keys: &Keys) -> Result<(Record, Config), Failure> {
         return Ok((restored_record(new_record(&config)), config));
     };
     let json = keys.text(CLUSTER_CONFIG).filter(|json| Spec::from_cluster_json(json).is_ok());
-    let cluster_json = json.unwrap_or_else(|| "{}".to_owned());
+    let cluster_json = json.map_or_else(|| "{}".to_owned(), |json| without_uid(&json).0);
     let stored = Some(Stored { name, cluster_json: cluster_json.clone() });
     let config = load(&Inputs { purpose: Purpose::Run, stored, ..inputs.clone() })?;
     let record = Record { uid, cluster_config: cluster_json, ..new_record(&config) };
@@ -367,8 +367,7 @@ impl PlannedRestore {
         // Never the ids of another cluster, not even of an earlier restore.
         let token = format!("{}/{}/{}", self.record.cluster_name, self.record.uid, Uuid::new_v4());
         let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
-        let configuration = self.record.newer_config.as_ref();
-        let cluster_json = configuration.unwrap_or(&self.record.cluster_config).clone();
+        let cluster_json = self.record.newest_config().to_owned();
         let name = self.record.cluster_name.clone();
         let cluster =
             Cluster { uid: self.record.uid.clone(), stored: Stored { name, cluster_json } };

@@ -3,12 +3,18 @@
 //! Other members ask for them on the thread that carries the messages of raft: it must not wait for
 //! a disk that does not answer.
 
+use std::path::PathBuf;
+
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::facts::{AuthorityFacts, Backup, DiskSpace};
 use kat_wire::api::{ClientCertificate, Gauge};
+
+/// The advice for a node whose backups are elsewhere.
+pub(crate) const TAKE_OVER: &str =
+    "if this node replaces that one, delete that one, and the hidden .owner files in backupPath";
 
 /// What the periodic tasks of a node have found last.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +29,8 @@ pub(crate) struct Findings {
     pub(crate) disk: Option<DiskSpace>,
     /// The newest backup of this node.
     pub(crate) backup: Option<Backup>,
+    /// The directory of the backups, if `backupPath` belongs to another data directory.
+    pub(crate) backups_elsewhere: Option<PathBuf>,
     /// When a backup last had all that the store has.
     pub(crate) backed_up: Option<Timestamp>,
     /// The size of the largest snapshot for which the disk has space.

@@ -14,11 +14,16 @@ use kat_server::config::{Inputs, Purpose, Stored, load};
 use kat_server::errors::Failure;
 use kat_server::process::start_command as start;
 
-/// Adds the record of the node in the data directory, if there is one.
+/// Adds the record of the node in the data directory, if there is one, with the newest
+/// configuration of its cluster.
 ///
 /// # Errors
 /// The configuration is wrong.
 pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
+    with_record(inputs, |record| Record { cluster_config: record.newest_config().into(), ..record })
+}
+
+fn with_record(inputs: Inputs, change: fn(Record) -> Record) -> Result<Inputs, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let Ok(paths) = choose(&look, Purpose::Look, &inputs.environment) else {
         return Ok(inputs);
@@ -26,7 +31,7 @@ pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
     let Ok(Contents::Node(record)) = inspect(&paths.data_dir) else {
         return Ok(inputs);
     };
-    Ok(recall(inputs, &record))
+    Ok(recall(inputs, &change(*record)))
 }
 
 /// Adds the record of a node.
@@ -50,7 +55,8 @@ pub(crate) fn recall(inputs: Inputs, record: &Record) -> Inputs {
 /// # Errors
 /// The configuration is wrong.
 pub fn endpoint(inputs: Inputs) -> Result<String, Failure> {
-    let config = load(&Inputs { purpose: Purpose::Look, ..remember(inputs)? })?;
+    // A new port takes effect at the next start.
+    let config = load(&Inputs { purpose: Purpose::Look, ..with_record(inputs, |record| record)? })?;
     let urls = config.client_urls();
     Ok(urls.first().map(ToString::to_string).expect("a node has a URL for its clients"))
 }

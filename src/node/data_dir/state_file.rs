@@ -145,6 +145,13 @@ pub(crate) struct Record {
     pub(crate) refused: Option<Exclusion>,
 }
 
+impl Record {
+    /// The configuration in the store, as far as the node knows.
+    pub(crate) fn newest_config(&self) -> &str {
+        self.newer_config.as_ref().unwrap_or(&self.cluster_config)
+    }
+}
+
 /// What a data directory holds.
 #[derive(Debug)]
 pub(crate) enum Contents {

@@ -34,7 +34,10 @@ pub(crate) async fn greet(url: &Endpoint) -> Result<Greeting, Report> {
     let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
     let url_text = url.to_string();
     let answer = AgentClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
-    let (_, body) = answer.map_err(|why| unreachable(&url_text, &why))?;
+    let (_, body) = answer.map_err(|why| match url.port() {
+        Some(2379..=2381) => not_an_agent(url, &why),
+        _ => unreachable(&url_text, &why),
+    })?;
     serde_json::from_slice(&body).map_err(|why| not_an_agent(url, &why))
 }
 
@@ -101,6 +104,7 @@ fn unreachable(url: &str, why: &dyn std::fmt::Display) -> Report {
 }
 
 fn not_an_agent(url: &Endpoint, why: &dyn std::fmt::Display) -> Report {
-    let fix = "copy the URL from the command that kat-agent token create   prints";
+    let fix = "copy the URL from the command that kat-agent token create   prints; the join port \
+               is 9115 by default";
     Kind::UNREACHABLE.report(format!("{url} is not the join port of a node"), fix).because(why)
 }

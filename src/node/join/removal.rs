@@ -24,7 +24,7 @@ pub struct Removal {
     pub voters: usize,
     /// How many failures the cluster tolerates then.
     pub tolerates: usize,
-    /// Whether it runs, and so deletes its copy of the CA's key.
+    /// Whether it runs, and so sets its copy of the CA's key aside.
     #[serde(default)]
     pub deletes_key: bool,
     /// Whether its certificate is revoked.

@@ -107,7 +107,8 @@ async fn serve(local: &NodeContext, served: Option<Served>) {
             servers.push(local.api.serve(listener, stop.clone()).boxed());
         }
         for listener in member.peers {
-            let routes = web_routes(local).peers;
+            let routes =
+                web_routes(local).for_members(&local.observer, (&local.replica, &local.peers));
             servers.push(local.api.serve_peers(listener, routes, stop.clone()).boxed());
         }
         servers.extend(joining.into_iter().map(|it| join::serve(local.clone(), it).boxed()));

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::standby;
+use crate::context::node::NodeContext;
 use crate::data_dir::state_file::{Record, State};
 use kat_server::member::Lifecycle;
 use kat_server::process::Stop;
@@ -15,10 +16,14 @@ use kat_wire::api::Listener;
 /// Serves clients, unless the node is about to stop.
 pub(super) async fn serve(
     lifecycle: &Lifecycle,
+    local: &NodeContext,
     clients: Vec<Listener>,
     node: &Record,
     stop: &Stop,
 ) {
+    if let Some(url) = local.config.client_urls().iter().find(|url| !url.is_secure) {
+        local.api.list_to_plaintext_clients(url.to_string());
+    }
     let member = &lifecycle.member;
     let is_fit = match node.state {
         State::InitInProgress => !is_called(member.peers(), member.replica(), Duration::ZERO).await,

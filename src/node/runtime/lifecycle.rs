@@ -103,7 +103,7 @@ pub(crate) fn start_log(config: &Config, paths: &Paths) {
             format!("{}: file {}, stored {}", each.field, each.file, each.stored)
         };
         let diff = config.differences.iter().map(differ).collect::<Vec<_>>().join("; ");
-        let hint = "kat-agent config print --show-origin   shows what is in effect";
+        let hint = "kat-agent config apply   puts the values of the file into effect";
         let text = "the file or a variable differs from the store, whose values are in effect";
         tracing::warn!(event = "config_differs", diff, hint, "{text}");
     }
@@ -152,7 +152,7 @@ impl Node {
             record.state = State::Joined;
             record.write(&paths.data_dir)?;
         }
-        clients::serve(&lifecycle, clients, &record, stop).await;
+        clients::serve(&lifecycle, &local, clients, &record, stop).await;
         let environment = inputs.environment.clone();
         tasks::start(&lifecycle, &local, inputs);
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
@@ -386,7 +386,8 @@ impl Serving<'_> {
     /// into the record. Returns whether the record has changed.
     async fn sync_keys(&mut self, state: &dyn StateStore) -> bool {
         let is_leader = self.record.election_key.is_some();
-        let found = keys::restore(state, &self.cluster(), is_leader).await;
+        let found =
+            keys::restore(state, &self.cluster(), self.record.newest_config(), is_leader).await;
         self.seen = found.as_ref().ok().map(|(_, revision)| *revision);
         let newer = match found {
             Ok((json, _)) => self.take_config(json),

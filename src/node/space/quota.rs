@@ -94,8 +94,7 @@ pub(super) async fn keep(local: &NodeContext) {
 /// Tells whether `storeQuotaMiB` is 0 in the newest configuration.
 fn is_default(local: &NodeContext) -> bool {
     let Ok(record) = local.record() else { return false };
-    let json = record.newer_config.unwrap_or(record.cluster_config);
-    Spec::from_cluster_json(&json).is_ok_and(|spec| spec.store_quota_mib == 0)
+    Spec::from_cluster_json(record.newest_config()).is_ok_and(|spec| spec.store_quota_mib == 0)
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::context::facts::{KatLeader, NodeFacts, Role};
+use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
+use crate::context::memory::TAKE_OVER;
 use crate::context::node::NodeContext;
 use crate::data_dir::state_file::Record;
 use crate::pki::Ledger;
@@ -24,10 +25,19 @@ const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
 pub(crate) fn add_facts(local: &NodeContext) {
     let own = local.clone();
     local.observer.complete_with(move |facts| complete(own.clone(), facts).boxed());
-    let memory = local.memory.clone();
+    let (memory, paths) = (local.memory.clone(), local.paths.clone());
     local.observer.add(move |notes| {
         let (issued, now) = (memory.findings().client_certificates, Timestamp::now().as_second());
         notes.certificates.extend(issued.into_iter().filter(|it| it.ends > now));
+        if let Some(directory) = memory.findings().backups_elsewhere {
+            let (name, own, taken) =
+                (notes.name(), directory.display(), paths.backup_path.display());
+            let text = format!(
+                "{name} saves its backups to {own}, because {taken} has those of another data \
+                 directory"
+            );
+            notes.problem(Health::Degraded, text, TAKE_OVER);
+        }
     });
 }
 

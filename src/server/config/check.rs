@@ -1,9 +1,10 @@
 //! Contradictions between fields, each of them legal by itself.
 //!
-//! Deliberately not here: anything outside the configuration, and fields that are reserved for
-//! later.
+//! Deliberately not here: anything outside the configuration. Fields that are reserved for later
+//! get only a warning.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use super::inputs::Origin;
@@ -24,6 +25,7 @@ impl Layers<'_> {
             urls.iter().for_each(|url| self.check_url(field, url));
         }
         self.check_lease(spec);
+        self.check_networks();
         if let Err(why) = spec.archive() {
             let fields = ["archive.url", "archive.keyFile"];
             self.conflict(&fields, why, "no key is chosen", "set archive.keyFile");
@@ -96,6 +98,18 @@ impl Layers<'_> {
         {
             let what = format!("{field} has {url}, but tls.clientTLS is always");
             self.conflict(&[field, "tls.clientTLS"], what, "plaintext", "use https://");
+        }
+    }
+
+    fn check_networks(&mut self) {
+        let network = |field: &str| {
+            let (address, bits) = self.values[field].as_str()?.split_once('/')?;
+            Some((address.parse::<Ipv4Addr>().ok()?.to_bits(), bits.parse::<u32>().ok()?))
+        };
+        if let Some((one, other)) = network("clusterCIDR").zip(network("serviceCIDR"))
+            && one.1.min(other.1) <= (one.0 ^ other.0).leading_zeros()
+        {
+            self.note(None, "warning: clusterCIDR and serviceCIDR overlap");
         }
     }
 

@@ -116,6 +116,10 @@ pub(super) static FIELDS: &[Field] = &[
         "size limit before the NOSPACE alarm, 0 is a share of the file system"),
     row("storeCompactionHours", "KAT_STORE_COMPACTION_HOURS", (Cluster, RESTART),
         Whole(0, 168), "1", "history that automatic compaction keeps, 0 is off"),
+    row("maxTxnOps", "KAT_MAX_TXN_OPS", (Cluster, RESTART), Whole(16, 1_000_000), "128",
+        "operations in one list of a txn, as etcd's --max-txn-ops"),
+    row("maxRequestBytes", "KAT_MAX_REQUEST_BYTES", (Cluster, RESTART),
+        Whole(64 << 10, 128 << 20), "1572864", "size of a write, as etcd's --max-request-bytes"),
     row("prefixQuotas", "KAT_PREFIX_QUOTAS", (Cluster, LIVE), Quotas, "",
         "sizes above which prefixes take no new keys; auto closes the one that fills the store"),
     row("repair", "KAT_REPAIR", (Cluster, RESTART), Words(&["off", "store", "replace"]), "replace",
@@ -143,8 +147,16 @@ pub(super) static FIELDS: &[Field] = &[
 ];
 
 /// Fields that 0.2.0 does not know. They are stored only if they differ from their default.
-pub(super) const SPARSE: &[&str] =
-    &["prefixQuotas", "repair", ARCHIVE[0], ARCHIVE[1], ARCHIVE[2], ARCHIVE[3]];
+pub(super) const SPARSE: &[&str] = &[
+    "maxTxnOps",
+    "maxRequestBytes",
+    "prefixQuotas",
+    "repair",
+    ARCHIVE[0],
+    ARCHIVE[1],
+    ARCHIVE[2],
+    ARCHIVE[3],
+];
 
 /// The fields of the archive, in the order of its variables.
 pub(super) const ARCHIVE: [&str; 4] =

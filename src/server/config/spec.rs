@@ -76,6 +76,12 @@ pub struct Spec {
     pub store_quota_mib: u64,
     /// How much history automatic compaction keeps; 0 is all of it.
     pub store_compaction_hours: u32,
+    /// The operations in one list of a txn.
+    #[doc(hidden)]
+    pub max_txn_ops: usize,
+    /// The size of a write.
+    #[doc(hidden)]
+    pub max_request_bytes: usize,
     /// Keys and certificates.
     #[serde(rename = "tls.pkiDir")]
     pub pki_dir: Option<PathBuf>,

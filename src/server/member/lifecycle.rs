@@ -25,10 +25,10 @@ use super::{closed_prefixes, du, memory, queries, scrub, status, stock_release, 
 use crate::config::MemberSettings;
 use crate::errors::{Kind, Report};
 use crate::process::{AwaitedAnswer, crash_report};
-use kat_core::replica::Part;
+use kat_core::replica::{Part, Replica};
 use kat_upkeep::corruption::{self, Checks};
 use kat_upkeep::{repair, scale};
-use kat_wire::api::{Exclusion, Listener};
+use kat_wire::api::{Exclusion, Listener, Transport};
 
 /// How long the stop waits for the tasks of clients, and then for the others. The API ends its
 /// requests sooner, unless a thread is blocked.
@@ -81,6 +81,19 @@ pub struct Routes {
     pub local: Router,
     /// For other members.
     pub peers: Router,
+}
+
+impl Routes {
+    /// Returns all that a listener for other members serves beside the API.
+    #[doc(hidden)]
+    pub fn for_members(
+        &self,
+        observer: &Arc<status::Observer>,
+        (replica, peers): (&Replica, &Transport),
+    ) -> Router {
+        let repair = peers.repair_routes(replica);
+        self.peers.clone().merge(status::for_members(observer)).merge(repair)
+    }
 }
 
 /// The reason for which a member stops without a request.
@@ -165,8 +178,7 @@ impl Lifecycle {
         tasks.spawn(archiver.start(observer, api));
         for listener in peers {
             let (api, stop) = (api.clone(), stop_others.clone());
-            let more = routes.peers.clone().merge(status::for_members(observer));
-            let more = more.merge(transport.repair_routes(replica));
+            let more = routes.for_members(observer, (replica, transport));
             tasks.spawn(async move { api.serve_peers(listener, more, stop).await });
         }
         for listener in metrics {

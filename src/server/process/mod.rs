@@ -6,6 +6,7 @@
 //! - `open_files.rs`: raises the open file limit.
 //! - `blocking.rs`: keeps a wait for a disk from stopping other tasks.
 //! - `cgroup.rs`: finds the memory limit.
+//! - `due.rs`: schedules a task on both clocks.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
 //! - `restart.rs`: replaces the process by a new run, for a repair.
@@ -14,6 +15,7 @@
 mod blocking;
 mod cgroup;
 mod default_action;
+mod due;
 mod notify;
 mod open_files;
 mod panic;
@@ -25,6 +27,7 @@ mod signals;
 pub use blocking::may_block;
 pub(crate) use cgroup::Cgroups;
 pub use default_action::{exit_on_signals, take_over_signals};
+pub use due::Due;
 pub use notify::notify;
 pub use open_files::check_open_files;
 pub use open_files::raise_open_files;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::access::must;
-use super::{Host, Process};
+use super::{Host, Process, until};
 use crate::disk::SmallDisk;
 use crate::mounts::exchange;
 
@@ -74,6 +74,14 @@ fn a_trial_restore_or_a_copy_leaves_the_backups_of_the_node_alone() {
         let agent = run_until(&host, &["run", "--data-dir", &trial], "Saved a backup");
         assert!(agent.log().contains("backups_elsewhere"), "{}", agent.log());
     }
+    let mut agent = host.start("run.log", &["run", "--data-dir", &trial]);
+    agent.wait_for("Became leader: node-a");
+    until("the status names the other directory", || {
+        let status = host.output(&["status", "--check", "--data-dir", &trial]);
+        let said = String::from_utf8_lossy(&status.stdout);
+        (!status.status.success() && said.contains("trial-backups")).then_some(())
+    });
+    agent.stop();
     must(&Command::new("cp").arg("-a").arg(host.data_dir()).arg(&copy).output().unwrap());
     must(&host.output(&["snapshot", "save", "--data-dir", &copy]));
     assert_eq!(files(&host.path("copy-backups")).len(), 1);

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Command;
 
 use etcd_client::{DeleteOptions, PutOptions};
 
 use super::access::{etcdctl, must};
 use super::joining::{B, node};
 use super::{Host, Process, UID, block_on, candidates, change_record};
+use crate::process::peer;
 use crate::wait::until;
 
 const NAME: &str = "/kat/config/cluster_name";
@@ -39,7 +41,7 @@ fn run(host: &Host) -> Process {
 fn no_stored_configuration_keeps_an_agent_from_starting() {
     let host = Host::new("home");
     let mut agent = host.init();
-    let good = stored(&host);
+    let (good, started_with) = (stored(&host), host.record()["clusterConfig"].clone());
     agent.stop();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = format!("\"etcdClientPort\":{}", taken.local_addr().unwrap().port());
@@ -60,7 +62,7 @@ fn no_stored_configuration_keeps_an_agent_from_starting() {
         run(&host).stop();
         let mut agent = run(&host);
         agent.wait_for(&hint);
-        assert_eq!(host.record()["clusterConfig"], good[2].as_str());
+        assert_eq!(host.record()["clusterConfig"], started_with);
         must(&etcdctl(&host.endpoint(), &["del", CONFIG]));
         until("the last valid configuration is back", || (stored(&host) == good).then_some(()));
         agent.stop();
@@ -152,4 +154,60 @@ fn only_the_leader_restores_a_changed_uid() {
     assert!(!second.log().contains("keys_restored"), "{}", second.log());
     second.kill();
     first.kill();
+}
+
+fn apply(host: &Host, line: &str) {
+    let file = host.path("cluster.kat");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + line).unwrap();
+    must(&host.output(&["config", "apply", "cluster.kat"]));
+}
+
+fn printed(host: &Host) -> String {
+    String::from_utf8(host.output(&["config", "print"]).stdout).unwrap()
+}
+
+#[test]
+fn no_cluster_takes_the_configuration_of_another_one() {
+    let [source, target] = ["source", "target"].map(Host::new);
+    let _agents = [source.init(), target.init()];
+    apply(&target, "  storeQuotaMiB: 4096\n");
+    assert!(printed(&target).contains("storeQuotaMiB: 4096"));
+    let good = stored(&target);
+    let is_good = || (stored(&target) == good).then_some(());
+    put(&source, "/z", "last");
+    let mut command = Command::new(peer("etcdctl"));
+    command.args(["--endpoints", &source.endpoint(), "make-mirror", &target.endpoint()]);
+    let mirror = Process::start(&mut command, source.path("mirror.log"));
+    until("the mirror has ended, or has copied all keys", || {
+        let is_copied = !etcdctl(&target.endpoint(), &["get", "/z"]).stdout.is_empty();
+        (is_copied || mirror.log().contains("--prefix")).then_some(())
+    });
+    until("the target has its own keys", is_good);
+    drop(mirror);
+
+    // The configuration of a source of 0.4.0 does not name its cluster.
+    block_on(async {
+        let puts = [(CONFIG, r#"{"storeQuotaMiB":64}"#), (UID, "another")];
+        let puts = puts.map(|(key, value)| etcd_client::TxnOp::put(key, value, None));
+        target.client().await.txn(etcd_client::Txn::new().and_then(puts)).await.unwrap();
+    });
+    until("the target has its own keys again", is_good);
+    assert!(printed(&target).contains("storeQuotaMiB: 4096"));
+}
+
+#[test]
+fn a_node_takes_larger_requests_after_a_change_of_its_limits() {
+    let host = Host::new("home");
+    let write = || {
+        let put = |at| etcd_client::TxnOp::put(format!("k{at}"), vec![7; 10_000], None);
+        let txn = etcd_client::Txn::new().and_then(Vec::from_iter((0..300).map(put)));
+        block_on(async { host.client().await.txn(txn).await.map(drop) })
+    };
+    let mut agent = host.init();
+    write().unwrap_err();
+    apply(&host, "  maxTxnOps: 300\n  maxRequestBytes: 10485760\n");
+    assert!(printed(&host).contains("maxTxnOps: 300"));
+    agent.stop();
+    let _agent = run(&host);
+    write().unwrap();
 }

@@ -98,8 +98,8 @@ impl Site {
         let client = self.host.client_port;
         let has = |list: &str, name: &str, number: u32| {
             let ip = self.address(number);
-            let urls = format!("{name}, https://{ip}:{}, https://{ip}:{client},", client + 1);
-            list.contains(&urls)
+            list.contains(&format!("{name}, https://{ip}:{},", client + 1))
+                && self.said(at, "env --all").contains(&format!("https://{ip}:{client}"))
         };
         until("the list of members has the new addresses", || {
             let list = String::from_utf8(self.etcdctl(at, "member list").stdout).unwrap();
@@ -165,8 +165,29 @@ fn running_nodes_follow_their_addresses() {
     site.wait_for_list(0, &[6, 7]);
     site.wait_for_write(1);
     until("the status is good", || site.agent(1, "status --check").status.success().then_some(()));
+    until("each node has the figures of the other", || {
+        [0, 1].iter().all(|at| !site.said(*at, "status").contains("unknown")).then_some(())
+    });
     first.stop();
     second.stop();
+}
+
+#[test]
+fn a_client_on_loopback_can_use_the_listed_urls() {
+    let Some(site) = Site::new(2) else { return };
+    let _nodes = site.cluster();
+    for at in [0, 1] {
+        must(&site.etcdctl(at, "endpoint health --cluster"));
+        let list = String::from_utf8(site.etcdctl(at, "member list").stdout).unwrap();
+        assert!(list.lines().count() == 2 && list.contains(&site.host.endpoint()), "{list}");
+    }
+    must(&site.agent(1, "cert alice --out ."));
+    let (ip, port) = (site.address(0), site.host.client_port);
+    let files = "--cacert=ca.crt --cert=alice.crt --key=alice.key";
+    let line = format!("--endpoints=https://{ip}:{port} {files} endpoint status --cluster");
+    let output = site.command(1, &peer("etcdctl"), &line).output().unwrap();
+    must(&output);
+    assert_eq!(String::from_utf8_lossy(&output.stdout).matches("https://").count(), 2);
 }
 
 #[test]
