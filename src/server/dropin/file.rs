@@ -96,7 +96,17 @@ pub(super) struct Contents {
 pub(super) fn read(path: &str) -> Result<Contents, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
-    read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}")))
+    // It comes with text that was copied from a web page, and YAML does not take it for a space.
+    let has_one = |line: &str| line.split('#').next().is_some_and(|it| it.contains('\u{a0}'));
+    let space = text
+        .lines()
+        .position(has_one)
+        .map(|at| format!("line {} has a no-break space (U+00A0): type a plain space", at + 1));
+    let cause = space.as_ref().map(|space| format!("; {space}")).unwrap_or_default();
+    let mut contents =
+        read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}{cause}")))?;
+    contents.warnings.extend(space);
+    Ok(contents)
 }
 
 fn read_text(text: &str) -> Result<Contents, FlagError> {

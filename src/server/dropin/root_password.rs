@@ -1,8 +1,10 @@
 //! The root password of `KAT_ROOT_PASSWORD_FILE`, which is in force before clients are served.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::config::ROOT_PASSWORD_FILE;
@@ -14,6 +16,8 @@ use kat_wire::api::PASSWORD_BYTES_MAX;
 
 const PASSWORD_FILE_BYTES_MAX: u64 = 4 << 10;
 
+/// How often a running member reads the file.
+const READ_EVERY: Duration = Duration::from_secs(2);
 /// The pause before a member tries again to put the root password in force.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -33,12 +37,39 @@ pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String
     })
 }
 
+/// Puts a new password in force when the file changes, as a Secret of Kubernetes does under a
+/// running pod. It never returns.
+pub(super) async fn follow(
+    member: &Member,
+    variables: &BTreeMap<String, String>,
+    known: Option<String>,
+) -> Infallible {
+    let Some(mut known) = known else { return std::future::pending().await };
+    loop {
+        sleep(READ_EVERY).await;
+        let variables = variables.clone();
+        // The file may be missing while it is replaced.
+        if let Ok(Ok(Some(password))) = spawn_blocking(move || read(&variables)).await
+            && password != known
+        {
+            tracing::info!(event = "root_password_changed", "the file has a new root password");
+            if let Err(Report { what, why, fix, .. }) = require(member, &password).await {
+                tracing::error!(why, hint = fix, "{what}");
+            }
+            known = password;
+        }
+    }
+}
+
 /// Puts the root password in force. A migration keeps the users that it finds: older releases of
 /// etcd cannot be members with authentication.
 pub(super) async fn require(member: &Member, password: &str) -> Result<(), Report> {
     let reader = member.replica().reader();
     if password.trim() != password {
         tracing::warn!("the root password begins or ends with white space, which is a part of it");
+    }
+    if password.contains('\u{a0}') {
+        tracing::warn!("the root password has a no-break space (U+00A0), which is a part of it");
     }
     if reader.is_compatible() && !reader.is_auth_on() {
         let text = "authentication is off; KAT_ROOT_PASSWORD_FILE enables it at the first start \

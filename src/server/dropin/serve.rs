@@ -159,9 +159,11 @@ pub(crate) async fn run_member(
     lifecycle.spawn(async move { transport.await_store(&urls).await });
     on_stage(Stage::Opened(member));
     let serve = async {
-        serve_clients(settings, &lifecycle, clients, password, was_initialized).await?;
+        serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
         on_stage(Stage::Serving);
-        std::future::pending::<Result<Infallible, Report>>().await
+        Ok::<Infallible, _>(
+            root_password::follow(member, &settings.flags.variables, password).await,
+        )
     };
     let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
     let outcome = tokio::select! {

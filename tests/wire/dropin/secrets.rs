@@ -8,7 +8,7 @@ use etcd_client::{Client, ConnectOptions};
 use super::kat;
 use crate::process::{Process, confine};
 use crate::server::connect;
-use crate::wait::block_on;
+use crate::wait::{block_on, until};
 
 const SECRET: &str = "made-up-value";
 
@@ -94,4 +94,19 @@ fn a_password_file_is_read_however_it_is_saved_or_its_flaw_is_named() {
     }
     let with_password = server.endpoint().replace("//", &format!("//root:{SECRET}@"));
     assert!(run(&with_password, SECRET.into()).contains("must not contain a user"));
+}
+
+#[test]
+fn a_new_root_password_in_the_file_needs_no_restart() {
+    let builder = kat(&["--bcrypt-cost=4"]).variables(&[("KAT_ROOT_PASSWORD_FILE", "password")]);
+    fs::write(builder.path("password"), "first\n").unwrap();
+    let server = builder.start();
+    let is_right = |password: &str| {
+        let login = Some(ConnectOptions::new().with_user("root", password));
+        block_on(Client::connect([server.endpoint()], login)).is_ok()
+    };
+    assert!(is_right("first"));
+    fs::write(builder.path("password"), SECRET).unwrap();
+    until("the new password is in force", || is_right(SECRET).then_some(()));
+    assert!(!is_right("first") && !server.log().contains(SECRET));
 }

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 use std::sync::Once;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use axum::http::header::{ACCEPT, AUTHORIZATION, HOST};
+use axum::http::header::{ACCEPT, AUTHORIZATION, HOST, RETRY_AFTER};
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,6 +23,8 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 /// The part of a refusal that is reported.
 const MESSAGE_CHARS_MAX: usize = 300;
+/// The longest pause that the API gets: a pod that stops has little time for its decision.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 /// A client for one StatefulSet. It uses no proxy: the API has an address of the cluster.
 pub(super) struct Api {
@@ -33,6 +35,8 @@ pub(super) struct Api {
     name: String,
     /// The StatefulSet as of the last answer.
     last: Mutex<Declared>,
+    /// The end of a pause that the API has asked for.
+    not_before: Mutex<Option<Instant>>,
     /// Limits the warning about claims that may not be read.
     warning: Once,
 }
@@ -61,6 +65,7 @@ impl Api {
             client: Outside::new(Some(&ca), Proxies::new(|_| None, &[])),
             name: name.to_owned(),
             last: Mutex::default(),
+            not_before: Mutex::default(),
             warning: Once::new(),
         })
     }
@@ -73,6 +78,9 @@ impl Api {
     /// Reads an object of the namespace. Without a resource version, no cache answers.
     async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), Unread> {
         let Api { server, namespace, .. } = self;
+        if self.not_before.lock().is_some_and(|end| Instant::now() < end) {
+            return Err(Unread::Silent("the API has asked for a pause (Retry-After)".to_owned()));
+        }
         // The kubelet renews the token.
         let token = read("token").map_err(Unread::Silent)?;
         let request =
@@ -93,6 +101,7 @@ impl Api {
             | Failure::Invalid(text)) = why;
             Unread::Silent(text)
         })?;
+        *self.not_before.lock() = pause(response.headers()).map(|pause| Instant::now() + pause);
         Ok((response.status(), serde_json::from_slice(response.body()).unwrap_or_default()))
     }
 }
@@ -124,6 +133,12 @@ impl Kubernetes for Api {
         }
         Ok(None)
     }
+}
+
+/// Returns the pause that a response asks for.
+fn pause(headers: &axum::http::HeaderMap) -> Option<Duration> {
+    let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    Some(PAUSE_MAX.min(Duration::from_secs(seconds)))
 }
 
 fn declared(status: StatusCode, body: &Value) -> Result<Declared, Unread> {
@@ -164,6 +179,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_pause_that_the_api_asks_for_is_bounded() {
+        let asked =
+            |text: &str| pause(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
+        assert_eq!(
+            ["2", "3600", "soon"].map(asked),
+            [Some(Duration::from_secs(2)), Some(PAUSE_MAX), None]
+        );
+    }
 
     #[test]
     fn only_a_whole_statefulset_that_stays_has_a_size() {
