@@ -146,7 +146,7 @@ impl WatchStream {
         }
         self.watchers.get_mut(&number).expect("it has just read").batch.share.merge(slice.share);
         for events in slice.revisions {
-            let Watcher { interest, batch, .. } = &self.watchers[&number];
+            let Watcher { interest, batch, .. } = &*self.watchers[&number];
             if interest.fragment_bytes.is_none() && !batch.has_room_for(&events) {
                 self.send_batch(number);
             }

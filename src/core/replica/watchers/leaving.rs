@@ -17,12 +17,12 @@ const AT_ONCE_MAX: usize = 256;
 /// Watchers that leave the hub when this is dropped.
 pub(super) struct Leaving {
     hub: Arc<Watchers>,
-    watchers: BTreeMap<u64, Watcher>,
+    watchers: BTreeMap<u64, Box<Watcher>>,
 }
 
 impl Leaving {
     /// All watchers of a stream.
-    pub(super) fn new(hub: Arc<Watchers>, watchers: BTreeMap<u64, Watcher>) -> Leaving {
+    pub(super) fn new(hub: Arc<Watchers>, watchers: BTreeMap<u64, Box<Watcher>>) -> Leaving {
         Leaving { hub, watchers }
     }
 
@@ -39,8 +39,7 @@ impl Leaving {
 
 impl Drop for Leaving {
     fn drop(&mut self) {
-        let synced = |watcher: &&Watcher| watcher.state == State::Synced;
-        let registered = self.watchers.iter().filter(|(_, watcher)| synced(watcher));
+        let registered = self.watchers.iter().filter(|(_, it)| it.state == State::Synced);
         self.hub
             .unregister_all(registered.map(|(number, watcher)| (&watcher.interest.range, *number)));
         let alive = self.watchers.values().filter(|watcher| watcher.state != State::Compacted);

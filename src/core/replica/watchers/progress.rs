@@ -18,7 +18,7 @@ use kat_proto::ids::Revision;
 /// No round comes sooner than this after the last.
 const EVERY_MIN: Duration = Duration::from_millis(100);
 
-type Watchers = BTreeMap<u64, Watcher>;
+type Watchers = BTreeMap<u64, Box<Watcher>>;
 
 /// The progress requests of a stream.
 ///
@@ -127,6 +127,6 @@ impl Request {
 
     fn concerned(self, watchers: &Watchers) -> impl Iterator<Item = &Watcher> {
         let span = self.whom.map_or(0..=u64::MAX, |number| number..=number);
-        watchers.range(span).map(|(_, watcher)| watcher)
+        watchers.range(span).map(|(_, watcher)| &**watcher)
     }
 }

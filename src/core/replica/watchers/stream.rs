@@ -56,7 +56,8 @@ pub struct WatchStream {
     pub(super) mailbox: Arc<Mailbox>,
     options: WatchOptions,
     /// By their numbers in the hub, which are never used again.
-    pub(super) watchers: BTreeMap<u64, Watcher>,
+    /// They are boxed, because the nodes of the map are half empty.
+    pub(super) watchers: BTreeMap<u64, Box<Watcher>>,
     /// The numbers by the ids that the client knows.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
@@ -252,7 +253,7 @@ impl WatchStream {
         self.respond(WatchResponse { created: true, ..watcher.response(current) });
         self.ids.insert(id, number);
         self.watcher_bytes += watcher.bytes();
-        self.watchers.insert(number, watcher);
+        self.watchers.insert(number, Box::new(watcher));
         self.hub.count(1, 0);
         // What was reduced since the client was admitted may have missed this one.
         if self.holder.is_outdated(self.hub.reader()) {
