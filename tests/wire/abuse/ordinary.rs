@@ -156,9 +156,10 @@ fn thousands_of_idle_connections_stay_open_beside_new_ones() {
 #[test]
 fn large_lists_are_served_in_every_form() {
     serves(async |server, dialler, factor| {
-        let (keys, mut json, mut grpc) =
-            (4000 * factor, dialler.http().await, dialler.grpc().await);
+        let keys = 4000 * factor;
         fill(server, keys, 6000).await;
+        // Not before: a connection that sends nothing is closed after 10 s.
+        let (mut json, mut grpc) = (dialler.http().await, dialler.grpc().await);
         let sorted = RANGE.replace('}', r#","sort_target":"MOD","sort_order":"DESCEND"}"#);
         let txn = format!(r#"{{"success":[{{"request_range":{RANGE}}}]}}"#);
         for (path, request) in [("range", RANGE), ("range", &sorted), ("txn", &txn)] {

@@ -191,3 +191,15 @@ fn a_token_comes_as_a_protocol_or_a_cookie() {
     let good: Vec<_> = said.iter().map(|(_, is_good)| *is_good).collect();
     assert_eq!(good, [false, false, true, true, true]);
 }
+
+#[test]
+fn a_close_frame_is_answered() {
+    let answer = compare(|server| {
+        let (_, mut socket) = shake(server, "/v3/watch", "");
+        socket.send(TEXT, r#"{"create_request":{"key":"YQ=="}}"#);
+        socket.json();
+        socket.send(CLOSE, "");
+        socket.next().map(|(kind, _)| kind)
+    });
+    assert_eq!(answer, Some(CLOSE));
+}

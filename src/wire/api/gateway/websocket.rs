@@ -33,6 +33,9 @@ const TOKEN_COOKIE: &str = "token=";
 /// Messages of the client that are buffered; then the client waits.
 const WAITING_MAX: usize = 8;
 
+/// A line that fits into the buffers of any connection, such as the refusal of one watcher.
+const SHORT_LINE_BYTES: usize = 4 << 10;
+
 /// Whether a request asks for a WebSocket.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     has_word(headers, &CONNECTION, "upgrade") && has_word(headers, &UPGRADE, "websocket")
@@ -90,8 +93,10 @@ async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) 
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
             // A line is sent as a whole, and the socket keeps a buffer for the longest.
-            let grow =
-                |piece: Bytes| kept.grow_to(3 * (lines.0.len() + piece.len())).map(|()| piece);
+            let grow = |piece: Bytes| match lines.0.len() + piece.len() {
+                ..=SHORT_LINE_BYTES => Ok(piece),
+                bytes => kept.grow_to(3 * bytes).map(|()| piece),
+            };
             let piece = match piece.and_then(grow) {
                 Ok(piece) => piece,
                 Err(status) => {
@@ -127,8 +132,8 @@ async fn forward(mut source: SplitStream<WebSocket>, tx: mpsc::Sender<Bytes>) {
         let piece = match message {
             Message::Text(text) => Bytes::from(text),
             Message::Binary(bytes) => bytes,
-            Message::Ping(_) | Message::Pong(_) => continue,
-            Message::Close(_) => return,
+            // The next read answers a close frame, and ends the stream.
+            Message::Ping(_) | Message::Pong(_) | Message::Close(_) => continue,
         };
         let piece = Bytes::from([&piece[..], b"\n"].concat());
         if let Some(open) = &tx
