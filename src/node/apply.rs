@@ -56,9 +56,9 @@ pub async fn apply_config(
         let problem = Problem::new(Kind::NOTHING, "no cluster.kat was found", fix);
         return Err(Invalid::from(problem).into());
     }
-    // Standard input can be read once.
+    // Standard input and pipes can be read once.
     let config = file.or_else(|| inputs.config.clone());
-    let config = config.filter(|config| *config != ConfigSource::Stdin);
+    let config = config.filter(|it| matches!(it, ConfigSource::File(path) if path.is_file()));
     let request = Request { wanted: parsed.wanted(), is_dry_run };
     place::local_node(Inputs { config, ..inputs })?.post(PAGE, &request).await
 }

@@ -128,14 +128,16 @@ pub(super) async fn restore(
             continue;
         }
         let has_other_uid = found[0].as_ref().is_some_and(|it| it.value != uid.as_bytes());
-        if named.map_or(is_new && has_other_uid, |named| named != *uid) {
+        let is_foreign = named.map_or(is_new && has_other_uid, |named| named != *uid);
+        if is_foreign {
             newest.clone_into(&mut config);
         }
-        let stored = with_uid(&config, uid);
+        let kept = found[2].as_ref().filter(|_| !is_foreign);
+        let stored = kept.map_or_else(|| with_uid(&config, uid), text);
         let wanted = [(CLUSTER_UID, uid), (CLUSTER_NAME, name), (CLUSTER_CONFIG, &stored)];
         let (mut checks, mut puts) = (Vec::new(), Vec::new());
         for ((key, value), found) in wanted.into_iter().zip(&found) {
-            if !found.as_ref().is_some_and(|kv| !is_leader || kv.value == value.as_bytes()) {
+            if !found.as_ref().is_some_and(|kv| !is_leader || text(kv) == *value) {
                 let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);
                 checks.push(Compare { key: key.to_owned(), expected_version });
                 puts.push(Op::put(key, value.as_str()));
@@ -145,10 +147,7 @@ pub(super) async fn restore(
             return Ok((config, revision));
         }
         // If the keys have changed meanwhile, the transaction fails, and they are read again.
-        let only_adds_uid = puts.len() == 1
-            && puts[0].key == CLUSTER_CONFIG
-            && found[2].as_ref().is_some_and(|it| with_uid(&text(it), uid) == stored);
-        if store.do_transaction(&checks, &puts, &[]).await?.committed && !only_adds_uid {
+        if store.do_transaction(&checks, &puts, &[]).await?.committed {
             let keys = puts.iter().map(|put| put.key.as_str()).collect::<Vec<_>>().join(", ");
             let event = "keys_restored";
             tracing::warn!(event, keys, "restored keys that every agent needs: leave them alone");

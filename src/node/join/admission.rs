@@ -48,9 +48,9 @@ pub(super) async fn check(local: &NodeContext, question: &Question) -> Result<Of
     let replaced = may_join(local, question, &row).await?;
     let record = local.record()?;
     Ok(Offer {
+        config: record.newest_config().to_owned(),
         cluster: record.cluster_name,
         uid: record.uid,
-        config: record.cluster_config,
         members: members(local).iter().map(|member| member.id).collect(),
         is_learner: row.is_learner,
         replaces: replaced.is_some(),

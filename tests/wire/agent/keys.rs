@@ -197,17 +197,22 @@ fn no_cluster_takes_the_configuration_of_another_one() {
 
 #[test]
 fn a_node_takes_larger_requests_after_a_change_of_its_limits() {
-    let host = Host::new("home");
-    let write = || {
+    let host = Host::for_nodes("home");
+    let write = |endpoint: String| {
         let put = |at| etcd_client::TxnOp::put(format!("k{at}"), vec![7; 10_000], None);
         let txn = etcd_client::Txn::new().and_then(Vec::from_iter((0..300).map(put)));
-        block_on(async { host.client().await.txn(txn).await.map(drop) })
+        block_on(async { crate::server::connect(&endpoint).await.txn(txn).await.map(drop) })
     };
     let mut agent = host.init();
-    write().unwrap_err();
+    write(host.endpoint()).unwrap_err();
     apply(&host, "  maxTxnOps: 300\n  maxRequestBytes: 10485760\n");
     assert!(printed(&host).contains("maxTxnOps: 300"));
+    let piped = super::restores::shell(&host, "kat config apply <(cat cluster.kat)");
+    must(&piped);
+    let second = node(&host, B);
+    let _second = second.join();
+    write(second.endpoint()).unwrap();
     agent.stop();
     let _agent = run(&host);
-    write().unwrap();
+    until("the first node takes them too", || write(host.endpoint()).ok());
 }
