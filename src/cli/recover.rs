@@ -44,6 +44,7 @@ async fn recover(args: &RecoverArgs, global: &Global) -> Result<(), Failure> {
     print("Recovery keeps what this node has, and removes all other members permanently.");
     print("What only they have is lost: choose the node whose store has the highest term and, of");
     print("those with the same term, the highest index. The time of the last write says nothing.");
+    print("The revision is raised and the history is compacted, so that watchers begin anew.");
     print("Certificates and tokens that were revoked while this node was away work again, and the");
     print(
         "other nodes keep the CA's key. To lock them all out afterwards: kat-agent cert rotate-ca",

@@ -173,6 +173,12 @@ impl Store {
         work: &mut Work,
     ) -> Result<Reply, Rejection> {
         self.shared.state.read().gate(Rules::OWN_LOG).admit(caller, &request)?;
+        if let Request::Compact(compact) = &request
+            && *caller == Caller::recovery()
+        {
+            let revision = &mut self.shared.state.write().keyspace.revision;
+            *revision = compact.revision.max(*revision);
+        }
         self.execute(index, request, work)
     }
 

@@ -37,6 +37,13 @@ impl Caller {
     pub fn agent() -> Caller {
         Caller { is_agent: true, ..Caller::default() }
     }
+
+    /// The agent that has made its member the only one. Its compaction may name a future revision,
+    /// at which the store then continues. No other command of an agent has a user.
+    #[doc(hidden)]
+    pub fn recovery() -> Caller {
+        Caller { user: "recover".to_owned(), ..Caller::agent() }
+    }
 }
 
 /// The answer to a command that was carried out. Headers carry the revision alone

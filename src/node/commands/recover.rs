@@ -5,10 +5,12 @@
 //! (`runtime/fence.rs`). Everything that this node has acknowledged stays; writes
 //! that only the other members have are lost. The operator is therefore shown how much this node
 //! has, and the members that answer (`survivors.rs`), and confirms with the name of the cluster.
+//! The revision is raised and compacted, so that watchers notice the loss.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::certificates::subject;
@@ -21,12 +23,14 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{Record, State};
 use crate::options::replica_options;
 use crate::survivors::{self, Advice, Other};
-use kat_core::replica;
+use kat_core::replica::{self, Replica};
+use kat_core::store::{Caller, Request};
+use kat_proto::etcdserverpb::CompactionRequest;
 use kat_proto::ids::ClusterId;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log::printable;
-use kat_server::member::{Lock, MEMBER, Member, StoppedMember, transport};
+use kat_server::member::{Lock, MEMBER, Member, StoppedMember, revision_after_loss, transport};
 use kat_wire::api;
 
 /// A node that does not run, and the state of its cluster.
@@ -129,12 +133,9 @@ impl StoppedNode {
             Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
         };
         let member = tokio::task::spawn_blocking(open).await.map_err(|why| unreadable(&why))??;
-        let ready = member.replica().ready().await;
+        let raised = raise_revision(member.replica()).await;
         member.stop().await;
-        ready.map_err(|why| {
-            let fix = "run the same command again";
-            Kind::STORE.report("the other members cannot be removed", fix).because(why)
-        })?;
+        raised?;
         lineage::forget_replacement(&self.data_dir)?;
         if self.record.state == State::JoinInProgress {
             // There is no cluster any more that it could go on to join.
@@ -142,6 +143,21 @@ impl StoppedNode {
         }
         Ok(())
     }
+}
+
+/// Waits until the member is the only one, and then ends all watches that resume.
+async fn raise_revision(replica: &Replica) -> Result<(), Report> {
+    replica.ready().await.map_err(|why| {
+        let fix = "run the same command again";
+        Kind::STORE.report("the other members cannot be removed", fix).because(why)
+    })?;
+    let revision = revision_after_loss(replica.reader().revision(), Timestamp::now());
+    let compact = Request::Compact(CompactionRequest { revision, physical: false });
+    // An alarm can refuse it, and must not prevent the recovery.
+    if let Err(why) = replica.propose(&Caller::recovery(), compact).await {
+        tracing::warn!(%why, "the revision is not raised: restart all clients that watch");
+    }
+    Ok(())
 }
 
 fn unreadable(why: &tokio::task::JoinError) -> Report {

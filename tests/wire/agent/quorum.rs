@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::access::{etcdctl, must};
+use super::restores::assert_watcher_notices;
 use super::{Host, block_on, value};
 use crate::process::free_ports;
 
@@ -99,6 +100,8 @@ fn a_store_that_lost_quorum_can_be_recovered() {
             assert_eq!(value(&mut client, "key").await, "value");
             assert_eq!(client.member_list().await.unwrap().members().len(), 1);
         });
+        // The lost members may have had further writes.
+        assert_watcher_notices(&host, 1000);
         let (id, peers) = cluster(&host);
         assert_ne!(id, former);
         // The log of a member that comes back says that the cluster goes on without it.

@@ -1,0 +1,40 @@
+//! Chooses the revision at which a cluster continues after it has lost writes.
+//!
+//! A watcher that resumes must get `compacted`, so the revision must exceed all that clients have
+//! seen. Nothing may remember that one: the same snapshot can be restored twice. So it follows the
+//! clock, and stays below 10^14, from where Lua's clients round it.
+
+use jiff::Timestamp;
+
+/// 2026-01-01, in seconds since 1970.
+const EPOCH: i64 = 1_767_225_600;
+/// More than a cluster writes on average.
+const REVISIONS_PER_SECOND: i64 = 10_000;
+/// What is added if the clock is behind the store, and the least for a store that was never raised.
+const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+const CLOCKED_MAX: i64 = 10_i64.pow(13);
+
+/// Returns the revision that follows `revision` after a loss at the time `now`.
+pub fn revision_after_loss(revision: i64, now: Timestamp) -> i64 {
+    let clocked = ((now.as_second() - EPOCH) * REVISIONS_PER_SECOND).min(CLOCKED_MAX);
+    match revision.max(2 * REVISIONS_SKIPPED) < clocked {
+        true => clocked,
+        false => revision.saturating_add(REVISIONS_SKIPPED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_loss_continues_above_the_writes_since_the_last_one() {
+        let at = |seconds| Timestamp::from_second(EPOCH + 30_000_000 + seconds).unwrap();
+        let first = revision_after_loss(7, at(0));
+        for restored in [7, first, first + 500] {
+            assert!(revision_after_loss(restored, at(60)) > first + 60 * 9000);
+        }
+        assert_eq!(revision_after_loss(first, Timestamp::UNIX_EPOCH), first + REVISIONS_SKIPPED);
+        assert_eq!(revision_after_loss(7, Timestamp::MAX), CLOCKED_MAX);
+    }
+}
