@@ -1,35 +1,18 @@
-//! The quota of a store for which none is configured.
+//! The default quota of a node, by the rules of `kat_server::member::quota`.
 //!
-//! A member that has fallen behind receives a whole store beside its old one, and keeps its newest
-//! backup. So the disk must hold two copies of the store, or three if the backups are on it, and
-//! the raft log. The quota is the size at which they just fit.
-//!
-//! Earlier versions allowed 80% of the disk. A store that is too large for the lower quota keeps
-//! that one, because it would refuse writes otherwise, and the status warns. Once the store is
-//! small enough, the lower quota is recorded in a file, and stays.
+//! A node also keeps its newest backup. So the disk must hold two copies of the store, or three if
+//! the backups are on it.
 
-use std::fs;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::disk::{are_on_one_disk, measure};
 use crate::context::node::NodeContext;
-use kat_core::engine::pinned;
 use kat_server::config::Spec;
 use kat_server::member::MEMBER;
-use kat_server::member::status::WARNING_PERCENT;
-
-/// The file with the number of copies, in the directory of the member.
-const COPIES: &str = "quota-copies";
-/// The least quota that is chosen for a file system.
-const QUOTA_MIN: u64 = 16 << 20;
-/// Space for the raft log and for files that the engine rewrites. A small disk gives 3/8 of its
-/// size instead, and a large one a fifth.
-const HEADROOM_BYTES: u64 = 512 << 20;
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, recorded};
 
 /// Returns the default quota. Without an answer from the file system there is no limit.
 pub(in super::super) fn share(data_dir: &Path) -> u64 {
@@ -39,17 +22,6 @@ pub(in super::super) fn share(data_dir: &Path) -> u64 {
 fn disk_size(data_dir: &Path) -> io::Result<u64> {
     let (size, _) = measure(&data_dir.join(MEMBER)).or_else(|_missing| measure(data_dir))?;
     Ok(size)
-}
-
-/// The quota on a disk that holds this many copies; `None` is the rule of earlier versions.
-fn quota(disk_bytes: u64, copies: Option<u64>) -> u64 {
-    let headroom = (disk_bytes / 8 * 3).min(HEADROOM_BYTES).max(disk_bytes / 5);
-    copies.map_or(disk_bytes / 5 * 4, |copies| (disk_bytes - headroom) / copies).max(QUOTA_MIN)
-}
-
-fn recorded(data_dir: &Path) -> Option<u64> {
-    let text = fs::read_to_string(data_dir.join(MEMBER).join(COPIES)).ok()?;
-    text.trim().parse().ok().filter(|copies| *copies > 0)
 }
 
 /// Lowers the default quota as soon as the store allows it. It never returns.
@@ -63,24 +35,13 @@ pub(super) async fn keep(local: &NodeContext) {
     let Ok(size) = disk_size(data_dir) else { return };
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);
-    let fits = || reader.sizes().in_use < signed(Some(copies)) / 100 * WARNING_PERCENT;
     let mut current = recorded(data_dir);
     loop {
         let is_higher = current.is_some_and(|current| current > copies);
-        // The store of the cluster counts: this member may be far behind.
-        if current != Some(copies)
-            && (is_higher || fits() && local.replica.linearize().await.is_ok() && fits())
-        {
-            // The quota counts space that was needed once, until the store has settled.
-            if reader.sizes().total >= signed(Some(copies)) / 100 * WARNING_PERCENT {
-                local.replica.settle().await;
-            }
+        let lower = signed(Some(copies));
+        if current != Some(copies) && (is_higher || fits(&local.replica, lower).await) {
+            record(&local.replica, data_dir, copies, lower).await;
             current = Some(copies);
-            if let Err(why) =
-                pinned::write(&data_dir.join(MEMBER).join(COPIES), format!("{copies}\n"))
-            {
-                tracing::debug!(%why, "cannot record the default quota");
-            }
         }
         // A quota that is no default was configured a moment ago: the record follows.
         let in_effect = reader.sizes().quota;
@@ -100,6 +61,7 @@ fn is_default(local: &NodeContext) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kat_server::member::quota::QUOTA_MIN;
     use kat_wire::api::Transport;
 
     #[test]

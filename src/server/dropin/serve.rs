@@ -18,7 +18,7 @@ use crate::config::Repair;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    End, Lifecycle, Member, Routes, Upkeep, check_at_start, limit_memory, member_exists,
+    End, Lifecycle, Member, Routes, Upkeep, check_at_start, limit_memory, member_exists, quota,
     watch_health,
 };
 use crate::migration;
@@ -154,9 +154,7 @@ pub(crate) async fn run_member(
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
-    lifecycle.spawn(watch_health(member.replica().clone()));
-    let (transport, urls) = (member.peers().clone(), named_urls(&settings.flags));
-    lifecycle.spawn(async move { transport.await_store(&urls).await });
+    spawn_tasks(settings, &lifecycle);
     on_stage(Stage::Opened(member));
     let serve = async {
         serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
@@ -188,6 +186,17 @@ pub(crate) async fn run_member(
     on_stage(if is_repaired { Stage::Closing } else { Stage::Stopping });
     close(settings, lifecycle, flush_within).await;
     outcome
+}
+
+/// Starts the tasks that a node does not have, or has in another form.
+fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
+    let (replica, transport) = (lifecycle.member.replica(), lifecycle.member.peers().clone());
+    lifecycle.spawn(watch_health(replica.clone()));
+    if settings.pod.is_some() && settings.flags.number("quota-backend-bytes") == 0 {
+        lifecycle.spawn(quota::follow_volume(replica.clone(), settings.data_dir.clone()));
+    }
+    let urls = named_urls(&settings.flags);
+    lifecycle.spawn(async move { transport.await_store(&urls).await });
 }
 
 async fn close(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {

@@ -19,6 +19,8 @@
 //! - `lifecycle.rs`: serves the listeners, runs the tasks, hands over and stops.
 //! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
 //!   written.
+//! - `revisions.rs`: chooses the revision after a restore or a recovery.
+//! - `quota.rs`: derives the default quota from the disk.
 //! - `versions.rs`: negotiates the cluster version.
 //! - `memory.rs`: sets the memory limit, and warns when it comes near.
 //! - `status/`: observes the members for the status; `queries.rs` serves all commands.
@@ -51,7 +53,9 @@ mod monitor;
 mod origin;
 mod overwritten;
 mod queries;
+pub mod quota;
 pub mod repair;
+mod revisions;
 mod salvage;
 mod samples;
 pub mod scrub;
@@ -84,6 +88,7 @@ pub use memory::{limit_memory, on_memory_pressure};
 pub use monitor::{alarm_name, watch_health};
 pub use origin::{NamedMembers, Origin};
 pub use queries::ForAll;
+pub use revisions::revision_after_loss;
 pub use salvage::Salvaged;
 pub(super) use samples::NAME as REVISION_TIMES;
 pub use snapshots::cannot_catch_up;
