@@ -330,6 +330,7 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     print(format!(
         "Next      etcdutl snapshot restore {file}, or kat-agent snapshot restore {file}"
     ));
+    print("          etcdutl needs a new directory: move its member/ into the data directory");
     let url = printable(&quoted(Path::new(&url))).into_owned();
     if chosen.has_ca {
         print(format!(

@@ -114,7 +114,9 @@ enum Command {
 /// Returns the command for words that other programs use.
 fn meant(words: &[String]) -> Option<&'static str> {
     match (words.get(1)?.as_str(), words.get(2).map(String::as_str)) {
-        ("restore", _) => Some("kat-agent snapshot restore, or kat-agent archive restore"),
+        ("restore", _) => {
+            Some("kat-agent snapshot restore FILE, or kat-agent archive restore --to FILE")
+        }
         ("backup", _) => Some("kat-agent snapshot save"),
         ("health" | "members" | "endpoint", _) | ("member", Some("list" | "ls")) => {
             Some("kat-agent status")

@@ -197,11 +197,12 @@ impl EndpointArgs {
         environment: &BTreeMap<String, String>,
         means_node: impl Fn() -> bool,
     ) -> bool {
-        let flags = self.flags();
         let is_set = |name: &str| environment.get(&variable(name)).is_some_and(|it| !it.is_empty());
-        self.password_file.is_some()
-            || flags.iter().any(|(_, value)| value.is_some())
-            || flags.iter().any(|(name, _)| is_set(name)) && !means_node()
+        self.has_flags() || self.flags().iter().any(|(name, _)| is_set(name)) && !means_node()
+    }
+
+    pub(crate) fn has_flags(&self) -> bool {
+        self.password_file.is_some() || self.flags().iter().any(|(_, value)| value.is_some())
     }
 
     fn values(&self, environment: &BTreeMap<String, String>) -> Result<Values, Report> {

@@ -37,7 +37,8 @@ pub(crate) const VARIABLES: &str = "Variables:
   KAT_STATEFULSET ''
     Name of the pod's StatefulSet: the members follow its replicas.
   KAT_RESTORE ''
-    With that, a new cluster restores from the archive: latest, a time or a revision.
+    With that, what a new cluster restores: latest, a time or a revision of the archive,
+    the absolute path of a snapshot, or - for one that snapshot restore reads in the pod.
   KAT_ROOT_PASSWORD_FILE ''
     File with the password of root: authentication is on before clients are served.";
 

@@ -1,4 +1,4 @@
-//! `kat-agent snapshot`: saves the store of a node, lists its backups, and restores one.
+//! `kat-agent snapshot`: saves a store, lists the backups of a node, and restores one.
 
 use std::io::{IsTerminal as _, stdout};
 use std::path::{Path, PathBuf};
@@ -9,15 +9,17 @@ use serde_json::{Value, json};
 
 use crate::archive::{fetch, warn_of_loss};
 use crate::confirm::confirm;
-use crate::global::{Format, Global, block_on, print, print_error};
+use crate::endpoints::{EndpointArgs, with_endpoints_hint};
+use crate::global::{Format, Global, block_on, environment, print, print_error};
 use crate::progress;
 use crate::source::{PointArgs, SourceArgs, WithinArgs};
 use kat_archive::{Archive, Settings, Wanted};
 use kat_node::{
     ListedSnapshot, Progress, RestoreOptions, RestorePlan, Saved, Target, list_snapshots,
-    plan_from, save_with_warning,
+    plan_from, save_remote, save_with_warning, upload_snapshot,
 };
 use kat_proto::units::{duration, size};
+use kat_server::dropin::upload_path;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
 use kat_server::process::yield_to_others;
@@ -33,6 +35,10 @@ const SAVE: &str = "Examples:
   kat-agent snapshot save                  in this node's backup directory
   kat-agent snapshot save home.db
   kat-agent snapshot save - | gzip > home.db.gz
+  kat-agent snapshot save etcd.db --endpoints 127.0.0.1:2379   of a drop-in or embedded member
+
+In a pod of the chart:
+  kubectl exec kat-0 -- kat-agent snapshot save - > home.db
 ";
 
 const LIST: &str = "Example:
@@ -45,7 +51,10 @@ const RESTORE: &str = "Examples:
   zstd -dc home.db.zst | kat-agent snapshot restore - --confirm home
   kat-agent snapshot restore s3://bucket/prod --key-file archive.key --at 14:02:00
 
-On a new machine, give the last revision that clients have seen, if the cluster was restored before:
+Into a release of the chart that waits for a snapshot:
+  kubectl exec -i kat-0 -- kat-agent snapshot restore - < home.db
+
+On a new machine, after an earlier restore or recovery, give the last revision that clients saw:
   kat-agent snapshot restore home.db.gz --above-revision 1000000042 --confirm home
 ";
 
@@ -59,11 +68,13 @@ pub(crate) struct SnapshotArgs {
 
 #[derive(Subcommand, Debug)]
 enum SnapshotCommand {
-    /// Save a snapshot of this node, whether it is running or stopped
+    /// Save a snapshot of this node, running or stopped, or of the member at an endpoint
     #[command(before_help = SAVE)]
     Save {
         /// The new file, `-` for standard output; by default a file in the backup directory
         file: Option<PathBuf>,
+        #[command(flatten)]
+        endpoints: EndpointArgs,
     },
     /// Verify and list the backups, the newest first
     #[command(before_help = LIST)]
@@ -108,22 +119,26 @@ struct RestoreArgs {
 /// Runs a command of `kat-agent snapshot`.
 pub(crate) fn run(args: &SnapshotArgs, global: &Global) -> Result<(), Failure> {
     match &args.command {
-        SnapshotCommand::Save { file } => {
+        SnapshotCommand::Save { file, endpoints } => {
             // The command hashes and writes beside a node, whose clients come first.
             yield_to_others();
-            block_on(save(file.as_deref(), global))?
+            block_on(save(file.as_deref(), endpoints, global))?
         }
         SnapshotCommand::List => block_on(list(global))?,
         SnapshotCommand::Restore(args) => block_on(restore(args, global))?,
     }
 }
 
-async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
+async fn save(
+    file: Option<&Path>,
+    endpoints: &EndpointArgs,
+    global: &Global,
+) -> Result<(), Failure> {
     let target = match file {
         None => Target::Backups,
         Some(file) if file == Path::new("-") => {
             if stdout().is_terminal() {
-                let fix = "name a file, or send the output to one:   kat-agent snapshot save FILE";
+                let fix = "name a file, or send the output to one; run kubectl exec without -t";
                 return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
             }
             Target::Stream(Box::new(stdout()))
@@ -131,9 +146,17 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Some(file) => Target::File(file.to_owned()),
     };
     let progress = Progress::default();
-    let inputs = global.with_absolute_data_dir().inputs();
-    let work = save_with_warning(inputs, target, progress.clone());
-    let (saved, warning) = progress::run(&progress, work).await?;
+    // Like --data-dir, this variable names the directory of a stopped member.
+    let is_local = !endpoints.has_flags() && environment().contains_key("KAT_DATA_DIR");
+    let remote = if is_local { None } else { endpoints.remote(global)? };
+    let other = if remote.is_some() { "as docs/backups.md says; on a node: " } else { "" };
+    let (saved, warning) = if let Some(remote) = remote {
+        progress::run(&progress, save_remote(remote, target, progress.clone())).await?
+    } else {
+        let inputs = global.with_absolute_data_dir().inputs();
+        let work = save_with_warning(inputs, target, progress.clone());
+        progress::run(&progress, work).await.map_err(with_endpoints_hint)?
+    };
     warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
     let Some(Saved { file, bytes, revision }) = saved else { return Ok(()) };
     match global.format() {
@@ -146,7 +169,8 @@ async fn save(file: Option<&Path>, global: &Global) -> Result<(), Failure> {
         Format::Text => {
             print(format!("Saved     {}", shown(&file)));
             print(format!("Revision  {revision}, {}", size(bytes)));
-            print(format!("Restore   kat-agent snapshot restore {}", printable(&quoted(&file))));
+            let file = printable(&quoted(&file)).into_owned();
+            print(format!("Restore   {other}kat-agent snapshot restore {file}"));
         }
     }
     Ok(())
@@ -233,6 +257,11 @@ fn to_json(snapshot: &ListedSnapshot) -> Value {
 async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     let &RestoreArgs { dry_run, skip_hash_check, .. } = args;
     let options = RestoreOptions { file: args.file.clone(), skip_hash_check, dry_run };
+    if global.data_dir().is_none()
+        && let Some(path) = upload_path(&environment(), dry_run)?
+    {
+        return upload(args, options, path, global).await;
+    }
     let mut inputs = global.inputs();
     inputs.node_name.clone_from(&args.node_name);
     inputs.port_offset = args.port_offset;
@@ -287,6 +316,27 @@ async fn restore(args: &RestoreArgs, global: &Global) -> Result<(), Failure> {
     }
     print(format!("This node is a cluster of one now.\nNext         {}", restored.next));
     print("             kat-agent token create   lets another node join");
+    Ok(())
+}
+
+/// Gives a snapshot to the member of this pod. That has no data, so nothing is to be confirmed.
+async fn upload(
+    args: &RestoreArgs,
+    options: RestoreOptions,
+    path: PathBuf,
+    global: &Global,
+) -> Result<(), Failure> {
+    if args.above_revision.or(args.bump_revision).is_some() || archive(args, global)?.is_some() {
+        let fix = "name only a snapshot; for an archive, set the chart's archive.restore";
+        return Err(Report::usage("a pod takes no archive and no revision here", fix).into());
+    }
+    let work = move |progress: &Progress| Ok(upload_snapshot(&options, &path, progress)?);
+    let revision = progress::blocking(&Progress::default(), work).await?;
+    let next = if args.dry_run { "" } else { ". This pod restores it now, and the others join" };
+    match global.format() {
+        Format::Json => print(json!({ "revision": revision })),
+        Format::Text => print(format!("The snapshot of revision {revision} is intact{next}.")),
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ const TEXTS: &[&str] = &["README.md", "docs", "Makefile", "examples", "deploy", 
 const SKIPPED: &[&str] = &["rs", "png", "svg"];
 
 /// Texts that end a command within a line.
-const ENDS: &[&str] = &["   ", ")", "(", "`", "\"", ",", ";", "|", "&", ">"];
+const ENDS: &[&str] = &["   ", ")", "(", "`", "\"", ",", ";", "|", "&", ">", " <"];
 
 #[test]
 fn every_recommended_command_can_be_parsed() {

@@ -63,7 +63,10 @@ pub use commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
 pub use commands::snapshot_restore::{
     Fetched, PlannedRestore, RestoreOptions, RestorePlan, Restored, plan as plan_restore, plan_from,
 };
-pub use commands::snapshot_save::{Saved, Target, save as save_snapshot, save_with_warning};
+pub use commands::snapshot_save::{
+    Saved, Target, save as save_snapshot, save_remote, save_with_warning,
+};
+pub use commands::snapshot_upload::upload_snapshot;
 pub use commands::status::{Status, StoppedStatus, status, verdict};
 pub use commands::token_file::{read as read_secret, unreadable as unreadable_token};
 pub use context::facts::{

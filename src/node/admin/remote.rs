@@ -83,11 +83,7 @@ impl Remote {
             return Ok(probe);
         }
         let (mut probes, mut refusals) = self.probe(&self.connections, STRAGGLERS).await;
-        if let Some(other) = probes.iter().find(|it| it.asked.contradicts(&probes[0].asked)) {
-            let (one, other) = (&probes[0].connection.url, &other.connection.url);
-            let what = format!("the endpoints {one} and {other} are of different clusters");
-            return Err(Report::usage(what, "name the members of one cluster in --endpoints"));
-        }
+        check_one_cluster(&probes)?;
         if let Some(first) = probes.first().filter(|_| !probes.iter().any(|it| it.has_queries)) {
             let (mut found, refused) = self.probe(&self.listed(first).await, Duration::ZERO).await;
             found.retain(|it| !it.asked.contradicts(&first.asked));
@@ -102,6 +98,13 @@ impl Remote {
             refusals.push((probe.connection.url.clone(), Status::unimplemented("")));
         }
         Err(report(name, &refusals))
+    }
+
+    /// Chooses the member for a call of etcd's API, preferably a current one.
+    pub(crate) async fn any(&self, name: &str) -> Result<Probe, Report> {
+        let (probes, refusals) = self.probe(&self.connections, STRAGGLERS).await;
+        check_one_cluster(&probes)?;
+        probes.into_iter().next().ok_or_else(|| report(name, &refusals))
     }
 
     /// Returns the further client URLs in the member list of an endpoint.
@@ -153,6 +156,15 @@ impl Remote {
     }
 }
 
+fn check_one_cluster(probes: &[Probe]) -> Result<(), Report> {
+    let Some(other) = probes.iter().find(|it| it.asked.contradicts(&probes[0].asked)) else {
+        return Ok(());
+    };
+    let (one, other) = (&probes[0].connection.url, &other.connection.url);
+    let what = format!("the endpoints {one} and {other} are of different clusters");
+    Err(Report::usage(what, "name the members of one cluster in --endpoints"))
+}
+
 /// Whether another member may answer what this one has not.
 fn is_lost(why: &Status) -> bool {
     matches!(
@@ -166,6 +178,9 @@ pub(crate) fn report(name: &str, refusals: &Refusals) -> Report {
     let any = |is: fn(&Status) -> bool| refusals.iter().any(|(_, why)| is(why));
     let reasons = refusals.iter().map(|(url, why)| match why.code() {
         Code::Unimplemented => format!("{url}: it runs etcd or an earlier release of kat"),
+        _ if is_not_grpc(why) && why.message().contains("503") => {
+            format!("{url}: it serves no clients yet; its log says what it waits for")
+        }
         _ if is_not_grpc(why) => format!("{url}: it is no client URL; it may be a peer port"),
         _ => format!("{url}: {}", cause(why)),
     });

@@ -1,7 +1,7 @@
 //! Scheduled backups, and the building blocks of the `commands/snapshot_*.rs` commands.
 //!
 //! ```text
-//!   save      schedule.rs, routes.rs ─ write.rs ─ partial.rs ─ check.rs
+//!   save      schedule.rs, routes.rs ─ write.rs, download.rs ─ partial.rs ─ check.rs
 //!   list      directory.rs ─ claims.rs ─ names.rs
 //!   delete    retention.rs, reclaim.rs
 //!   read      input.rs ─ unpack.rs ─ form.rs ─ tar_entry.rs
@@ -23,6 +23,7 @@ pub(super) mod check;
 mod claims;
 pub(super) mod destination;
 pub(super) mod directory;
+pub(super) mod download;
 mod form;
 pub(super) mod input;
 pub(super) mod keys;

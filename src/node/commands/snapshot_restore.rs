@@ -36,6 +36,7 @@ use crate::data_dir::state_file::{Contents, Record, State, Step};
 use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, Cluster, without_uid};
 use crate::pki::{copy_certificates, from_archive};
 use crate::space::{measure, remove_reserve};
+use kat_archive::Location;
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::kat::archive::Row;
@@ -46,7 +47,7 @@ use kat_server::log::printable;
 use kat_server::member::{LOCK, Lock, MEMBER, Origin, create_from, make_private};
 
 /// What the new store takes on disk beyond the size of the snapshot.
-const SPACE_BYTES: u64 = 32 << 20;
+pub(super) const SPACE_BYTES: u64 = 32 << 20;
 
 /// What the operator wants to restore.
 #[derive(Clone, Debug)]
@@ -328,6 +329,8 @@ impl PlannedRestore {
         if let Some(old) = &old {
             // The restore is complete, even if the old directory takes more space than it needs.
             remove_reserve(old).ok();
+            // The next restore may need the archive, and the operator deletes the old directory.
+            fs::rename(old.join(Location::LOCAL), data_dir.join(Location::LOCAL)).ok();
         }
         Ok(Restored { old, next: self.next })
     }

@@ -1,7 +1,8 @@
-//! `kat-agent snapshot save`: writes the store of a node as a file that etcd's tools read.
+//! `kat-agent snapshot save`: writes the store of a member as a file that etcd's tools read.
 //!
 //! A running node sends its store over the admin socket; of a stopped one the data directory is
-//! opened. Neither needs a quorum. If the raft log is damaged, the store is read without it.
+//! opened. Neither needs a quorum. If the raft log is damaged, the store is read without it. Any
+//! other running member is read through its client URL.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
@@ -13,9 +14,10 @@ use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
 
-use crate::admin::Admin;
+use crate::admin::{Admin, Remote};
 use crate::backup::check::{Hash, check};
 use crate::backup::directory::{check_mounted, of_node};
+use crate::backup::download::{cut_off, download};
 use crate::backup::names::Owner;
 use crate::backup::ownership::User;
 use crate::backup::partial::{Partial, cannot_write};
@@ -74,19 +76,42 @@ pub async fn save_with_warning(
     target: Target,
     progress: Progress,
 ) -> Result<(Option<Saved>, Option<String>), Failure> {
-    let place = of_node(inputs)?;
+    save_from(&Origin::Directory(&of_node(inputs)?), target, &progress).await
+}
+
+/// Does the same for the member at one of some endpoints.
+#[doc(hidden)]
+pub async fn save_remote(
+    remote: Remote,
+    target: Target,
+    progress: Progress,
+) -> Result<(Option<Saved>, Option<String>), Failure> {
+    save_from(&Origin::Endpoints(&remote), target, &progress).await
+}
+
+/// The member that the command names.
+enum Origin<'a> {
+    Directory(&'a Place),
+    Endpoints(&'a Remote),
+}
+
+async fn save_from(
+    origin: &Origin<'_>,
+    target: Target,
+    progress: &Progress,
+) -> Result<(Option<Saved>, Option<String>), Failure> {
     let named = match target {
         Target::Stream(mut out) => {
             let name = Path::new("standard output");
-            return Ok((None, copy(&place, &mut out, name, &progress).await?));
+            return Ok((None, copy(origin, &mut out, name, progress).await?));
         }
         Target::File(path) if is_stream(&path) => {
-            return Ok((None, copy(&place, open_stream(&path)?, &path, &progress).await?));
+            return Ok((None, copy(origin, open_stream(&path)?, &path, progress).await?));
         }
         Target::File(path) => Some(path),
         Target::Backups => None,
     };
-    let (partial, owner) = match (&named, &place.contents) {
+    let (partial, backup) = match (&named, origin) {
         (Some(path), _) if path.exists() => {
             return Err(cannot_write(path, &io::ErrorKind::AlreadyExists.into()).into());
         }
@@ -94,33 +119,34 @@ pub async fn save_with_warning(
             let part = with_suffix(path, ".part");
             (Partial::create(part.clone()).map_err(|why| cannot_write(&part, &why))?, None)
         }
-        (None, Contents::Node(record)) => {
-            let (owner, directory) = (Owner::of(record), &place.paths.backup_path);
-            check_mounted(directory, &place.paths.data_dir)?;
-            let created = User::of(&place.paths.data_dir).and_then(|user| user.create(directory));
+        (None, Origin::Directory(Place { paths, contents: Contents::Node(record), .. })) => {
+            let (owner, directory) = (Owner::of(record), &paths.backup_path);
+            check_mounted(directory, &paths.data_dir)?;
+            let created = User::of(&paths.data_dir).and_then(|user| user.create(directory));
             let begin = || Partial::of_backup(directory, &owner);
             let begun = created.and_then(|()| tokio::task::block_in_place(begin));
             let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
-            (partial, Some((owner, time)))
+            (partial, Some((paths, owner, time)))
         }
         (None, _) => {
-            let fix = "name a file:   kat-agent snapshot save FILE";
+            let fix = "name a file, or - for standard output:   kat-agent snapshot save FILE";
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    let warning = copy(&place, eager(partial.file()), partial.path(), &progress).await?;
+    let warning = copy(origin, eager(partial.file()), partial.path(), progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
-    let model = named.as_deref().map_or(Some(place.paths.data_dir.as_path()), Path::parent);
+    let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
+    let model = named.as_deref().map_or(data_dir, Path::parent);
     if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
         // A network share may refuse this, and the snapshot is good all the same.
         User::of(model).and_then(|user| user.give(partial.path())).ok();
     }
-    let name = |revision| match (named, owner) {
+    let name = |revision| match (named, backup) {
         (Some(path), _) => path,
-        (None, Some((owner, time))) => place.paths.backup_path.join(owner.file(time, revision)),
+        (None, Some((paths, owner, time))) => paths.backup_path.join(owner.file(time, revision)),
         (None, None) => unreachable!("a file without a name was refused"),
     };
-    Ok((Some(tokio::task::block_in_place(|| finish(partial, name, &progress))?), warning))
+    Ok((Some(tokio::task::block_in_place(|| finish(partial, name, progress))?), warning))
 }
 
 /// Tells whether a path is a pipe or a device, such as `/dev/stdout` or `>(gzip)` of a shell.
@@ -139,14 +165,17 @@ fn open_stream(path: &Path) -> Result<File, Report> {
     }
 }
 
-/// Copies the store of a node, and returns the warning of a salvaged or stale one.
+/// Copies a store, and returns the warning of a salvaged or stale one.
 async fn copy(
-    place: &Place,
+    origin: &Origin<'_>,
     out: impl Write + Send,
     path: &Path,
     progress: &Progress,
 ) -> Result<Option<String>, Failure> {
-    let source = Source::find(place)?;
+    let source = match origin {
+        Origin::Directory(place) => Source::find(place)?,
+        Origin::Endpoints(remote) => return Ok(download(remote, out, path, progress).await?),
+    };
     let warning = match &source {
         Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
         Source::Running(admin) => {
@@ -195,7 +224,7 @@ impl Source {
             (Contents::Node(_), true) => Ok(Source::Running(Admin::of(data_dir))),
             (Contents::EtcdStore, true) => {
                 let what = format!("the store in {} is in use by kat-agent etcd", quoted(data_dir));
-                let fix = "etcdctl snapshot save FILE   reads it from there";
+                let fix = "replace --data-dir by --endpoints URL; in a pod, give neither";
                 Err(Kind::LOCKED.report(what, fix).into())
             }
             (Contents::Node(_) | Contents::EtcdStore, false) => {
@@ -259,9 +288,4 @@ impl Source {
         }
         Ok(out.finish().map_err(failed)?)
     }
-}
-
-fn cut_off(why: impl std::fmt::Display) -> Report {
-    let fix = "read the log of the node, and try again";
-    Kind::UNREACHABLE.report("the node has stopped sending the snapshot", fix).because(why)
 }

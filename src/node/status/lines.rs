@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use super::migration::{self, Phase};
 use super::tally::answers;
+use crate::context::facts::NodeFacts;
 use kat_server::member::status::{Line, Program, Row};
 
 /// Returns all lines.
 pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
     let mut lines = phase.map(|phase| migration::lines(rows, phase)).unwrap_or_default();
     lines.extend(merged_lines(rows));
+    lines.extend(no_backups(rows));
     let unchecked = unchecked_links(rows).into_iter().chain(unchecked_quotas(rows));
     lines.extend(unchecked.map(|text| Line { heading: "Unchecked".to_owned(), text }));
     lines
@@ -28,6 +30,19 @@ fn merged_lines(rows: &[Row]) -> Vec<Line> {
         Line { heading, text: parts.join(separator) }
     };
     parts.into_iter().map(line).collect()
+}
+
+/// Says so if all members run kat and have answered, and none has backups or an archive.
+fn no_backups(rows: &[Row]) -> Option<Line> {
+    let has_none = |row: &Row| {
+        let saves_none = |it: &NodeFacts| it.backup_interval_minutes.unwrap_or(0) == 0;
+        row.extra.program == Some(Program::Kat)
+            && row.fresh().is_some_and(|facts| saves_none(facts) && facts.backup.is_none())
+            && !row.extra.notes.details.contains_key("archive")
+    };
+    let text = "none: no member saves snapshots or writes an archive (docs/backups.md)";
+    let line = Line { heading: "Backups".to_owned(), text: text.to_owned() };
+    (!rows.is_empty() && rows.iter().all(has_none)).then_some(line)
 }
 
 /// Names the voters that cannot say which other voters they reach.

@@ -61,7 +61,7 @@ pub use self::flags::{flag_rows, gate_rows};
 pub use self::log_output::start_log;
 pub use self::messages::log_refusal;
 pub use self::parse::Flags;
-pub use self::pod::variables::client_variables;
+pub use self::pod::variables::{client_variables, upload_path};
 pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::serve::{Ended, serve};

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::channel::connect_to;
@@ -88,6 +88,25 @@ impl Connection {
         })
     }
 
+    /// Makes a call with a streamed response, right after another call has logged in.
+    pub async fn stream<Q, A>(
+        &self,
+        method: &'static str,
+        message: Q,
+    ) -> Result<Streaming<A>, Status>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let token = match &self.login {
+            Login::Token(token) => Some(token.clone()),
+            _ => self.token.lock().clone(),
+        };
+        let (mut grpc, path) = (self.grpc().await?, PathAndQuery::from_static(method));
+        let response = grpc.server_streaming(request(message, token), path, ProstCodec::default());
+        Ok(response.await?.into_inner())
+    }
+
     /// Uses the token of another member of the cluster, unless this one has its own.
     pub fn share_token(&self, other: &Connection) {
         let token = other.token.lock().clone();
@@ -123,10 +142,14 @@ impl Connection {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
+        let (mut grpc, path) = (self.grpc().await?, PathAndQuery::from_static(method));
+        Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
+    }
+
+    async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
         let mut grpc = Grpc::new(self.channel()?).max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|why| Status::from_error(why.into()))?;
-        let path = PathAndQuery::from_static(method);
-        Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
+        Ok(grpc)
     }
 
     fn channel(&self) -> Result<Channel, Status> {

@@ -4,6 +4,8 @@
 //! commands. An exported variable lasts to the end of the section. The scripts in
 //! `migration_manual/` set the machines up, and stand in for systemd and the kubelet.
 
+mod backups;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

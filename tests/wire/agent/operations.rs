@@ -45,7 +45,7 @@ fn blocks(page: &str) -> Vec<Block<'_>> {
             let machines = machines.split(' ').collect();
             blocks.push(Block { section, machines, lines: Vec::new() });
             is_open = true;
-        } else if line == "```console" {
+        } else if ["```console", "```ini"].contains(&line) {
             is_output = true;
         } else if line.starts_with("```") {
             assert!(is_open || is_output, "{section}: a block without machines");
@@ -54,6 +54,8 @@ fn blocks(page: &str) -> Vec<Block<'_>> {
             blocks.last_mut().expect("one is open").lines.push(line);
         }
     }
+    // `migration_manual/backups.rs` runs those for drop-in members.
+    blocks.retain(|block| !block.machines[0].starts_with("host-"));
     blocks
 }
 

@@ -2,20 +2,23 @@
 //! and as root for a user's node.
 
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use etcd_client::WatchOptions;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::access::{etcdctl, must};
 use super::{Host, Process, block_on, value};
 use crate::disk::{LimitedDisk, SmallDisk};
 use crate::network::PROGRAMS;
+use crate::server::{Program, Server};
 use crate::skip::skip;
-use crate::wait::in_time;
+use crate::wait::{in_time, until};
 
 const RAISED_BY: i64 = 1_000_000_000;
 /// A user and a group that are not root.
@@ -31,7 +34,7 @@ fn text(output: &Output) -> String {
 }
 
 /// Runs a line of the shell in the host's folder, where `kat` is the program.
-fn shell(host: &Host, line: &str) -> Output {
+pub(super) fn shell(host: &Host, line: &str) -> Output {
     let kat = host.command(&[]);
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("kat() {{ \"$0\" \"$@\"; }}; {line}")]).arg(kat.get_program());
@@ -64,6 +67,22 @@ fn revision_after(restored: &Value) -> i64 {
     restored["restored"]["revisionAfter"].as_i64().unwrap()
 }
 
+/// Resumes a watch after the last revision that it has seen, as a client that reconnects does.
+pub(super) fn assert_watcher_notices(host: &Host, seen: i64) {
+    let response = block_on(in_time("the watch ends", async {
+        let options = WatchOptions::new().with_start_revision(seen + 1);
+        let mut client = host.client().await;
+        let mut watch = client.watch("colour", Some(options)).await.unwrap();
+        loop {
+            let response = watch.message().await.unwrap().unwrap();
+            if response.canceled() {
+                return response;
+            }
+        }
+    }));
+    assert!(response.compact_revision() > seen);
+}
+
 fn assert_restored(host: &Host) {
     let mut agent = run(host);
     assert_eq!(block_on(async { value(&mut host.client().await, "colour").await }), "red");
@@ -90,18 +109,7 @@ fn every_restore_raises_the_revision_above_all_earlier_ones() {
     fs::remove_dir_all(host.data_dir().join("member/log")).unwrap();
     assert!(revision_after(&restore(&host, &[])) >= second + RAISED_BY);
     let mut agent = run(&host);
-    let response = block_on(in_time("the watch ends", async {
-        let options = WatchOptions::new().with_start_revision(seen + 1);
-        let mut client = host.client().await;
-        let mut watch = client.watch("colour", Some(options)).await.unwrap();
-        loop {
-            let response = watch.message().await.unwrap().unwrap();
-            if response.canceled() {
-                return response;
-            }
-        }
-    }));
-    assert!(response.compact_revision() > seen);
+    assert_watcher_notices(&host, seen);
     agent.stop();
 
     let other = Host::new("home");
@@ -113,6 +121,67 @@ fn every_restore_raises_the_revision_above_all_earlier_ones() {
     }
     let flags = ["--node-name=node-a", "--above-revision=7000000000", "--bump-revision=5"];
     assert_eq!(revision_after(&restore(&other, &flags)), 7_000_000_005);
+}
+
+#[test]
+fn a_local_archive_keeps_its_place_through_restores_that_watchers_notice() {
+    let host = Host::new("home");
+    let (archive, is_local) = (host.data_dir().join("archive"), [("KAT_ARCHIVE", "local")]);
+    save_and_stop(&host);
+    for source in [Path::new("home.db"), &archive, &archive] {
+        let mut agent = host.start_command("run.log", host.command(&["run"]).envs(is_local));
+        agent.wait_for("Became leader: node-a");
+        let put = block_on(async { host.client().await.put("colour", "red", None).await.unwrap() });
+        until("it is archived", || {
+            host.output(&["archive", "verify"]).status.success().then_some(())
+        });
+        agent.stop();
+        let timelines = || fs::read_dir(&archive).unwrap().count();
+        let before = timelines();
+        must(&host.output(&["snapshot", "restore", source.to_str().unwrap(), "--confirm", "home"]));
+        assert_eq!(timelines(), before);
+        let mut agent = run(&host);
+        assert_watcher_notices(&host, put.header().unwrap().revision());
+        agent.stop();
+    }
+}
+
+#[test]
+fn a_snapshot_is_saved_through_the_endpoint_of_either_program() {
+    for program in [Program::Kat, Program::Etcd] {
+        let (host, server) = (Host::new("home"), Server::builder(program).start());
+        for words in ["put colour red", "user add root:secret", "auth enable"] {
+            must(&etcdctl(&server.endpoint(), &Vec::from_iter(words.split(' '))));
+        }
+        let save = format!("kat snapshot save --endpoints {}", server.endpoint());
+        assert_eq!(shell(&host, &format!("{save} a.db")).status.code(), Some(4));
+        assert_eq!(shell(&host, &format!("{save} --user root:secret")).status.code(), Some(2));
+        let both = format!("{save} --user root:secret a.db && {save} --user root:secret - >b.db");
+        must(&shell(&host, &both));
+        for file in ["a.db", "b.db"] {
+            let dry_run = ["snapshot", "restore", file, "--dry-run", "--json"];
+            let plan = json(&host.output(&[&dry_run[..], &["--config", "cluster.kat"]].concat()));
+            assert_eq!((&plan["keys"], &plan["users"][0]), (&1.into(), &"root".into()));
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_from_a_member_that_freezes_ends_with_an_error() {
+    let (host, server) = (Host::new("home"), Server::kat());
+    block_on(async {
+        let mut client = crate::server::connect(&server.endpoint()).await;
+        for key in 0..60 {
+            client.put([key], vec![key; 1 << 20], None).await.unwrap();
+        }
+    });
+    let mut command = host.command(&["snapshot", "save", "-", "--endpoints", &server.endpoint()]);
+    let mut saving = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut output = saving.stdout.take().unwrap();
+    output.read_exact(&mut [0]).unwrap();
+    server.signal(Signal::STOP);
+    let bytes = std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+    assert!(saving.wait().unwrap().code() == Some(3) && bytes < 60 << 20);
 }
 
 #[test]
@@ -310,7 +379,7 @@ fn backups_and_the_reserve_need_no_fallocate_and_no_sync_of_directories() {
     };
     let mut agent = host.start_command("init.log", &mut limited(&["init"]));
     agent.wait_for("Saved a backup");
-    crate::wait::until("the reserve takes blocks", || {
+    until("the reserve takes blocks", || {
         let reserve = fs::metadata(host.data_dir().join("reserve")).ok()?;
         (reserve.blocks() * 512 >= 64 << 20).then_some(())
     });

@@ -208,7 +208,9 @@ fn the_notes_of_the_members_join_the_verdict() {
         row.extra.notes.problem(Health::Degraded, "/a/ is closed", "delete keys");
     }
     let verdict = judge(&rows, Setup::Members, false);
-    assert_eq!(lines(&verdict), ["Scrub: a 1h ago, b 2h ago"]);
+    let no_backups =
+        "Backups: none: no member saves snapshots or writes an archive (docs/backups.md)";
+    assert_eq!(lines(&verdict), ["Scrub: a 1h ago, b 2h ago", no_backups]);
     assert_eq!(verdict.problems.len(), 1);
     assert!(
         verdict.summary.starts_with("DEGRADED: 3 of 3 voters up, tolerates 1 more failure; /a/")

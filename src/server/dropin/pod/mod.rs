@@ -2,7 +2,7 @@
 //!
 //! - `variables.rs`: the variables that turn it on, and those that commands in the pod use.
 //! - `kubernetes.rs`: reads the StatefulSet and its claims from Kubernetes' API.
-//! - `start.rs`: bootstraps or joins, with `restore.rs` for a cluster from the archive and
+//! - `start.rs`: bootstraps or joins, with `restore.rs` for a restored cluster and
 //!   `compatible.rs` for one whose migration from etcd is not finished.
 
 mod compatible;

@@ -1,24 +1,103 @@
-//! Bootstraps the cluster of a StatefulSet from its archive, at most once.
+//! Bootstraps the cluster of a StatefulSet from its archive or from a snapshot, at most once.
 //!
-//! No volume may remember an earlier restore, so the archive does: the id of the new cluster
-//! follows from the StatefulSet's UID and the wanted point, and names the timeline that it writes.
+//! No volume of a member may remember an earlier restore, so the source does:
+//!
+//! - The id of the new cluster follows from the StatefulSet's UID and the wanted point of the
+//!   archive, and names the timeline that it writes.
+//! - A file beside a snapshot gets that UID. An uploaded snapshot is deleted.
 
+use std::fs::{self, File};
 use std::io::Seek as _;
+use std::path::{Path, PathBuf};
 
+use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::variables::Pod;
+use super::variables::{Pod, Restore, UPLOAD};
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report, disk};
-use crate::member::{Origin, create_from, open_blocking};
+use crate::member::{Origin, create_from, open_blocking, revision_after_loss};
 use kat_archive::{Archive, Scratch, Wanted};
-use kat_core::store::ImportAs;
+use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
+use kat_proto::paths::with_suffix;
+use kat_upkeep::Wait;
 
-/// Creates the only member of a new cluster with a state of the archive.
+/// Creates the only member of a new cluster, unless its snapshot is yet to come.
 pub(super) async fn create(
     settings: &Settings,
     pod: &Pod,
-    (wanted, text): &(Wanted, String),
+    restore: &Restore,
+) -> Result<Result<(), Wait>, Report> {
+    let (path, is_upload) = match restore {
+        Restore::Archive(wanted, text) => {
+            return from_archive(settings, pod, (wanted, text)).await.map(Ok);
+        }
+        Restore::File(path) => (path.clone(), false),
+        Restore::Upload => (settings.data_dir.join(UPLOAD), true),
+    };
+    if is_upload && !path.exists() {
+        let first = pod.set.pod(0);
+        let hint = format!("kubectl exec -i {first} -- kat-agent snapshot restore - <FILE");
+        return Ok(Err(Wait::new("no pod has data, and this one waits for a snapshot", hint)));
+    }
+    from_file(settings, pod, path, is_upload).await.map(Ok)
+}
+
+async fn from_file(
+    settings: &Settings,
+    pod: &Pod,
+    path: PathBuf,
+    is_upload: bool,
+) -> Result<(), Report> {
+    let (data_dir, uid) = (settings.data_dir.clone(), pod.api.uid());
+    let token = getrandom::u64().expect("the system has random numbers").to_string();
+    let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
+    tracing::info!(event = "restore_started", file = %path.display(), "restoring a snapshot");
+    let restored = open_blocking(move || {
+        let record = with_suffix(&path, ".restored");
+        if fs::read_to_string(&record).is_ok_and(|restorer| restorer == uid) {
+            return Err(restored_before());
+        }
+        let revision = check(&path, is_upload)?;
+        let raised = revision_after_loss(revision, Timestamp::now());
+        let (revisions_skipped, changes) = ((raised - revision).unsigned_abs(), Vec::new());
+        let import =
+            ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
+        create_from(&data_dir, identity, open(&path)?, &import)?;
+        let recorded = if is_upload { fs::remove_file(&path) } else { fs::write(record, uid) };
+        if let Err(why) = recorded {
+            let hint = "unset KAT_RESTORE, or the loss of all volumes restores this snapshot again";
+            tracing::warn!(%why, hint, "cannot record the restore beside the snapshot");
+        }
+        Ok(raised)
+    });
+    let revision = restored.await?;
+    tracing::info!(event = "restore_finished", revision, "restored a new cluster");
+    Ok(())
+}
+
+/// Verifies a snapshot, and returns its revision. The upload has decided about a missing hash.
+fn check(path: &Path, is_upload: bool) -> Result<i64, Report> {
+    let bad = |why: &dyn std::fmt::Display| {
+        let fix = "name an uncompressed file of `snapshot save`; or use KAT_RESTORE=- (the chart's \
+                   startFromSnapshot without a claim), which takes other forms too";
+        let what = format!("{} is not an intact snapshot", path.display());
+        Kind::BAD_SNAPSHOT.report(what, fix).because(why)
+    };
+    if !verify_snapshot(open(path)?).map_err(|why| bad(&why))? && !is_upload {
+        return Err(bad(&"it does not end with a hash"));
+    }
+    Ok(examine_snapshot(open(path)?, &mut |_| {}).map_err(|why| bad(&why))?.revision)
+}
+
+fn open(path: &Path) -> Result<File, Report> {
+    File::open(path).map_err(|why| disk("read", path, &why))
+}
+
+async fn from_archive(
+    settings: &Settings,
+    pod: &Pod,
+    (wanted, text): (&Wanted, &str),
 ) -> Result<(), Report> {
     let (data_dir, wanted) = (settings.data_dir.clone(), wanted.clone());
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
@@ -60,7 +139,7 @@ fn with_choices(error: kat_archive::Error) -> Report {
 
 fn restored_before() -> Report {
     let what = "no pod has data, and this StatefulSet has restored that point before";
-    let fix = "check its volumes. To restore again, name another point in KAT_RESTORE, or delete \
-               the StatefulSet and install it again";
+    let fix = "check its volumes. To restore again, name another point or file in KAT_RESTORE, or \
+               delete the StatefulSet and install it again";
     Kind::OLD_CLUSTER.report(what, fix)
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::kubernetes::Api;
 use crate::config::{MemberSettings, RESTORE, Repair, STATEFULSET};
 use crate::dropin::root_password;
 use crate::errors::Report;
+use crate::member::member_exists;
 use crate::migration::TlsFiles;
 use kat_archive::{Moment, Wanted};
 use kat_core::store::unquoted;
@@ -21,9 +22,22 @@ type Variables = BTreeMap<String, String>;
 pub(crate) struct Pod {
     pub(crate) set: Arc<StatefulSet>,
     pub(super) api: Arc<Api>,
-    /// The state that a new cluster restores, and the text that names it.
-    pub(super) restore: Option<(Wanted, String)>,
+    pub(super) restore: Option<Restore>,
 }
+
+/// The state that a new cluster restores.
+#[derive(Clone)]
+pub(super) enum Restore {
+    /// A state of the archive, and the text that names it.
+    Archive(Wanted, String),
+    /// A snapshot on a volume.
+    File(PathBuf),
+    /// A snapshot that `kat-agent snapshot restore` brings to [`UPLOAD`].
+    Upload,
+}
+
+/// The name of an uploaded snapshot in the data directory.
+pub(super) const UPLOAD: &str = "uploaded.db";
 
 impl fmt::Debug for Pod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,16 +53,23 @@ impl Pod {
         (name, peer_urls): (&str, &[String]),
     ) -> Result<Option<Pod>, String> {
         let (set, restore) = (value(variables, STATEFULSET), value(variables, RESTORE));
-        if restore.is_some() && (set.is_none() || settings.archive.is_none()) {
-            return Err(format!("{RESTORE} needs {STATEFULSET} and KAT_ARCHIVE"));
+        if restore.is_some() && set.is_none() {
+            return Err(format!("{RESTORE} needs {STATEFULSET}"));
         }
         let Some(set) = set else { return Ok(None) };
         if value(variables, "KAT_REPAIR").is_some() && settings.repair != Repair::Replace {
             return Err(format!("{STATEFULSET} needs KAT_REPAIR=replace, which is its default"));
         }
-        let restore = restore.map(|text| match wanted(text) {
-            Ok(wanted) => Ok((wanted, text.to_owned())),
-            Err(why) => Err(format!("invalid value {text:?} for {RESTORE}: {why}")),
+        let restore = restore.map(|text| match text {
+            "-" => Ok(Restore::Upload),
+            _ if text.starts_with('/') => Ok(Restore::File(text.into())),
+            _ if settings.archive.is_none() => {
+                Err(format!("{RESTORE} needs {STATEFULSET} and KAT_ARCHIVE, or an absolute path"))
+            }
+            _ => match wanted(text) {
+                Ok(wanted) => Ok(Restore::Archive(wanted, text.to_owned())),
+                Err(why) => Err(format!("invalid value {text:?} for {RESTORE}: {why}")),
+            },
         });
         let restore = restore.transpose()?;
         let invalid = |why| format!("{STATEFULSET} is {set:?}: {why}");
@@ -77,6 +98,33 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
     let user =
         root_password::read(environment)?.map(|password| ("user", format!("root:{password}")));
     Ok([("endpoints", url.to_owned())].into_iter().chain(files).chain(user).collect())
+}
+
+/// Returns the file for which the pod with this environment waits; `None` outside a pod.
+///
+/// # Errors
+/// The pod does not wait for a snapshot, and this is no dry run.
+#[doc(hidden)]
+pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<PathBuf>, Report> {
+    let (Some(set), Some(data_dir)) =
+        (value(environment, STATEFULSET), value(environment, "ETCD_DATA_DIR").map(Path::new))
+    else {
+        return Ok(None);
+    };
+    let (first, path) = (format!("{set}-0"), Some(data_dir.join(UPLOAD)));
+    if is_dry_run {
+        return Ok(path);
+    }
+    if value(environment, RESTORE) != Some("-") || member_exists(data_dir)? {
+        let fix = "nothing was changed. Uninstall the release, delete its claims, and install it \
+                   with startFromSnapshot.enabled=true; without the chart, with KAT_RESTORE=-";
+        return Err(Report::usage("this pod does not wait for a snapshot", fix));
+    }
+    if value(environment, "ETCD_NAME").is_some_and(|name| name != first) {
+        let fix = format!("run the command in {first}");
+        return Err(Report::usage("only the first pod restores a snapshot", fix));
+    }
+    Ok(path)
 }
 
 /// Returns the files with which a member is a client of its own cluster. `--trusted-ca-file` also

@@ -8,12 +8,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::{Kind, Report, quoted};
-use kat_archive::{Archive, Fault, Settings};
+use kat_archive::{Archive, Fault, Key, Settings};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// An archive that has data.
-pub struct OldArchive(String);
+pub struct OldArchive {
+    url: String,
+    key: Key,
+}
 
 /// Looks at the archive of a cluster that is about to be created.
 ///
@@ -28,10 +31,10 @@ pub async fn old_archive(
         return Ok(None);
     };
     let (url, stop) = (settings.location.to_string(), CancellationToken::new());
-    let _guard = stop.clone().drop_guard();
+    let (_guard, key) = (stop.clone().drop_guard(), settings.key.clone());
     let list = spawn_blocking(move || Archive::open(&settings, stop)?.has_objects());
     let why = match timeout(ANSWER_WITHIN, list).await {
-        Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive(url))),
+        Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive { url, key })),
         Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {
             return Err(why.into());
         }
@@ -45,11 +48,17 @@ pub async fn old_archive(
 impl OldArchive {
     /// The refusal of a node, or of another member.
     pub fn refusal(&self, is_node: bool) -> Report {
-        let url = quoted(Path::new(&self.0));
+        let url = quoted(Path::new(&self.url));
+        let source = match &self.key {
+            Key::File(path) => format!("{url} --key-file {}", quoted(path)),
+            Key::None | Key::Unset => url.to_string(),
+        };
         let restore = match is_node {
-            true => format!("kat-agent snapshot restore {url}"),
+            true => format!("kat-agent snapshot restore {source}"),
             false => format!(
-                "kat-agent archive restore {url} --to restored.db, then etcdutl snapshot restore"
+                "kat-agent archive restore {source} --to restored.db\nthen, for each member: \
+                 etcdutl snapshot restore restored.db --data-dir NEW with its --name and \
+                 --initial-* flags, and move NEW/member into its data directory"
             ),
         };
         let fix =

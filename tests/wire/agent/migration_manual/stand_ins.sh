@@ -1,6 +1,6 @@
 #!/bin/bash
 # Stands in for systemctl, the kubelet or crictl, by the name under which it is called. Each does
-# only what docs/migration.md needs, for one etcd.
+# only what the manual needs, for one etcd.
 
 pid=/var/service.pid
 log=/var/log/etcd.log
@@ -17,6 +17,7 @@ start_service() {
 }
 
 stop() {
+	[ -e $pid ] || return 0
 	kill "$(cat $pid)"
 	while kill -0 "$(cat $pid)" 2>/dev/null; do sleep 0.05; done
 	rm $pid
@@ -37,6 +38,7 @@ case "${0##*/} $1" in
 	;;
 'systemctl start') [ -e $pid ] || start_service ;;
 'systemctl stop') stop ;;
+'systemctl restart') stop && start_service ;;
 'crictl ps') cat $pid 2>/dev/null || true ;;
 'kubelet ')
 	manifest=/etc/kubernetes/manifests/etcd.yaml

@@ -1,0 +1,57 @@
+//! `kat-agent snapshot restore` in a pod: gives a snapshot to the first pod, which waits for it.
+//!
+//! The image has no `tar` for `kubectl cp`, so standard input is the way into a pod.
+
+use std::io;
+use std::path::Path;
+
+use super::snapshot_restore::{RestoreOptions, SPACE_BYTES};
+use crate::backup::check::{Hash, check};
+use crate::backup::input::Input;
+use crate::backup::partial::{Partial, cannot_write};
+use crate::backup::progress::Progress;
+use crate::space::measure;
+use kat_core::engine::pinned;
+use kat_proto::paths::with_suffix;
+use kat_proto::units::size;
+use kat_server::errors::{Kind, Report};
+
+/// Verifies a snapshot, and returns its revision. Unless this is a dry run, the file appears at
+/// `path` once it is complete.
+///
+/// # Errors
+/// The input is no intact snapshot, or the volume does not take it.
+#[doc(hidden)]
+pub fn upload_snapshot(
+    options: &RestoreOptions,
+    path: &Path,
+    progress: &Progress,
+) -> Result<i64, Report> {
+    let Input { file, .. } = Input::open(&options.file, path, progress)?;
+    let hash = if options.skip_hash_check { Hash::Optional } else { Hash::Required };
+    let revision = check(&options.file, &file, hash, progress, &mut |_| {})?.revision;
+    let write = || {
+        progress.begin("Saving", file.metadata()?.len());
+        path.parent().map_or(Ok(()), pinned::create_dir_all)?;
+        let partial = Partial::create(with_suffix(path, ".part"))?;
+        io::copy(&mut progress.reader(&file), &mut partial.file())?;
+        partial.file().sync_all()?;
+        partial.publish(path)
+    };
+    if !options.dry_run {
+        check_space(path, file.metadata().map_or(0, |it| it.len()))?;
+        write().map_err(|why| progress.or_interrupted(cannot_write(path, &why)))?;
+    }
+    Ok(revision)
+}
+
+/// Refuses a file that does not fit twice: the restored store takes as much again.
+fn check_space(path: &Path, bytes: u64) -> Result<(), Report> {
+    let (needed, space) =
+        (2 * bytes + SPACE_BYTES, path.ancestors().find_map(|it| measure(it).ok()));
+    let Some((_, free)) = space.filter(|(_, free)| *free < needed) else { return Ok(()) };
+    let fix =
+        "nothing was changed: grow the claims, or install again with a larger persistence.size";
+    let why = format!("the restore needs {}, and {} are free", size(needed), size(free));
+    Err(Kind::NO_SPACE.report("the volume of this pod is too small", fix).because(why))
+}
