@@ -29,7 +29,7 @@ pub trait Kubernetes: Send + Sync {
 /// The reason why Kubernetes' API has given no answer. It changes no membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unread {
-    /// The API does not answer, or refuses. That may pass.
+    /// The API does not answer, or refuses with the status that begins the text. That may pass.
     #[error("{0}")]
     Silent(String),
     /// The StatefulSet is deleted, or is of a kind that the members cannot follow.
@@ -63,6 +63,13 @@ impl Wait {
     /// Returns a wait with this reason and advice.
     pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> Wait {
         Wait { reason: reason.into(), hint: hint.into() }
+    }
+}
+
+impl Unread {
+    /// Tells whether the API has refused the pod's account, as it does after `helm uninstall`.
+    pub(crate) fn is_denial(&self) -> bool {
+        matches!(self, Unread::Silent(why) if why.starts_with("401") || why.starts_with("403"))
     }
 }
 
@@ -124,6 +131,25 @@ impl StatefulSet {
     /// other cluster.
     pub fn is_among(&self, members: &[Member]) -> bool {
         members.iter().any(|member| self.pod_at(&member.peer_ur_ls).is_some())
+    }
+
+    /// Checks that the member list has this pod at its own peer URL.
+    ///
+    /// # Errors
+    /// The others call it at another one, so a roll-out must not go on to change them too.
+    pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), Wait> {
+        let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
+        let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
+        let Some(listed) = listed.filter(is_other) else { return Ok(()) };
+        let (pod, urls) = (self.pod(self.own), self.urls(self.own).join(","));
+        let reason =
+            format!("{pod} has the peer URL {urls}, but the cluster lists {}", listed.join(","));
+        let hint = format!(
+            "to take the change back, revert the StatefulSet, and delete this pod. To keep it, run \
+             this while the cluster has a quorum, with --user and the flags for TLS if clients \
+             need them: kubectl exec {pod} -- etcdctl member update {own} --peer-urls={urls}"
+        );
+        Err(Wait::new(reason, hint))
     }
 
     /// Returns the id of this pod, if an operator has added it as the second voter and it has never

@@ -81,10 +81,20 @@ async fn prepare_and_open(
     if let Some(origin) = &origin {
         refuse_old_archive(settings, origin, &transport).await?;
     }
-    let takeover = plan_takeover(settings, repairs, &transport).await?;
-    let (peers, lock) = match bound {
-        Some(bound) => bound,
-        None => listen(settings, tls.server.as_ref()).await?,
+    let mut waiting = None;
+    let stand_by = || {
+        if bound.is_none() && waiting.is_none() {
+            let peers = waiting.insert(bind_for_peers(settings, tls.server.as_ref())?);
+            repairs.close(&transport, None);
+            repairs.maybe_stand_by(Sockets { peers, ..sockets }, &transport);
+        }
+        Ok(())
+    };
+    let takeover = plan_takeover(settings, repairs, &transport, stand_by).await?;
+    let (peers, lock) = match (bound, waiting) {
+        (Some(bound), _) => bound,
+        (None, Some(peers)) => (peers, lock(settings).await?),
+        (None, None) => listen(settings, tls.server.as_ref()).await?,
     };
     let was_initialized = member_exists(data_dir)?;
     log_start(settings, was_initialized);
@@ -136,27 +146,34 @@ fn open_member(settings: &Settings, transport: &Transport) -> Result<Member, Rep
 
 /// Binds the listeners for other members, and then creates and locks the data directory.
 async fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<(Vec<Listener>, Lock), Report> {
-    let peers = bind_for_peers(settings, tls)?;
+    Ok((bind_for_peers(settings, tls)?, lock(settings).await?))
+}
+
+async fn lock(settings: &Settings) -> Result<Lock, Report> {
     make_data_dir(&settings.data_dir)?;
-    Ok((peers, Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))?))
+    Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
 }
 
 /// Checks the data directory of a stock etcd and its cluster, and decides whether the member is
-/// compatible; `None` for any other directory.
+/// compatible; `None` for any other directory. A pod calls `stand_by` before it waits for others.
 async fn plan_takeover(
     settings: &Settings,
     repairs: &Repairs,
     transport: &Transport,
+    mut stand_by: impl FnMut() -> Result<(), Report>,
 ) -> Result<Option<(Plan, bool)>, Report> {
     let (pod, settings) = (&settings.pod, settings.clone());
     let read =
         move || Plan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api));
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
-    // A scale-down under etcd has left this volume, if the migration is finished without it.
-    if let Some(pod) = pod
-        && scale::is_removed(&pod.set, transport, plan.identity(), (FIRST_PODS, Vec::new())).await
-    {
-        return Err(scale::on_removed(repairs, plan.identity()));
+    while let Some(pod) = pod {
+        // A scale-down under etcd has left this volume, if the migration is finished without it.
+        if scale::is_removed(&pod.set, transport, plan.identity(), (FIRST_PODS, Vec::new())).await {
+            return Err(scale::on_removed(repairs, plan.identity()));
+        }
+        let Err(wait) = pod::check_takeover(pod, &plan, transport).await? else { break };
+        stand_by()?;
+        scale::pause(&pod.set, transport, wait).await;
     }
     let is_compatible = migration::is_compatible(&plan, transport).await?;
     Ok(Some((plan, is_compatible)))

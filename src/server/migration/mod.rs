@@ -34,7 +34,7 @@ pub use back::{Returned, back};
 pub use check::{Checked, check};
 pub(super) use comparison::supervise;
 pub use others::TlsFiles;
-pub(super) use others::is_compatible;
+pub(super) use others::{is_compatible, silent_members};
 pub(super) use plan::Plan;
 pub use quota::Excess;
 pub(super) use takeover::{remember_wal_dir, take_over};

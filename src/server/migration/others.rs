@@ -125,6 +125,17 @@ async fn check_roles(
     Ok(())
 }
 
+/// Checks the other members, and returns them if none has answered. A restored directory has no
+/// cluster yet that could answer.
+pub(crate) async fn silent_members(
+    plan: &Plan,
+    transport: &Transport,
+) -> Result<Option<Vec<Member>>, Report> {
+    let others = ask(plan, transport).await?;
+    let are_silent = !plan.is_restored && others.iter().all(|(_, program)| program.is_none());
+    Ok(are_silent.then(|| others.into_iter().map(|(member, _)| member).collect()))
+}
+
 /// Checks the other members, and tells whether this one begins as compatible. A restore begins a
 /// cluster of kat, unless stock etcd runs on another directory of it.
 pub(crate) async fn is_compatible(plan: &Plan, transport: &Transport) -> Result<bool, Report> {

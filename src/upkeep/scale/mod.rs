@@ -21,5 +21,5 @@ mod stop;
 
 pub use removal::{await_removal, is_removed, on_refused, on_removed};
 pub use running::{check_start, run};
-pub use start::{Beginning, await_return, begin, pause};
+pub use start::{Beginning, await_return, begin, check_takeover, pause};
 pub use stop::await_stop;

@@ -48,7 +48,8 @@ pub async fn run(
             }
             check_size(set, replica, size.filter(|size| set.own < *size)).await
         };
-        set.report(clock, outcome.err());
+        let listed = set.check_listed(own.member, &replica.reader().members());
+        set.report(clock, listed.and(outcome).err());
         maybe_promote_itself(set, network, replica).await;
         clock.sleep(CHECK_EVERY).await;
     }

@@ -68,6 +68,27 @@ pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: Wait) {
     network.clock().sleep(ASK_EVERY).await;
 }
 
+/// Checks that a pod may take over its volume from etcd although no other member serves: a majority
+/// of the voters must be pods of kat that wait too.
+///
+/// # Errors
+/// Too few of them answer.
+pub async fn check_takeover(
+    set: &StatefulSet,
+    network: &dyn Network,
+    others: &[Member],
+) -> Result<(), Wait> {
+    let voters = Vec::from_iter(others.iter().filter(|member| !member.is_learner));
+    let answers = join_all(voters.iter().map(|it| is_pod_empty(network, &it.peer_ur_ls))).await;
+    if voters.len() <= 2 * answers.iter().flatten().count() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(voters.iter().map(|it| it.name.as_str())).join(", ");
+    let reason = format!("{} keeps the files of etcd until {names} answer", set.pod(set.own));
+    let hint = "start those pods, and check DNS and the network policies for the peer port";
+    Err(Wait::new(reason, hint))
+}
+
 /// Returns the size, and the member with the newest list among the pods and the callers.
 async fn find_cluster(
     set: &StatefulSet,

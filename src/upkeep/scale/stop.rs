@@ -13,9 +13,11 @@ use kat_proto::ids::MemberId;
 
 /// How long a pod that stays delays its stop for the others. CoreDNS keeps an address for 30 s.
 const DELAY_MAX: Duration = Duration::from_secs(40);
-/// How long a pod above the size waits for its removal. The process has two minutes for its stop.
+/// How long a pod that may be above the size waits for its removal. The process has two minutes for
+/// its stop.
 const REMOVAL_WITHIN: Duration = Duration::from_secs(100);
-/// How long a pod that is asked to stop waits for its first answer from the API.
+/// How long a pod waits for its first answer from the API, if it cannot be removed anyway: it is
+/// the first one, there is no raft leader, or the members may not read the size.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns when a pod that is asked to stop may do so. One above the size calls `on_surplus`, and
@@ -28,15 +30,29 @@ pub async fn await_stop(
     on_surplus: impl Fn(),
 ) {
     let (clock, mut last) = (network.clock(), None);
-    let began = clock.now();
+    let (began, mut has_handed_over) = (clock.now(), false);
+    let mut led = began;
     loop {
-        let size = match set.size().await {
+        let answer = set.size().await;
+        let is_denied = answer.as_ref().is_err_and(Unread::is_denial);
+        let size = match answer {
             Ok(0) | Err(Unread::Gone(_)) => return,
             Ok(size) => Some(size),
             Err(Unread::Silent(_)) => last,
         };
         let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
+        if replica.status().leader.is_some() {
+            led = clock.now();
+        }
+        let may_leave = set.own != 0 && clock.now() - led < SILENCE_MAX && waited < REMOVAL_WITHIN;
         let (event, text) = match size {
+            None if may_leave && !is_denied => {
+                // The grace period may end first, and then no election should follow.
+                if SILENCE_MAX <= waited && !has_handed_over {
+                    has_handed_over = hand_over_to_first(set, network, replica);
+                }
+                ("stop_delayed", "the size is not known")
+            }
             Some(size) if size <= set.own && REMOVAL_WITHIN <= waited => {
                 let hint = "the log of the raft leader has the reason; this member may be needed \
                             for the quorum, and returns with the former size";
@@ -60,6 +76,14 @@ pub async fn await_stop(
         }
         clock.sleep(CHECK_EVERY).await;
     }
+}
+
+/// Lets the first pod lead, if this one does. Returns whether that has begun.
+fn hand_over_to_first(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> bool {
+    let members = replica.reader().members();
+    let first = members.iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(0) && !it.is_learner);
+    let heir = first.map(|it| MemberId(it.id)).filter(|id| network.is_connected(*id));
+    heir.filter(|_| replica.status().is_leader).map(|heir| replica.transfer_leader(heir)).is_some()
 }
 
 /// Tells whether a removal is due, or the other voters are no connected quorum although they could

@@ -467,6 +467,11 @@ impl Transport {
             && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
     }
 
+    /// Tells whether another member of kat has no stream open to this one.
+    pub(crate) fn awaits_call_of(&self, member: MemberId) -> bool {
+        self.with_peer(member, |peer| !peer.known.is_stock() && !peer.has_called()).unwrap_or(false)
+    }
+
     /// Returns the oldest release among the stock members that are connected.
     #[doc(hidden)]
     pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {

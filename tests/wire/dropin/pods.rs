@@ -72,6 +72,11 @@ impl Pods {
         self.answer(SET, Some(json!({ "metadata": { "uid": self.uid }, "spec": spec })));
     }
 
+    /// Lets the API refuse until the next size is declared.
+    pub(super) fn overload(&self) {
+        fs::write(self.folder.path(SET), "HTTP/1.0 429 Busy\r\nContent-Length: 0\r\n\r\n").unwrap();
+    }
+
     pub(super) fn delete_statefulset(&self) {
         self.answer(SET, None);
     }
@@ -153,8 +158,35 @@ impl Pods {
 
     /// Does what `kubectl exec` does with `kat-agent`.
     pub(super) fn exec(&self, pod: usize, arguments: &str) -> Output {
+        self.exec_command(pod, arguments).output().unwrap()
+    }
+
+    pub(super) fn exec_command(&self, pod: usize, arguments: &str) -> Command {
         let mut command = self.command_in(pod, env!("CARGO_BIN_EXE_kat-agent").into());
-        command.args(arguments.split_whitespace()).output().unwrap()
+        command.args(arguments.split_whitespace());
+        command
+    }
+
+    /// Writes a value through pod 0, and starts a watcher there that has seen it.
+    pub(super) fn watch(&self, value: &str) -> Process {
+        let fields = self.etcdctl(0, &format!("put watched {value} -w fields"));
+        let revision = fields.lines().find_map(|it| it.strip_prefix("\"Revision\" : ")).unwrap();
+        let mut command = self.sandbox.command("sh", &self.folder.path(""));
+        let line =
+            format!("exec \"$0\" --endpoints=kat-0.peers:2379 watch watched --rev={revision} >&2");
+        command.args(["-c", &line]).arg(peer("etcdctl"));
+        let mut watcher = Process::start(&mut command, self.folder.path(value));
+        watcher.wait_for(value);
+        watcher
+    }
+
+    /// Gives a pod a volume of a size, as `tmpfs` takes it.
+    pub(super) fn mount_volume(&self, pod: usize, size: &str, is_new: bool) {
+        fs::create_dir_all(self.data_dir(pod)).unwrap();
+        let options = format!("{}size={size}", if is_new { "" } else { "remount," });
+        let mut command = self.sandbox.command("mount", &self.folder.path(""));
+        command.args(["-t", "tmpfs", "-o", &options, "volume"]).arg(self.data_dir(pod));
+        assert!(command.status().unwrap().success());
     }
 
     /// Sends a request to the JSON gateway of a pod.

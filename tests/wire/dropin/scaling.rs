@@ -1,6 +1,8 @@
 //! Members that follow the size of their StatefulSet. `tests/sim` has the same under faults.
 
 mod accidents;
+mod restores;
+mod roll_outs;
 
 use std::process::Command;
 use std::time::{Duration, Instant};

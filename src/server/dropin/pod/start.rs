@@ -6,8 +6,9 @@ use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{Origin, member_exists};
-use kat_upkeep::Network;
+use crate::migration::{self, Plan};
 use kat_upkeep::scale::{self, Beginning};
+use kat_upkeep::{Network, Wait};
 use kat_wire::api::Transport;
 
 /// Waits until the pod may begin, and answers on the sockets meanwhile. Returns `None` if its data
@@ -35,7 +36,10 @@ pub(crate) async fn origin(
                 }
             }
             Beginning::Bootstrap => match &pod.restore {
-                Some(wanted) => return restore::create(settings, pod, wanted).await.map(|()| None),
+                Some(source) => match restore::create(settings, pod, source).await? {
+                    Ok(()) => return Ok(None),
+                    Err(wait) => scale::pause(set, network, wait).await,
+                },
                 None => {
                     // A cluster never gets the ids of an earlier one with the same pods.
                     let token = getrandom::u64().expect("the system has random numbers");
@@ -47,14 +51,25 @@ pub(crate) async fn origin(
     }
 }
 
+/// Tells whether the takeover of a pod has to wait, and why. Silent members may run a version that
+/// cannot mix with kat, and a roll-out would go on to stop them.
+pub(crate) async fn check_takeover(
+    pod: &Pod,
+    plan: &Plan,
+    transport: &Transport,
+) -> Result<Result<(), Wait>, Report> {
+    let Some(silent) = migration::silent_members(plan, transport).await? else { return Ok(Ok(())) };
+    Ok(scale::check_takeover(&pod.set, transport, &silent).await)
+}
+
 /// Handles the refusal of a start: it records a removal, or adds the steps in Kubernetes.
 pub(crate) fn on_refused(repairs: &Repairs, report: Report) -> Report {
     let report = scale::on_refused(repairs, report);
     let steps = if report.is(Kind::TAKEOVER) {
         "in Kubernetes the roll-out stops at this pod, and the others keep serving. Run `helm \
-         rollback`, and delete this pod. If the versions cannot mix: upgrade etcd's image first; \
-         or roll out the old chart without any hook that removes members, scale to 0, and \
-         repeat `helm upgrade`"
+         rollback`, and delete this pod. If the versions cannot mix: roll out the old chart \
+         without any hook that removes members, scale to 0, and repeat `helm upgrade`; or upgrade \
+         etcd's image first, if a later one exists"
     } else if report.is(Kind::OLD_ARCHIVE) {
         "in Kubernetes, KAT_RESTORE=latest (the chart's archive.restore) restores it"
     } else {

@@ -13,6 +13,7 @@ use crate::api::member::Member;
 use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
 use kat_core::replica::Doubt;
 use kat_proto::etcdserverpb as pb;
+use kat_proto::ids::MemberId;
 
 /// How long a pod waits for stock members to resolve its name. CoreDNS keeps an answer for 30 s.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(40);
@@ -69,12 +70,27 @@ fn is_avoided(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
 }
 
-/// Tells whether a pod holds up its roll-out, which stops another member once this one is ready.
-/// Stock etcd does not delay that stop until the others reach each other, and two new pods that
-/// have each other's old address are no quorum.
-fn holds_up_roll_out(member: &Member) -> bool {
-    let peers = &member.peers;
-    peers.beacon().statefulset.get().is_some() && peers.awaits_stock_call(RESOLVED_WITHIN)
+/// Checks that the others reach a pod. Its roll-out stops another member once it is ready.
+///
+/// - Stock etcd does not delay that stop until the others reach each other, and two new pods that
+///   have each other's old address are no quorum.
+/// - Without the leader's stream, proposals are single requests, and are lost under load. A leader
+///   with another form of URL may be unable to open it, until the roll-out has changed it too.
+fn check_reached(member: &Member) -> Result<(), String> {
+    let (peers, own) = (&member.peers, member.replica.identity().member);
+    let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
+    let (members, leader) = (member.reader().members(), member.replica.status().leader);
+    set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
+    if peers.awaits_stock_call(RESOLVED_WITHIN) {
+        return Err("a member with stock etcd does not reach this pod yet".to_owned());
+    }
+    let is_pod = |id: &MemberId| {
+        members.iter().any(|it| it.id == id.0 && set.pod_at(&it.peer_ur_ls).is_some())
+    };
+    match leader.filter(is_pod).is_some_and(|leader| peers.awaits_call_of(leader)) {
+        true => Err("the raft leader does not reach this pod yet".to_owned()),
+        false => Ok(()),
+    }
 }
 
 /// Reads a key, which need not exist. A stuck member fails, although its memory could answer.
@@ -131,12 +147,9 @@ impl Check {
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
             Check::SerializableRead => read(member, true).await.map_err(reason),
-            Check::LinearizableRead => match read(member, false).await {
-                Ok(()) if holds_up_roll_out(member) => {
-                    Err("a member with stock etcd does not reach this pod yet".to_owned())
-                }
-                read => read.map_err(reason),
-            },
+            Check::LinearizableRead => {
+                read(member, false).await.map_err(reason).and_then(|()| check_reached(member))
+            }
             Check::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }

@@ -1,0 +1,122 @@
+//! Snapshots that leave a pod and enter a StatefulSet, and the quota on a small volume.
+
+use std::fs::{self, File};
+
+use serde_json::json;
+
+use super::keys;
+use crate::dropin::pods::Pods;
+use crate::wait::until;
+
+/// Returns one pod with a key, and a snapshot of it in `saved.db`.
+fn with_a_snapshot() -> Option<Pods> {
+    let mut pods = Pods::new()?;
+    pods.scale(1);
+    pods.etcdctl(0, "put /a 1");
+    let saved = pods.exec(0, "snapshot save -");
+    assert!(saved.status.success(), "{saved:?}");
+    fs::write(pods.folder.path("saved.db"), saved.stdout).unwrap();
+    Some(pods)
+}
+
+fn begin_again(pods: &mut Pods, before: usize, size: usize) {
+    (0..before).for_each(|pod| pods.lose_volume(pod));
+    pods.scale(size);
+}
+
+fn upload(pods: &Pods, pod: usize, file: &str) -> Result<(), String> {
+    let mut command = pods.exec_command(pod, "snapshot restore -");
+    let output = command.stdin(File::open(pods.folder.path(file)).unwrap()).output().unwrap();
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+}
+
+#[test]
+fn a_snapshot_is_sent_to_the_first_pod_and_watchers_notice_each_restore() {
+    let Some(mut pods) = with_a_snapshot() else { return };
+    let whole = fs::read(pods.folder.path("saved.db")).unwrap();
+    fs::write(pods.folder.path("cut.db"), &whole[..whole.len() - 100]).unwrap();
+    pods.variables.push(("KAT_RESTORE", "-".to_owned()));
+    assert!(upload(&pods, 0, "saved.db").unwrap_err().contains("does not wait for a snapshot"));
+    for (before, lost) in [(1, "first"), (3, "second")] {
+        let mut watcher = pods.watch(lost);
+        begin_again(&mut pods, before, 3);
+        pods.process(0).wait_for("waits for a snapshot");
+        assert!(upload(&pods, 1, "saved.db").unwrap_err().contains("run the command in kat-0"));
+        assert!(upload(&pods, 0, "cut.db").unwrap_err().contains("KAT-E0401"));
+        upload(&pods, 0, "saved.db").unwrap();
+        pods.await_size(3);
+        watcher.wait_for("compacted");
+        assert_eq!(keys(&pods, 2), ["/a"]);
+        assert!(!pods.data_dir(0).join("uploaded.db").exists());
+    }
+}
+
+#[test]
+fn a_pod_refuses_a_snapshot_for_which_its_volume_is_too_small() {
+    let Some(mut pods) = with_a_snapshot() else { return };
+    pods.variables.push(("KAT_RESTORE", "-".to_owned()));
+    pods.lose_volume(0);
+    pods.mount_volume(0, "8m", true);
+    pods.start(0);
+    pods.process(0).wait_for("waits for a snapshot");
+    assert!(upload(&pods, 0, "saved.db").unwrap_err().contains("too small"));
+    let status = String::from_utf8(pods.exec(0, "status").stderr).unwrap();
+    assert!(status.contains("serves no clients yet"), "{status}");
+}
+
+#[test]
+fn a_snapshot_on_a_volume_is_restored_once_and_begins_a_timeline() {
+    let Some(mut pods) = with_a_snapshot() else { return };
+    let path = |name| pods.folder.path(name).display().to_string();
+    let variables = [("KAT_RESTORE", path("saved.db")), ("KAT_ARCHIVE", path("archive"))];
+    pods.variables.extend(variables);
+    for uid in ["first", "second"] {
+        let mut watcher = pods.watch(uid);
+        pods.uid = uid;
+        begin_again(&mut pods, 1, 1);
+        watcher.wait_for("compacted");
+        assert_eq!(keys(&pods, 0), ["/a"]);
+        until("it is archived", || pods.exec(0, "archive verify").status.success().then_some(()));
+    }
+    begin_again(&mut pods, 1, 1);
+    assert_eq!(pods.process(0).end().code(), Some(8));
+    assert!(pods.process(0).log().contains("has restored that point before"));
+    pods.kill(0);
+
+    // The same watcher's view of a restore from the archive.
+    pods.uid = "third";
+    pods.scale(1);
+    let mut watcher = pods.watch("third");
+    until("it is archived", || pods.exec(0, "archive verify").status.success().then_some(()));
+    let status = pods.exec(0, "archive status -o json").stdout;
+    let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+    let timeline = status["summary"]["timeline"].as_str().unwrap_or_else(|| panic!("{status}"));
+    pods.variables.push(("KAT_RESTORE", format!("latest in {timeline}")));
+    begin_again(&mut pods, 1, 1);
+    watcher.wait_for("compacted");
+}
+
+#[test]
+fn the_quota_follows_the_volume_and_spares_a_store_that_has_outgrown_it() {
+    let Some(mut pods) = Pods::new() else { return };
+    let await_quota = |pods: &Pods, mib: u64| {
+        let line = format!("\"DBSizeQuota\" : {}\n", mib << 20);
+        until(&line, || pods.etcdctl(0, "endpoint status -w fields").contains(&line).then_some(()));
+    };
+    pods.mount_volume(0, "160m", true);
+    pods.variables.push(("ETCD_QUOTA_BACKEND_BYTES", (2_u64 << 30).to_string()));
+    pods.scale(1);
+    pods.await_size(1);
+    // 55 MB, in values that are short enough for a command line.
+    let put = json!({ "key": "YQ==", "value": "A".repeat(122_880) });
+    (0..600).for_each(|_| pods.post(0, "kv/put", &put));
+    pods.scale(0);
+    pods.variables.clear();
+    pods.scale(1);
+    await_quota(&pods, 128);
+    pods.etcdctl(0, "put a 1");
+    pods.etcdctl(0, "compact 602 --physical");
+    await_quota(&pods, 50);
+    pods.mount_volume(0, "320m", false);
+    await_quota(&pods, 100);
+}

@@ -1,0 +1,81 @@
+//! Roll-outs and scale-downs that no template protects: other URLs, a late network, a busy API.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use super::{keys, three_with_a_key};
+use crate::dropin::pods::Pods;
+use crate::wait::until;
+
+fn await_readiness(pods: &Pods, pod: usize, text: &str) -> String {
+    until(text, || Some(pods.readiness(pod)).filter(|it| it.lines().any(|it| it.starts_with(text))))
+}
+
+#[test]
+fn a_pod_with_another_peer_url_is_not_ready_until_its_advice_is_followed() {
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
+    for pod in (0..3).rev() {
+        let url = format!("https://kat-{pod}.peers:2380");
+        // A stop would wait 40 s for the others to reach each other in both directions.
+        pods.kill(pod);
+        pods.variables = vec![
+            ("ETCD_PEER_AUTO_TLS", "true".to_owned()),
+            ("ETCD_LISTEN_PEER_URLS", format!("https://127.0.1.{}:2380", pod + 1)),
+            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", url.clone()),
+        ];
+        pods.start(pod);
+        let reason = format!("has the peer URL {url}, but the cluster lists http://kat-{pod}.");
+        pods.process(pod).wait_for(&reason);
+        let refusal = await_readiness(&pods, pod, "[-]linearizable_read failed: kat-");
+        let (_, advice) = refusal.split_once("etcdctl ").unwrap();
+        pods.etcdctl(pod, advice.lines().next().unwrap());
+        await_readiness(&pods, pod, "ok");
+        pods.etcdctl(pod, &format!("put /{pod} 1"));
+    }
+    (0..3).for_each(|pod| drop(await_readiness(&pods, pod, "ok")));
+    assert_eq!(pods.await_size(3), ids);
+    assert_eq!(keys(&pods, 1), ["/0", "/1", "/2", "/a"]);
+}
+
+#[test]
+fn a_pod_is_not_ready_before_the_leader_reaches_it() {
+    let Some((mut pods, _)) = three_with_a_key() else { return };
+    pods.stop(2..3);
+    pods.misdirect(2, 8);
+    until("it is misdirected", || (0..2).find(|pod| pods.log(*pod).contains("127.0.1.9")));
+    pods.start(2);
+    await_readiness(&pods, 2, "[-]linearizable_read failed: the raft leader does not reach");
+    pods.misdirect(0, 0);
+    await_readiness(&pods, 2, "ok");
+}
+
+#[test]
+fn pods_that_are_stopped_keep_voting_while_the_api_refuses() {
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
+    pods.overload();
+    (1..3).for_each(|pod| pods.process(pod).signal(Signal::TERM));
+    let began = Instant::now();
+    until("the first pod would have stopped", || {
+        assert!(!pods.process(1).has_ended() && !pods.process(2).has_ended());
+        (Duration::from_secs(13) < began.elapsed()).then_some(())
+    });
+    pods.declare(1);
+    assert_eq!(pods.await_size(1), ids[..1]);
+    pods.etcdctl(0, "put /b 1");
+}
+
+#[test]
+fn a_takeover_waits_for_an_answer_and_pods_that_wait_answer_each_other() {
+    let Some(mut pods) = Pods::new() else { return };
+    let ids = pods.start_three_with_etcd("");
+    pods.etcdctl(0, "put /a 1");
+    pods.stop(0..3);
+    pods.start(2);
+    pods.process(2).wait_for("kat-2 keeps the files of etcd until");
+    assert!(pods.data_dir(2).join("member/wal").is_dir());
+    pods.start(1);
+    assert_eq!(keys(&pods, 2), ["/a"]);
+    pods.start(0);
+    assert_eq!(pods.await_size(3), ids);
+}
