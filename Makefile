@@ -159,9 +159,9 @@ chart:
 	@echo '==> checking the Helm chart'
 	@sh tests/chart/run.sh '$(TARGET)/helm'
 
-helm: libraries peers buckets
+helm: libraries peers buckets previous
 	$(LINKED) cargo build --release
-	@sh tests/helm/run.sh '$(TARGET)' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(HELM)'
+	@KAT_PREVIOUS='$(PREVIOUS)' sh tests/helm/run.sh '$(TARGET)' '$(TARGET)/release/kat-agent' '$(PEERS)' '$(HELM)'
 
 bench: libraries peers buckets
 	@echo '==> kat, stock etcd and an empty handler, in turn'

@@ -25,6 +25,7 @@ MEMBERS = {"app.kubernetes.io/name": "etcd", "app.kubernetes.io/instance": "app"
 COMPONENT = {"app.kubernetes.io/component": "etcd"}
 POD = "$(MY_POD_NAME).app-etcd-headless.ns.svc.cluster.local"
 KAT = {"registry": "localhost", "repository": "kat-etcd", "tag": "latest"}
+RELEASE = re.search(r"(?m)^RELEASE := (.*)", (DEPLOY.parent / "Makefile").read_text())[1]
 CHECKS = []
 
 
@@ -381,11 +382,115 @@ def the_package_has_all_alerts_for_the_job_of_the_monitor():
 
 
 @check
+def values_of_parents_and_of_bitnami_are_listed_and_ignored():
+    values = {
+        "localpvScConfig": {"enabled": True},
+        "persistence": {"reclaimPolicy": "Delete"},
+        "service": {"nodePorts": {"clientPort": 31379}},
+        "disasterRecovery": {"enabled": False},
+        "containerPorts": {"client": 2379},
+        "terminationGracePeriodSeconds": "",
+    }
+    assert spec(render(values)) == spec(DEFAULT)
+    notes = helm("install", "app", CHART, "--dry-run=client", "--values", "-", text=json.dumps(values))
+    listed = notes.split("no effect on this chart:")[1].replace(",", " ").split()
+    assert listed == ["disasterRecovery", "localpvScConfig", "persistence.reclaimPolicy", "service.nodePorts.clientPort"]
+
+
+@check
+def the_known_names_are_those_of_the_schema():
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    free = {"global", "podSecurityContext", "containerSecurityContext", "podLabels", "commonLabels"}
+
+    def open_maps(node, path):
+        node = schema["definitions"][node["$ref"].split("/")[-1]] if "$ref" in node else node
+        if "properties" in node and "additionalProperties" not in node and path not in free:
+            yield path, " ".join(node["properties"])
+            for name, inner in node["properties"].items():
+                yield from open_maps(inner, f"{path}.{name}".lstrip("."))
+
+    text = 'kind: Names\nmetadata: {name: all}\nnames: {{ include "kat.knownNames" . | fromYaml | toJson }}'
+    assert render({}, parent({"templates/names.yaml": text}))["Names/all"]["names"] == dict(open_maps(schema, ""))
+
+
+@check
+def the_values_of_the_last_release_render_also_without_the_new_defaults():
+    show = ["git", "-C", HERE, "show", f"{RELEASE}:deploy/helm/kat/values.yaml"]
+    old = subprocess.run(show, capture_output=True, text=True)
+    if old.returncode:
+        return print(f"    skipped: the history lacks {RELEASE}")
+    # That is what --reuse-values does, here in a copy that follows no links.
+    copy = shutil.copytree(CHART, Path(SCRATCH.name) / "copy", symlinks=True)
+    (copy / "values.yaml").write_text(old.stdout)
+    for objects in render(old.stdout), render({}, copy):
+        assert spec(objects) == spec(DEFAULT)
+        assert objects["NetworkPolicy/app-etcd"] == DEFAULT["NetworkPolicy/app-etcd"]
+
+
+@check
+def a_takeover_changes_neither_the_size_nor_the_network_rules():
+    def stock(size):
+        old = json.loads(json.dumps(DEFAULT["StatefulSet/app-etcd"]).replace("KAT_", "OTHER_"))
+        return {"StatefulSet/app-etcd": {**old, "spec": {**old["spec"], "replicas": size}}}
+
+    stopped = {**stock(0), "PersistentVolumeClaim/data-app-etcd-0": {"spec": {}}}
+    for objects, size in (stock(1), 1), (stock(5), 5), (stopped, 1):
+        refused(f"set replicaCount to {size}", {}, cluster(objects))
+        assert "NetworkPolicy/app-etcd" not in render({"etcd": {"replicaCount": size}}, cluster(objects))
+    policy = render({}, cluster({**stock(3), "NetworkPolicy/app-etcd": {"spec": {}}}))["NetworkPolicy/app-etcd"]
+    assert policy["spec"]["egress"] == [{}]
+    limited = {"spec": {"policyTypes": ["Egress"], "egress": [{"ports": [{"port": 53}]}]}}
+    refused("limits egress", {}, cluster({**stock(3), "NetworkPolicy/app-etcd": limited}))
+    template({}, cluster({**stock(3), "NetworkPolicy/app-etcd": policy}))
+    rules = {"allowExternal": False, "ingressNSMatchLabels": {"a": "b"}, "allowExternalEgress": False}
+    policy = render({"networkPolicy": {**rules, "extraEgress": [{"ports": [{"port": 6443}]}]}})["NetworkPolicy/app-etcd"]
+    assert [rule["ports"][0]["port"] for rule in policy["spec"]["egress"]] == [53, 2379, 6443]
+    assert {"namespaceSelector": {"matchLabels": {"a": "b"}}} in policy["spec"]["ingress"][1]["from"]
+
+
+@check
+def no_default_budget_blocks_a_drain():
+    for size, pdb, expected in [
+        (3, {}, {"maxUnavailable": 1}),
+        (1, {"minAvailable": "51%"}, {"maxUnavailable": 1}),
+        (5, {"minAvailable": "51%"}, {"minAvailable": "51%"}),
+        (1, {"minAvailable": 1}, {"minAvailable": 1}),
+    ]:
+        budget = render({"replicaCount": size, "pdb": pdb})["PodDisruptionBudget/app-etcd"]["spec"]
+        assert {name: it for name, it in budget.items() if name != "selector"} == expected
+
+
+@check
+def a_snapshot_comes_from_standard_input_or_from_a_claim():
+    values = {"startFromSnapshot": {"enabled": True}, "archive": {"url": "local"}}
+    assert variables(container(render(values)))["KAT_RESTORE"] == "-"
+    objects = render({"startFromSnapshot": {"enabled": True, "existingClaim": "c", "snapshotFilename": "a.db"}})
+    assert variables(container(objects))["KAT_RESTORE"] == "/snapshot/a.db"
+    assert {"name": "kat-snapshot", "mountPath": "/snapshot"} in container(objects)["volumeMounts"]
+    assert {"name": "kat-snapshot", "persistentVolumeClaim": {"claimName": "c"}} in spec(objects)["template"]["spec"]["volumes"]
+
+
+@check
+def automatic_peer_tls_needs_no_secret():
+    env = variables(container(render({"auth": {"peer": {"secureTransport": True, "useAutoTLS": True}}})))
+    assert (env["ETCD_PEER_AUTO_TLS"], env["ETCD_LISTEN_PEER_URLS"]) == ("true", "https://0.0.0.0:2380")
+    assert "ETCD_PEER_CERT_FILE" not in env
+
+
+@check
 def unsupported_values_are_errors():
     for words, values in [
         ("disasterRecovery", {"disasterRecovery": {"enabled": True}}),
         ("rootPasword", {"auth": {"rbac": {"rootPasword": "a"}}}),
-        ("useAutoTLS", {"auth": {"peer": {"useAutoTLS": True}}}),
+        ("useAutoTLS", {"auth": {"client": {"secureTransport": True, "useAutoTLS": True}}}),
+        ("did you mean persistence?", {"persistance": {"enabled": False}}),
+        ("did you mean replicaCount?", {"replicaCuont": 1}),
+        ("did you mean replicaCount?", {"replicas": 1}),
+        ("did you mean persistence.storageClass?", {"persistence": {"storage_class": "a"}}),
+        ("did you mean metrics.podMonitor.enabled?", {"metrics": {"podMonitor": {"enable": True}}}),
+        ("existingConfigmap is not supported", {"existingConfigmap": "a"}),
+        ("containerPorts", {"containerPorts": {"peer": 2390}}),
+        ("belong together", {"startFromSnapshot": {"enabled": True, "existingClaim": "a"}}),
         ("replicaCount", {"replicaCount": 10}),
         ("podLabels", {"podLabels": {"app.kubernetes.io/name": "a"}}),
         ("is stock etcd", {"image": {"registry": "quay.io", "repository": "coreos/etcd"}}),

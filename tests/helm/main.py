@@ -3,6 +3,7 @@
 Start it through run.sh. A failed scenario prints its pods and their logs, and the next one runs.
 """
 
+import os
 import shutil
 import sys
 from collections.abc import Callable
@@ -12,7 +13,9 @@ from pathlib import Path
 import restore
 import scale
 import secure
+import snapshot
 import takeover
+import upgrade
 from gateway import CLIENT_PORT
 from lab import cluster
 from lab.cluster import Cluster, Folders
@@ -24,10 +27,12 @@ IMAGE_SCRIPT = Path(__file__).parents[2] / "deploy/image.sh"
 
 @dataclass
 class Scenario:
-    """A test, and the stock etcd whose image it needs."""
+    """A test, and the further program whose image it needs."""
 
     test: Callable[[Release], None]
-    etcd: Path | None = None
+    program: Path | None = None
+    pack: Callable[[Folders, Path], Path] = takeover.pack_image
+    release: type[Release] = Release
 
 
 def all_scenarios(peers: Path) -> dict[str, Scenario]:
@@ -36,10 +41,13 @@ def all_scenarios(peers: Path) -> dict[str, Scenario]:
 
     # `make peers` builds 3.6 and 3.4 only with KAT_SLOW=1.
     recent = "etcd-3.6" if (peers / "etcd-3.6").exists() else "etcd"
+    previous = Path(os.environ.get("KAT_PREVIOUS", "KAT_PREVIOUS"))
     return {
         "scale": Scenario(scale.test),
         "secure": Scenario(secure.test),
         "restore": Scenario(restore.test),
+        "snapshot": Scenario(snapshot.test, release=snapshot.Kat),
+        "upgrade": Scenario(lambda it: upgrade.test(it, previous), previous, upgrade.pack_image),
         "bitnami-12": from_etcd(takeover.test_12, recent),
         "bitnami-8": from_etcd(takeover.test_8, "etcd-3.5"),
         "bitnami-back": from_etcd(takeover.test_back, "etcd-3.5"),
@@ -53,26 +61,26 @@ def select(peers: Path, names: list[str]) -> dict[str, Scenario]:
         sys.exit(f"error: no scenario is named {unknown[0]}\n  fix: choose of {', '.join(known)}")
     selected = {}
     for name in names or known:
-        etcd = known[name].etcd
-        if etcd is None or etcd.exists():
+        program = known[name].program
+        if program is None or program.exists():
             selected[name] = known[name]
         elif names:
-            sys.exit(f"error: {name} needs {etcd}\n  fix: run `KAT_SLOW=1 make peers`")
+            sys.exit(f"error: {name} needs {program}\n  fix: run `KAT_SLOW=1 make helm`")
         else:
-            print(f"skipped: {name} needs {etcd.name}, from `KAT_SLOW=1 make peers`")
+            print(f"skipped: {name} needs {program.name}, from `KAT_SLOW=1 make helm`")
     return selected
 
 
 def build_images(folders: Folders, programs: Programs, scenarios: list[Scenario]) -> list[Path]:
     kat = folders.scratch / "kat.tar"
     print(run("sh", IMAGE_SCRIPT, kat, programs.kat, programs.peers), end="")
-    stock = {scenario.etcd for scenario in scenarios if scenario.etcd}
-    return [kat, *(takeover.pack_image(folders, etcd) for etcd in stock)]
+    further = {it.program: it.pack for it in scenarios if it.program}
+    return [kat, *(pack(folders, program) for program, pack in further.items())]
 
 
 def passes(lab: Cluster, programs: Programs, name: str, scenario: Scenario) -> bool:
     print(f"==> {name}")
-    release = Release(lab, programs, name)
+    release = scenario.release(lab, programs, name)
     release.create_namespace()
     try:
         scenario.test(release)

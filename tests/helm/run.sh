@@ -4,6 +4,7 @@
 #   run.sh TARGET_DIR PROGRAM PEERS ['SCENARIO…']
 #
 # PROGRAM is kat-agent, and PEERS the directory of `make peers`. Without names, all scenarios run.
+# KAT_PREVIOUS is the program of `make previous`, for the scenario `upgrade`.
 # The emulated node needs two idle cores: beside other work, writes pause, and scenarios fail.
 # The downloads, and the logs of the last run, are in TARGET_DIR/helm-lab.
 #

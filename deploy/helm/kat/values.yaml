@@ -1,11 +1,13 @@
 # The values of kat's chart. Where Bitnami's chart for etcd has the same setting, the name is the
-# same. Any value that is not in this file is an error, except those at its end.
+# same. Other values have no effect, and the notes of the release list them. They are errors if they
+# concern security or data, or resemble a name in this file.
 #
 # Labels, annotations, extraEnvVars, volumes, the values for scheduling and the names of Secrets may
 # contain templates.
 
 # The number of members, from 0 to 9. A change adds or removes members, and restarts none.
-# 0 removes no member: the same size as before brings the cluster back.
+# 0 removes no member: the same size as before brings the cluster back. A takeover from etcd must
+# keep the size; the default of Bitnami's chart is 1.
 replicaCount: 3
 
 # The image of `make image`. The chart refuses the known images of stock etcd, so below a parent
@@ -86,9 +88,11 @@ auth:
     enableAuthentication: false
   # TLS between the members, with the same usages and the second of those names. The Secret must
   # have the CA: the members always demand certificates from each other. secureTransport is part of
-  # the members' URLs, and cannot change in an upgrade.
+  # the members' URLs: Helm refuses to change it in an upgrade.
   peer:
     secureTransport: false
+    # In place of a Secret: self-signed certificates, which encrypt but authenticate no member.
+    useAutoTLS: false
     existingSecret: ""
     certFilename: cert.pem
     certKeyFilename: key.pem
@@ -125,6 +129,14 @@ archive:
   # ignores it.
   restore: ""
 
+# A new cluster starts from a snapshot. A cluster that has data ignores this.
+startFromSnapshot:
+  # Without a claim, the first pod waits for `kat-agent snapshot restore -`.
+  enabled: false
+  # A claim that all pods can mount, and the snapshot's path on it.
+  existingClaim: ""
+  snapshotFilename: ""
+
 # `periodic` or `revision`, and the history to keep, such as 1h or 1000. Empty never compacts.
 autoCompactionMode: ""
 autoCompactionRetention: ""
@@ -142,6 +154,7 @@ extraVolumeMounts: []
 persistence:
   # false loses a member's data with its pod, and all data with all pods.
   enabled: true
+  # The default quota is 2 GiB, or less than 40% of a smaller volume.
   size: 8Gi
   # Empty is the default class, and "-" is no class.
   storageClass: ""
@@ -149,6 +162,11 @@ persistence:
   selector: {}
   labels: {}
   annotations: {}
+
+# For parent charts that read them. They cannot change.
+containerPorts:
+  client: 2379
+  peer: 2380
 
 service:
   type: ClusterIP
@@ -165,15 +183,25 @@ service:
   annotations: {}
 
 networkPolicy:
-  # Opens the peer port only to the members. The metrics port stays open.
-  enabled: true
+  # true or false. Empty is true, unless Helm finds the StatefulSet without a policy. The policy opens
+  # the peer port only to the members. The metrics port stays open.
+  enabled: ""
   # false opens the client port only to pods of the namespace with the label FULLNAME-client: "true".
   allowExternal: true
+  # With that, also to the namespaces with these labels, and perhaps only to their pods with these.
+  ingressNSMatchLabels: {}
+  ingressNSPodMatchLabels: {}
   extraIngress: []
+  # false allows only DNS, the members and extraEgress, which must allow Kubernetes' API and the bucket.
+  # Empty is true, but Helm then refuses to replace a policy that limits egress.
+  allowExternalEgress: ""
+  extraEgress: []
 
+# By default one member at a time may be evicted, also the only one.
 pdb:
   create: true
-  minAvailable: 51%
+  # 51% applies only from three members on.
+  minAvailable: ""
   # Replaces minAvailable.
   maxUnavailable: ""
 
@@ -256,7 +284,7 @@ livenessProbe:
   periodSeconds: 10
   timeoutSeconds: 10
   failureThreshold: 6
-# A roll-out waits for this before it stops the next member.
+# A roll-out waits for this before it stops the next member. Disable it only with one member.
 readinessProbe:
   enabled: true
   periodSeconds: 2
@@ -267,7 +295,7 @@ readinessProbe:
 #
 #   auth.rbac.enabled                   the older name of auth.rbac.create
 #   persistence.accessMode              one mode, in place of persistence.accessModes
-#   auth.*.useAutoTLS                   only false
+#   auth.client.useAutoTLS              only false
 #   podManagementPolicy                 only Parallel
 #   removeMemberOnContainerTermination  no effect: only a scale-down removes a member
 #   enabled, name                       no effect: a parent chart reads them

@@ -1,6 +1,7 @@
 {{/* Refusals that the schema cannot express. They come before Helm changes any object. */}}
 
 {{- define "kat.checkValues" -}}
+{{- $_ := include "kat.ignoredValues" . }}
 {{- $image := include "kat.image" . }}
 {{- $makers := "bitnami[a-z]*|milvusdb|coreos|etcd-development|openebs|registry.k8s.io|k8s.gcr.io" }}
 {{- if regexMatch (printf "(^|/)(%s)/etcd[:@]" $makers) $image }}
@@ -27,7 +28,19 @@
 {{- fail (printf "auth.%s.secureTransport needs auth.%s.existingSecret or certManager.issuerRef" $side $side) }}
 {{- end }}
 {{- if and (get $.Values.auth $side).enableAuthentication (not $tls.secret) }}
-{{- fail (printf "auth.%s.enableAuthentication needs auth.%s.secureTransport" $side $side) }}
+{{- fail (printf "auth.%s.enableAuthentication needs auth.%s.secureTransport, without useAutoTLS" $side $side) }}
+{{- end }}
+{{- if and $tls.auto (eq $side "client") }}
+{{- fail "auth.client.useAutoTLS is not supported: use auth.client.existingSecret or certManager.issuerRef" }}
+{{- end }}
+{{- end }}
+
+{{- with include "kat.snapshot" . | fromJson }}
+{{- if $.Values.archive.restore }}
+{{- fail "set only one of startFromSnapshot.enabled and archive.restore" }}
+{{- end }}
+{{- if ne (empty .existingClaim) (empty .snapshotFilename) }}
+{{- fail "startFromSnapshot.existingClaim and startFromSnapshot.snapshotFilename belong together" }}
 {{- end }}
 {{- end }}
 
@@ -95,5 +108,27 @@
 {{- end }}
 {{- with $changes }}
 {{- fail (print "an upgrade cannot change these settings of the StatefulSet; keep them: " (join "; " .)) }}
+{{- end }}
+{{- end }}
+
+{{/*
+Takes (list ROOT OLD). Refuses another size in a takeover: the way back, with the earlier values,
+would lack the quorum. At size 0, the claims show the size.
+*/}}
+{{- define "kat.checkTakeover" -}}
+{{- $root := first . }}
+{{- $old := last . }}
+{{- $wanted := int $root.Values.replicaCount }}
+{{- $size := int $old.replicas }}
+{{- if and $wanted (not (contains `"KAT_STATEFULSET"` (toJson $old.template))) }}
+{{- if not $size }}
+{{- range $pod := until $wanted }}
+{{- $claim := printf "data-%s-%d" (include "kat.fullname" $root) $pod }}
+{{- if include "kat.existing" (list $root "v1" "PersistentVolumeClaim" $claim) | fromJson }}{{ $size = add1 $pod | int }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if and $size (ne $size $wanted) }}
+{{- fail (printf "a takeover from etcd keeps the size: set replicaCount to %d, not %d. Scale after `migrate finish`" $size $wanted) }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -40,14 +40,16 @@
 
 {{/*
 Takes (list ROOT SIDE), for `client` or `peer`. Prints the scheme; with TLS also the Secret, the
-paths of its files, and whether the listener demands certificates.
+paths of its files, and whether the listener demands certificates, or else `auto`.
 */}}
 {{- define "kat.tls" -}}
 {{- $root := first . }}
 {{- $side := last . }}
 {{- $given := get $root.Values.auth $side }}
 {{- $tls := dict "scheme" "http" }}
-{{- if or $given.secureTransport $root.Values.certManager.issuerRef }}
+{{- if and $given.secureTransport $given.useAutoTLS }}
+{{- $tls = dict "scheme" "https" "auto" true }}
+{{- else if or $given.secureTransport $root.Values.certManager.issuerRef }}
 {{- $files := list "tls.crt" "tls.key" "ca.crt" }}
 {{- $tls = dict "scheme" "https" "own" true "secret" (printf "%s-%s-tls" (include "kat.fullname" $root) $side) }}
 {{- if $given.existingSecret }}
@@ -60,6 +62,12 @@ paths of its files, and whether the listener demands certificates.
 {{- $_ := set $tls "mutual" (or (eq $side "peer") $given.enableAuthentication (not (empty $given.caFilename))) }}
 {{- end }}
 {{- toJson $tls }}
+{{- end }}
+
+{{/* startFromSnapshot, or {} if that is off. With --reuse-values, an upgrade lacks the key. */}}
+{{- define "kat.snapshot" -}}
+{{- $given := .Values.startFromSnapshot | default dict }}
+{{- empty $given.enabled | ternary dict $given | toJson }}
 {{- end }}
 
 {{/* The template of the volume claims. */}}

@@ -44,7 +44,9 @@ AWS_CA_BUNDLE: /etc/ssl/certs/ca-certificates.crt
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if $peer.secret }}
+{{- if $peer.auto }}
+ETCD_PEER_AUTO_TLS: "true"
+{{- else if $peer.secret }}
 ETCD_PEER_CERT_FILE: {{ $peer.cert }}
 ETCD_PEER_KEY_FILE: {{ $peer.key }}
 ETCD_PEER_TRUSTED_CA_FILE: {{ $peer.ca }}
@@ -53,11 +55,17 @@ ETCD_PEER_CLIENT_CERT_AUTH: "true"
 ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true"
 {{- end }}
 
+{{- with include "kat.snapshot" . | fromJson }}
+KAT_RESTORE: {{ empty .existingClaim | ternary "-" (print "/snapshot/" .snapshotFilename) | quote }}
+{{- end }}
+
 {{- with .Values.archive }}
 {{- if .url }}
 KAT_ARCHIVE: {{ quote .url }}
 KAT_ARCHIVE_RETENTION_DAYS: "{{ int .retentionDays }}"
-KAT_RESTORE: {{ include "kat.text" (.restore | default "") | quote }}
+{{- with .restore }}
+KAT_RESTORE: {{ include "kat.text" . | quote }}
+{{- end }}
 AWS_ENDPOINT_URL: {{ quote .endpoint }}
 AWS_REGION: {{ quote .region }}
 {{- if .keySecret }}

@@ -35,7 +35,6 @@ spec:
 {{- $rules = append $rules . }}
 {{- end }}
 {{- end }}
-{{- if not $rules }}{{ fail "alerts.yml of the chart has no rules: it must be a link to deploy/alerts.yml, or a copy" }}{{ end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

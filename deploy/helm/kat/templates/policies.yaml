@@ -3,10 +3,14 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 {{ include "kat.metadata" (dict "root" .) }}
 spec:
+  {{- $least := toString .Values.pdb.minAvailable }}
   {{- if regexMatch "^[0-9]" (toString .Values.pdb.maxUnavailable) }}
   maxUnavailable: {{ .Values.pdb.maxUnavailable }}
+  {{- /* 51% is the default of other charts, and would block the drain of a small cluster for ever. */}}
+  {{- else if or (not (regexMatch "^[0-9]" $least)) (and (eq $least "51%") (lt (int .Values.replicaCount) 3)) }}
+  maxUnavailable: 1
   {{- else }}
-  minAvailable: {{ eq (toString .Values.pdb.minAvailable) "" | ternary "51%" .Values.pdb.minAvailable }}
+  minAvailable: {{ $least }}
   {{- end }}
   selector:
     matchLabels: {{- include "kat.selector" . | nindent 6 }}
@@ -14,7 +18,19 @@ spec:
     matchExpressions:
       - {key: statefulset.kubernetes.io/pod-name, operator: Exists}
 {{- end }}
-{{- if .Values.networkPolicy.enabled }}
+{{- $policy := .Values.networkPolicy }}
+{{- $name := include "kat.fullname" . }}
+{{- $old := include "kat.existing" (list . "networking.k8s.io/v1" "NetworkPolicy" $name) | fromJson }}
+{{- $isWanted := $policy.enabled }}
+{{- if eq (toString $isWanted) "" }}
+{{- $isNew := not (include "kat.existing" (list . "apps/v1" "StatefulSet" $name) | fromJson) }}
+{{- $isWanted = or $isNew $old }}
+{{- end }}
+{{- if $isWanted }}
+{{- $isLimited := and (has "Egress" (dig "spec" "policyTypes" list $old)) (not (has dict (dig "spec" "egress" list $old))) }}
+{{- if and $isLimited (not (kindIs "bool" $policy.allowExternalEgress)) }}
+{{- fail "the present network policy limits egress: set networkPolicy.allowExternalEgress to true, or to false with Kubernetes' API in networkPolicy.extraEgress" }}
+{{- end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -22,8 +38,21 @@ kind: NetworkPolicy
 spec:
   podSelector:
     matchLabels: {{- include "kat.selector" . | nindent 6 }}
-  # No rule for egress: the addresses of Kubernetes' API and of the bucket are unknown here.
-  policyTypes: [Ingress]
+  policyTypes: [Ingress, Egress]
+  egress:
+    {{- if eq (toString $policy.allowExternalEgress) "false" }}
+    - ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
+    - ports: [{port: 2379}, {port: 2380}]
+      to:
+        - podSelector:
+            matchLabels: {{- include "kat.selector" . | nindent 14 }}
+    {{- with $policy.extraEgress }}
+    {{- include "kat.expand" (list $ .) | nindent 4 }}
+    {{- end }}
+    {{- else }}
+    # The addresses of Kubernetes' API and of the bucket are unknown here.
+    - {}
+    {{- end }}
   ingress:
     - ports: [{port: 2379}, {port: 2380}]
       from:
@@ -34,6 +63,14 @@ spec:
       from:
         - podSelector:
             matchLabels: { {{- include "kat.fullname" . }}-client: "true"}
+        {{- with $policy.ingressNSMatchLabels }}
+        - namespaceSelector:
+            matchLabels: {{- include "kat.strings" (list $ .) | nindent 14 }}
+          {{- with $policy.ingressNSPodMatchLabels }}
+          podSelector:
+            matchLabels: {{- include "kat.strings" (list $ .) | nindent 14 }}
+          {{- end }}
+        {{- end }}
       {{- end }}
     - ports: [{port: 2381}]
     {{- with .Values.networkPolicy.extraIngress }}

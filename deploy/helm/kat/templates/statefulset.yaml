@@ -4,6 +4,7 @@
 {{- $selector := include "kat.selector" . | fromYaml }}
 {{- if $old }}
 {{- include "kat.checkUpgrade" (list $old (fromYaml $spec)) }}
+{{- include "kat.checkTakeover" (list . $old) }}
 {{- $selector = $old.selector.matchLabels }}
 {{- else if .Values.componentInSelector }}
 {{- $_ := set $selector "app.kubernetes.io/component" "etcd" }}
@@ -36,6 +37,7 @@ spec:
 {{- $_ := set $secrets "archive" $values.archive.keySecret }}
 {{- $sources = append $sources (list "secretRef" $values.archive.credentialsSecret) }}
 {{- end }}
+{{- $snapshot := (include "kat.snapshot" . | fromJson).existingClaim }}
 {{- $from := list }}
 {{- range $sources }}
 {{- if last . }}{{ $from = append $from (dict (first .) (dict "name" (tpl (last .) $))) }}{{ end }}
@@ -59,7 +61,7 @@ template:
     {{- include "kat.pod" . | nindent 4 }}
     serviceAccountName: {{ include "kat.serviceAccount" . | quote }}
     automountServiceAccountToken: true
-    terminationGracePeriodSeconds: {{ int $values.terminationGracePeriodSeconds }}
+    terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds | default 60 | int }}
     {{- $members := dict "matchLabels" (include "kat.selector" . | fromYaml) }}
     {{- $node := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $members }}
     {{- if $values.affinity }}
@@ -105,6 +107,9 @@ template:
         volumeMounts:
           - {name: data, mountPath: /bitnami/etcd}
           - {name: kat-tmp, mountPath: /tmp}
+          {{- if $snapshot }}
+          - {name: kat-snapshot, mountPath: /snapshot}
+          {{- end }}
           {{- range $name, $secret := $secrets }}
           {{- if $secret }}
           - {name: kat-{{ $name }}, mountPath: /etc/kat/{{ $name }}, readOnly: true}
@@ -115,6 +120,10 @@ template:
           {{- end }}
     volumes:
       - {name: kat-tmp, emptyDir: {}}
+      {{- with $snapshot }}
+      - name: kat-snapshot
+        persistentVolumeClaim: {claimName: {{ tpl . $ | quote }}}
+      {{- end }}
       {{- if not $values.persistence.enabled }}
       - {name: data, emptyDir: {}}
       {{- end }}
