@@ -213,6 +213,7 @@ fn a_node_takes_larger_requests_after_a_change_of_its_limits() {
     let _second = second.join();
     write(second.endpoint()).unwrap();
     agent.stop();
-    let _agent = run(&host);
+    let mut agent = host.start("run.log", &["run"]);
+    agent.wait_for("Successfully initialized etcd");
     until("the first node takes them too", || write(host.endpoint()).ok());
 }
