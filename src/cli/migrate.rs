@@ -129,6 +129,11 @@ fn print_checked(checked: &Checked, format: Format) {
     }
 }
 
+/// The release of etcd for a cluster version. etcd sets 3.0.0 until it knows all members' versions.
+fn release(cluster_version: &str) -> Option<&str> {
+    cluster_version.strip_suffix(".0").filter(|it| *it != "3.0")
+}
+
 fn print_returned(returned: Option<&Returned>, format: Format) {
     match (returned, format) {
         (None, Format::Json) => print(json!({"changed": false})),
@@ -143,12 +148,22 @@ fn print_returned(returned: Option<&Returned>, format: Format) {
         }
         (Some(Returned { identity, cluster_version, wal_dir, excess, .. }), Format::Text) => {
             let (member, wal_dir) = (identity.member, wal_dir.display());
-            let version = cluster_version.as_deref().map(|it| it.trim_end_matches(".0"));
+            let version = cluster_version.as_deref().and_then(release);
             print(format!("Member {member} belongs to etcd again; its WAL is in {wal_dir}."));
             print(format!("Start etcd {} with its flags.", version.unwrap_or("as before,")));
             if let Some(excess) = excess {
                 print(format!("Warning: {excess}"));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::release;
+
+    #[test]
+    fn an_undecided_cluster_version_names_no_release() {
+        assert_eq!(["3.0.0", "3.4.0", "3.10.0"].map(release), [None, Some("3.4"), Some("3.10")]);
     }
 }
