@@ -84,13 +84,20 @@ impl Migrate {
         Outcome { arguments, status, stdout, stderr: process.log() }
     }
 
+    /// Runs a command that must succeed, and returns its output.
+    #[track_caller]
+    pub(super) fn text(self) -> String {
+        let outcome = self.run();
+        assert!(outcome.status.success(), "{outcome}");
+        outcome.stdout
+    }
+
     /// Runs a command that must succeed, and returns its JSON output.
     #[track_caller]
     pub(super) fn json(mut self) -> Value {
         self.command.args(["--output", "json"]);
-        let outcome = self.run();
-        assert!(outcome.status.success(), "{outcome}");
-        serde_json::from_str(&outcome.stdout).unwrap_or_else(|why| panic!("{why}: {outcome}"))
+        let text = self.text();
+        serde_json::from_str(&text).unwrap_or_else(|why| panic!("{why}: {text}"))
     }
 
     /// Runs a command that must fail, with one report that has these words.

@@ -229,8 +229,9 @@ fn a_running_member_of_an_older_release_is_refused() {
     enable_auth(&running);
     stop(running);
     refuse_beside(&etcd, "3.5.29");
-    // A member that is stopped is no obstacle.
-    unchanged_by(&etcd, || Migrate::check(&etcd).json());
+    // A member that is stopped is no obstacle. It looks like one that needs a certificate.
+    let report = unchanged_by(&etcd, || Migrate::check(&etcd).text());
+    assert!(report.contains("does not answer") && report.contains("--peer-cert-file"), "{report}");
 }
 
 #[test]

@@ -108,6 +108,25 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
 }
 
 #[test]
+fn the_removal_of_a_member_that_never_started_is_advised_only_with_a_quorum() {
+    let mut added = down(0xd);
+    added.node.name.clear();
+    let mut alone = member(0xa);
+    facts(&mut alone).raft_leader = None;
+    facts(&mut alone).checks = Some(Checks::default());
+    for (rows, has_quorum) in [
+        (vec![member(0xa), member(0xb), member(0xc), added.clone()], true),
+        (vec![alone, added], false),
+    ] {
+        let verdict = judge(&rows, Setup::Members, false);
+        assert_eq!(verdict.has_quorum, has_quorum);
+        let problem = verdict.problems.iter().find(|it| it.text.contains("never started")).unwrap();
+        assert!(problem.fix.starts_with("start it"), "{problem:?}");
+        assert_eq!(problem.fix.contains("etcdctl member remove d"), has_quorum, "{problem:?}");
+    }
+}
+
+#[test]
 fn a_migration_shows_the_programs_and_the_way_back() {
     let before = judge(&[stock(0xa), stock(0xb), stock(0xc)], Setup::EtcdApi, true);
     assert_eq!(before.summary, "OK: 3 of 3 voters up, tolerates 1 more failure");
