@@ -214,7 +214,12 @@ fn state(machine: &Machine) -> Option<State> {
 fn every_command_for_systemd_works() {
     let Some(mut site) = Site::new(SYSTEMD) else { return };
     site.follow("Prepare", [State::Stock; 3]);
-    site.follow("Swap one member at a time", [State::Compatible; 3]);
+    let swap = "Swap one member at a time";
+    let (block, _) = site.blocks.iter().find(|(block, _)| block.step == swap).unwrap();
+    let pasted = block.commands.join("; ").replace("/var/lib/etcd/default", "/var/lib/refused");
+    site.run(0, &format!("{pasted}; test ! -e /etc/systemd/system/etcd.service.d/kat.conf"));
+    assert_eq!(state(&site.machines[0]), Some(State::Stock));
+    site.follow(swap, [State::Compatible; 3]);
     site.follow("Go back", [State::Stock; 3]);
     site.follow("Swap the whole cluster at once", [State::Compatible; 3]);
     site.follow("Finish", [State::Finished; 3]);

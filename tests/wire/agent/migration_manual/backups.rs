@@ -43,6 +43,8 @@ fn every_command_of_a_backup_and_a_restore_works_and_watchers_notice() {
     follow(&site, SAVE);
     hosts(&site).distribute("etcd.db");
     let mut watcher = watch(&site, &folder, "lost");
+    // One disk is new, and Debian's unit does not create the directory.
+    site.run(2, "systemctl stop etcd && rm -r /var/lib/etcd");
     follow(&site, RESTORE);
     watcher.wait_for("compacted");
     assert_eq!(site.run(1, "etcdctl get w"), "");
