@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps libraries env run dist dist-etcd quick test suites kubernetes bench fuzz lint
+.PHONY: help deps libraries env run dist dist-etcd quick test suites robustness kubernetes bench fuzz lint
 .PHONY: clippy deny peers clients buckets rocksdb image chart helm release test-more doctests previous go etcdctl
 
 ifneq ($(shell uname -s),Linux)
@@ -29,9 +29,9 @@ LINKED := . '$(LIBRARIES)/env' &&
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release, 0.4.0. `make test-more` upgrades clusters from its program. With KAT_SLOW=1,
+# The last release, 0.5.0. `make test-more` upgrades clusters from its program. With KAT_SLOW=1,
 # members also run beside 0.2.0, which has no scrub, repair or archive.
-RELEASE := 3e35c1e
+RELEASE := d1b538d
 PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
 KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
 
@@ -47,6 +47,7 @@ help:
 	@echo 'make chart   lint the Helm chart, and check what it renders'
 	@echo 'make helm    install the image and the chart under a real kubelet (HELM=name: a subset)'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
+	@echo "make robustness  check clusters under faults with etcd's models (RUNS=30; SEED=7: one run)"
 	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
@@ -95,7 +96,7 @@ release:
 	$(MAKE) fuzz
 	$(MAKE) image
 	sh tests/release.sh dist '$(PEERS)'
-	$(MAKE) suites kubernetes helm PROGRAM='$(TARGET)/dist/kat-agent'
+	$(MAKE) suites robustness kubernetes helm PROGRAM='$(TARGET)/dist/kat-agent'
 	PATH='$(TARGET)/helm/bin':"$$PATH" helm package deploy/helm/kat --destination dist
 	cd dist && sha256sum -- * >SHA256SUMS
 
@@ -160,6 +161,10 @@ BUILD_TESTED := $(if $(PROGRAM),@:,$(LINKED) cargo build --release)
 suites: libraries peers go
 	$(BUILD_TESTED)
 	@sh tests/suites/run.sh '$(TARGET)/suites' '$(TESTED)' '$(PEERS)' '$(SUITES)'
+
+robustness: $(if $(PROGRAM),,libraries) go
+	$(BUILD_TESTED)
+	@sh tests/robustness/run.sh '$(TARGET)/robustness' '$(TESTED)' '$(RUNS)' '$(SEED)'
 
 KUBERNETES := $(TARGET)/kubernetes
 

@@ -114,6 +114,11 @@ mod since_0_2_0 {
     use ::kat::state::{LeaseId, Revision};
 }
 
+mod since_0_5_0 {
+    use ::kat::embed::{StoreBuilder, temporary};
+    use ::kat::state::{Elected, Election, Lock, Session, View};
+}
+
 #[test]
 fn the_options_of_an_embedded_store_keep_their_fields() {
     let (name, listen, keep_history) = ("embedded".to_owned(), None, None);
