@@ -6,12 +6,14 @@
 //! - `data.rs` opens the data directories, the snapshot and the `cluster.kat` of each release.
 //! - `interface.rs` checks that no command, flag, field, code, route or metric is gone.
 //! - `items.rs` compiles only while every public item has its path.
+//! - `log_fields.rs` pins the fields of log entries, which all releases must read alike.
 //!
 //! The rolling upgrade from the program of a release is in `cluster/upgrading.rs`.
 
 mod data;
 mod interface;
 mod items;
+mod log_fields;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,7 +32,8 @@ const FIRST: Release = Release { commit: "fe73450", slot: 0 };
 const V0_2_0: Release = Release { commit: "6331b73", slot: 1 };
 const V0_3_0: Release = Release { commit: "2fb16c8", slot: 2 };
 const V0_4_0: Release = Release { commit: "3e35c1e", slot: 3 };
-const RELEASES: [Release; 4] = [FIRST, V0_2_0, V0_3_0, V0_4_0];
+const V0_5_0: Release = Release { commit: "d1b538d", slot: 4 };
+const RELEASES: [Release; 5] = [FIRST, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
 /// The first commit with format 2, which only a member that was taken over has.
 const FORMAT_2: Release = Release { commit: "05773b7", slot: 0 };
 /// The first commit with format 3, whose raft log is in segments.
